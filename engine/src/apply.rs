@@ -3,8 +3,10 @@
 //! It runs off the shard's loop, so that a slow machine delays no tick and no other shard. A group whose state
 //! fails is stopped here at once: nothing more of it reaches the machine before its state was replaced.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
 
 use crate::block::Entry;
 use crate::error::ProposeError;
@@ -70,7 +72,7 @@ impl<P> Default for Place<P> {
 /// The state machine and the clients that wait for its outputs.
 pub struct Applier<M, P> {
     machine: Arc<M>,
-    places: BTreeMap<GroupId, Place<P>>,
+    places: FxHashMap<GroupId, Place<P>>,
     /// Groups whose state failed: nothing is applied to them before it is replaced.
     halted: BTreeSet<GroupId>,
 }
@@ -80,7 +82,7 @@ impl<M: StateMachine, P> Applier<M, P> {
     pub fn new(machine: Arc<M>) -> Self {
         Self {
             machine,
-            places: BTreeMap::new(),
+            places: FxHashMap::default(),
             halted: BTreeSet::new(),
         }
     }

@@ -20,6 +20,7 @@ pub mod description;
 pub mod error;
 pub mod events;
 pub mod host;
+mod interner;
 pub mod leading;
 pub mod mailbox;
 pub mod metrics;

@@ -10,6 +10,7 @@
 mod applying;
 mod bootstrap;
 mod cached;
+mod changing;
 mod clocks;
 mod effects;
 mod fetches;
@@ -188,7 +189,7 @@ impl<P, R> Shard<P, R> {
         if is_renewed {
             replica.describe(turn);
         }
-        replica.tell_peers(turn);
+        replica.on_membership(turn);
         if !is_missing {
             replica.on_ready(turn);
         }

@@ -5,9 +5,11 @@
 //! peer that no group names any more.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::interner::Interner;
 use crate::traits::{PeerAddress, Transport};
 use crate::types::{GroupId, NodeId};
 
@@ -20,7 +22,8 @@ pub(super) struct AddressBook {
 
 #[derive(Default)]
 struct Entries {
-    groups: BTreeMap<GroupId, Vec<(NodeId, PeerAddress)>>,
+    groups: BTreeMap<GroupId, Arc<[(NodeId, PeerAddress)]>>,
+    lists: Interner<[(NodeId, PeerAddress)]>,
     /// How many groups name a peer at an address.
     peers: BTreeMap<NodeId, BTreeMap<PeerAddress, usize>>,
 }
@@ -49,7 +52,7 @@ impl Entries {
     /// Returns the peers of which an address came or went.
     fn set(&mut self, group: GroupId, peers: Vec<(NodeId, PeerAddress)>) -> Vec<NodeId> {
         let old = self.groups.remove(&group).unwrap_or_default();
-        if old == peers {
+        if *old == *peers {
             self.groups.insert(group, old);
             return Vec::new();
         }
@@ -62,12 +65,14 @@ impl Entries {
                 changed.push(*node);
             }
         }
-        for (node, address) in &old {
+        for (node, address) in &*old {
             if self.remove(*node, address) {
                 changed.push(*node);
             }
         }
         if !peers.is_empty() {
+            let mut peers = peers.into();
+            self.lists.intern(&mut peers);
             self.groups.insert(group, peers);
         }
         changed.sort_unstable();

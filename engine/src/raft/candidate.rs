@@ -64,7 +64,7 @@ impl Group {
 
     /// Whether this replica could be a leader by its role and data.
     pub(super) fn may_lead(&self) -> bool {
-        let has_state = !self.is_joining && !self.is_stateless();
+        let has_state = !self.is_joining() && !self.is_stateless();
         self.configuration.may_lead(self.node) && has_state
     }
 

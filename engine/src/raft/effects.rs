@@ -104,8 +104,6 @@ pub enum Input {
     Applied(Index),
     /// Entries up to this index, at most the applied one, are not needed any more.
     Compact(Index),
-    /// Campaign now, if this replica may.
-    Campaign,
     /// Join or leave, again and again until it is so; `None`: neither any more.
     Wish(Option<Wish>),
     /// Begin with this snapshot, of another group; only before anything else.
@@ -116,10 +114,6 @@ pub enum Input {
     WantLeadership,
     /// Go on with only these members, without a quorum: see [`super::recovery`].
     Recover(BTreeSet<NodeId>),
-    /// Forget who leads, so that this replica votes at once.
-    ForgetLeader,
-    /// Appends to this peer are lost.
-    Unreachable(NodeId),
     /// The append to this peer that follows this entry never left the node.
     Unsent(NodeId, Index),
     /// The snapshot of this index, which was to be taken over, turned out to be damaged.

@@ -20,8 +20,8 @@ impl Group {
         if !self.follow(from) || !self.is_well_formed(prev_index, prev_term, blocks) {
             return;
         }
-        if self.is_joining {
-            self.told = self.told.max(Some(commit));
+        if self.is_joining() {
+            self.life.on_told(commit);
             self.ask_for_state(from);
             return;
         }
@@ -117,9 +117,7 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        if self.is_joining {
-            self.told.get_or_insert_default();
-        }
+        self.life.on_told(Index::ZERO);
         let end = self.trusted_end();
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_confirmed() {
@@ -138,7 +136,7 @@ impl Group {
     /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
     pub(super) fn ask_for_state(&mut self, leader: NodeId) {
         let floor = self.log.state_floor();
-        let from = if self.is_joining {
+        let from = if self.is_joining() {
             floor
         } else {
             floor.max(Index(1))
@@ -213,14 +211,13 @@ impl Group {
         }
         let configuration = snapshot.membership.configuration();
         // Entries of a later term are behind the change by which it left, but for a group that was recovered without it.
-        let is_past = self.is_joining
-            && snapshot.membership.index < self.membership.index
-            && snapshot.term <= self.begun_in;
+        let is_past =
+            self.life.is_former(term) && snapshot.membership.index < self.membership.index;
         if !configuration.contains(self.node) || is_past {
             tracing::warn!(group = %self.id, %index, "a snapshot of a membership without us: ignored");
             return;
         }
-        self.is_joining = false;
+        self.life.become_member();
         self.log.restart_after(index, term);
         for write in &mut self.pending {
             write.last = Index::ZERO; // its entries are gone

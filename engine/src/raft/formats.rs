@@ -19,7 +19,7 @@ use crate::types::NodeId;
 pub const FIRST_FORMAT: u32 = 1;
 
 /// What a group knows of the forms of commands.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
     /// Above [`FIRST_FORMAT`]; zero stands for that.
     pub(super) risen_to: u32,
@@ -71,7 +71,7 @@ impl Group {
     /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again
     /// until it is so: the request, or its entry, may be lost.
     pub(super) fn tell_format(&mut self) {
-        if !self.has_news_of_format() || self.is_joining || self.configuration.is_joint() {
+        if !self.has_news_of_format() || self.is_joining() || self.configuration.is_joint() {
             self.format_wait = 0;
             return;
         }

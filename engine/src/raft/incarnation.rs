@@ -95,7 +95,7 @@ impl Group {
     /// another life of its data is the member, or which it has left (see [`super::joining`]), unless
     /// the candidate knows a newer one.
     pub(super) fn has_vote_for(&self, request: VoteRequest) -> bool {
-        let has_vote = !self.is_amnesiac() && !self.is_joining;
+        let has_vote = !self.is_amnesiac() && !self.is_joining();
         has_vote || request.configuration > self.membership.index
     }
 

@@ -60,29 +60,19 @@ impl Group {
     /// What this node wants; `None`: nothing any more.
     pub(super) fn on_wish(&mut self, wish: Option<Wish>) {
         // Who wishes again and again asks one after the other all the same.
-        let asked = self.pursuit.take().and_then(|pursuit| pursuit.asked);
-        self.pursuit = wish.map(|wish| Pursuit {
+        let asked = self.life.pursuit().and_then(|pursuit| pursuit.asked);
+        self.life.set_pursuit(wish.map(|wish| Pursuit {
             wish,
             wait: 0,
             asked,
             has_offered: false,
-        });
+        }));
         self.pursue();
-    }
-
-    /// Whether this replica has its group's state, or waits for it after joining.
-    pub fn is_joining(&self) -> bool {
-        self.is_joining
-    }
-
-    /// Whether a leader has spoken to this replica since it began to join: then the group counts it as a member.
-    pub fn is_counted(&self) -> bool {
-        self.told.is_some()
     }
 
     /// The place that this node wants to have, if it wants one.
     pub fn wished_place(&self) -> Option<Member> {
-        match &self.pursuit.as_ref()?.wish {
+        match &self.life.pursuit()?.wish {
             Wish::Join(member) => Some(member.clone()),
             Wish::Leave => None,
         }
@@ -92,7 +82,7 @@ impl Group {
     /// a former life of it: it listens to nobody else under that name.
     pub fn has_place(&self, place: &Member) -> bool {
         let member = self.membership.members.get(&self.node);
-        !self.is_joining
+        !self.is_joining()
             && self.is_confirmed()
             && self.membership.joint.is_none()
             && member == Some(place)
@@ -100,14 +90,14 @@ impl Group {
 
     /// Whether this node wants to join, and does not have its place yet.
     pub(super) fn wants_to_join(&self) -> bool {
-        let wish = self.pursuit.as_ref().map(|pursuit| &pursuit.wish);
+        let wish = self.life.pursuit().map(|pursuit| &pursuit.wish);
         matches!(wish, Some(Wish::Join(member)) if !self.has_place(member))
     }
 
     /// One step towards what is wished, at most two in an election timeout.
     pub(super) fn pursue(&mut self) {
         let pause = (self.limits.election_ticks / 2).max(1);
-        let Some(pursuit) = &mut self.pursuit else {
+        let Some(pursuit) = self.life.pursuit_mut() else {
             return;
         };
         if pursuit.wait > 0 {
@@ -119,11 +109,11 @@ impl Group {
             self.ask_for_removal();
             return;
         }
-        let Some(pursuit) = &self.pursuit else {
+        let Some(pursuit) = self.life.pursuit() else {
             return;
         };
         match pursuit.wish.clone() {
-            Wish::Join(member) if self.has_place(&member) => self.pursuit = None,
+            Wish::Join(member) if self.has_place(&member) => self.life.set_pursuit(None),
             Wish::Join(member) => self.ask_to_join(member),
             Wish::Leave => self.leave(),
         }
@@ -154,7 +144,7 @@ impl Group {
         leader: Option<NodeId>,
         others: &BTreeSet<NodeId>,
     ) -> Option<NodeId> {
-        let pursuit = self.pursuit.as_mut()?;
+        let pursuit = self.life.pursuit_mut()?;
         let others = || others.iter().copied().filter(|&id| id != self.node);
         let leader = leader.filter(|&id| id != self.node);
         let next = || others().find(|&id| Some(id) > pursuit.asked);
@@ -168,8 +158,8 @@ impl Group {
         if !self.configuration.contains(self.node) {
             return; // it is done: the others tell so
         }
-        let known = if self.is_joining {
-            self.told.unwrap_or_default() // its membership is that of its former life
+        let known = if self.is_joining() {
+            self.life.told().unwrap_or_default() // its membership is that of its former life
         } else {
             self.membership.index
         };
@@ -185,7 +175,7 @@ impl Group {
             return;
         }
         if self.membership.joint.is_none() && self.membership.members.len() == 1 {
-            self.effects().left = Some(Box::new(self.membership.clone()));
+            self.effects().left = Some(Box::new(self.membership().clone()));
             return;
         }
         let Role::Leader(leader) = &self.role else {
@@ -196,8 +186,8 @@ impl Group {
         }
         let heir = self.heir(|_| true).map(|(id, _)| id);
         let has_offered = self
-            .pursuit
-            .as_mut()
+            .life
+            .pursuit_mut()
             .is_none_or(|pursuit| std::mem::replace(&mut pursuit.has_offered, true));
         match heir {
             Some(heir) if !has_offered => self.on_transfer(heir),
@@ -207,7 +197,7 @@ impl Group {
 
     /// Somebody asks to become a member, or to get another role; perhaps through another member.
     pub(super) fn on_join(&mut self, from: NodeId, request: JoinRequest) {
-        if self.is_joining || request.node == self.node {
+        if self.is_joining() || request.node == self.node {
             return;
         }
         let address = request.member.address.clone();
@@ -333,7 +323,7 @@ impl Group {
     /// The leader says that this node cannot be what it asked for.
     pub(super) fn on_join_refused(&mut self, reason: JoinRefusal) {
         if self.wants_to_join() {
-            self.pursuit = None;
+            self.life.set_pursuit(None);
             self.effects().join_refused = Some(reason);
         }
     }

@@ -2,8 +2,10 @@
 //! over, following its own configuration.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use litemap::LiteMap;
 
 use super::conf_change::ConfChange;
 use super::effects::{Refusal, Source};
@@ -11,7 +13,8 @@ use super::joining::Round;
 use super::message::Message;
 use super::progress::{Progress, Wanted};
 use super::quorum::{VoteResult, joint_vote};
-use super::read_index::ReadRounds;
+use super::read_index::{ReadMode, ReadRounds};
+use super::removal::Farewell;
 use super::{Group, OnRemoval, Role};
 use crate::block::EntryKind;
 use crate::types::{Index, NodeId};
@@ -23,12 +26,12 @@ pub(super) const WITNESS_PATIENCE: u64 = 2;
 #[derive(Debug)]
 pub struct Leader {
     /// Every other member, learners and witnesses included.
-    pub(super) peers: BTreeMap<NodeId, Progress>,
+    pub(super) peers: LiteMap<NodeId, Progress>,
     pub(super) reads: ReadRounds,
     /// Ticks since it was elected.
     pub(super) ticks: u64,
     /// The incarnations of peers that the configuration lacks yet.
-    pub(super) met: BTreeMap<NodeId, u64>,
+    pub(super) met: LiteMap<NodeId, u64>,
     /// Where the log ended, at most twice [`WITNESS_PATIENCE`] and at least once ago.
     pub(super) past_ends: [Index; 2],
     /// Nodes that want a vote.
@@ -104,9 +107,17 @@ impl Leader {
         }
     }
 
+    /// Gives back the room of empty queues.
+    pub(super) fn shrink_queues(&mut self) {
+        self.room.shrink_to_fit();
+        for (_, peer) in &mut self.peers {
+            peer.shrink_queues();
+        }
+    }
+
     /// Every peer is to be told something.
     pub(super) fn want_all(&mut self, wanted: Wanted) {
-        for peer in self.peers.values_mut() {
+        for (_, peer) in &mut self.peers {
             peer.want(wanted);
         }
     }
@@ -119,11 +130,16 @@ impl Group {
         let last = self.log.last();
         let peers = self.configuration.all().into_iter();
         let peers = peers.filter(|&id| id != self.node);
+        let peers: Vec<NodeId> = peers.collect();
+        let mut progress = LiteMap::with_capacity(peers.len());
+        for id in peers {
+            progress.insert(id, Progress::new(last));
+        }
         let mut leader = Leader {
-            peers: peers.map(|id| (id, Progress::new(last))).collect(),
+            peers: progress,
             reads: ReadRounds::default(),
             ticks: 0,
-            met: BTreeMap::new(),
+            met: LiteMap::new(),
             past_ends: [Index::ZERO; 2],
             rounds: BTreeMap::new(),
             // There may be a change anywhere in the log: wait until all of it is applied, and the empty
@@ -164,9 +180,9 @@ impl Group {
     /// vote, which may be asked for it all the same by a member that does not know yet.
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         let is_leader = matches!(self.role, Role::Leader(_));
-        let may_be_asked = !self.configuration.votes(self.node) && !self.is_joining;
-        let is_needed =
-            is_leader || self.farewell.needs_kinds() || self.may_stand_in() || may_be_asked;
+        let may_be_asked = !self.configuration.votes(self.node) && !self.is_joining();
+        let is_told_to_go = self.life.farewell().is_some_and(Farewell::needs_kinds);
+        let is_needed = is_leader || is_told_to_go || self.may_stand_in() || may_be_asked;
         let is_readable = self.log.unreadable() <= self.log.applied();
         if !is_needed || !is_readable || !self.log.has_unknown_kinds() {
             return;
@@ -247,7 +263,7 @@ impl Group {
             Some(id == node || peer.is_some_and(|p| p.recent_active))
         };
         let live = joint_vote(self.configuration.halves(), active) == VoteResult::Won;
-        for peer in leader.peers.values_mut() {
+        for (_, peer) in &mut leader.peers {
             peer.recent_active = false;
         }
         live
@@ -259,8 +275,10 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        let keep_ticks = self.limits.election_ticks;
-        let read_round = leader.reads.next_round(self.now, keep_ticks);
+        let read_round = leader.reads.next_round();
+        if self.limits.reads != ReadMode::Index {
+            leader.reads.note_time(self.now, self.limits.election_ticks);
+        }
         let mut beats = Vec::with_capacity(leader.peers.len());
         for (&to, peer) in &mut leader.peers {
             let commit = commit.min(peer.matched);
@@ -347,9 +365,9 @@ impl Group {
 
     /// Follows a new configuration: other quorums, other peers.
     pub(super) fn set_membership(&mut self, membership: super::membership::Membership) {
-        self.configuration = membership.configuration();
+        self.configuration = Arc::new(membership.configuration());
         self.judged = self.judged.max(membership.index);
-        self.membership = membership;
+        self.membership = Arc::new(membership);
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;

@@ -47,6 +47,7 @@ pub struct Limits {
     pub on_removal: OnRemoval,
     /// Log configuration changes without checking that none is under way: for tests of what the
     /// check prevents.
+    #[cfg(feature = "scenarios")]
     pub unchecked_conf_changes: bool,
 }
 
@@ -72,6 +73,7 @@ impl Default for Limits {
             reads: ReadMode::Index,
             election_priority: 0,
             on_removal: OnRemoval::StepDown,
+            #[cfg(feature = "scenarios")]
             unchecked_conf_changes: false,
         }
     }

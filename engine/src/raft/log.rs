@@ -478,6 +478,13 @@ impl RaftLog {
         self.cache.bytes()
     }
 
+    /// Gives back the room of empty queues.
+    pub(super) fn shrink_queues(&mut self) {
+        self.cache.shrink_to_fit();
+        self.at_apply.shrink_to_fit();
+        self.conf_changes.shrink_to_fit();
+    }
+
     /// Drops from memory all that is durable: who needs it again reads it from the log. Returns the bytes
     /// that stay.
     pub fn evict(&mut self) -> usize {

@@ -31,7 +31,8 @@ use std::collections::BTreeSet;
 
 use super::Group;
 use super::conf_change::{Change, ConfChange, Transition};
-use super::message::{Envelope, Message};
+use super::message::{Envelope, Message, Scope};
+use super::removal::Farewell;
 use crate::types::{Index, NodeId, Term};
 
 /// Removal is proposed again each so many times that it asks: somebody may have added the replica again before
@@ -56,35 +57,27 @@ pub(super) struct Lost {
 }
 
 impl Group {
-    /// Whether this replica may have forgotten what it promised.
-    pub fn is_lost(&self) -> bool {
-        self.lost.is_some()
-    }
-
     /// Somebody says that these are members.
     pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
-        if let Some(lost) = &mut self.lost {
+        if let Some(lost) = self.life.lost_mut() {
             lost.others.extend(members);
         }
     }
 
     /// Whether who has applied this much may not know of the last return of a lost replica.
     pub(super) fn may_have_forgotten(&self, applied: Index) -> bool {
-        let lost = self.lost.as_ref();
+        let lost = self.life.lost();
         lost.is_some_and(|lost| lost.barrier.is_none_or(|barrier| applied < barrier))
     }
 
     /// All that a lost replica takes of what is said to it.
     pub(super) fn on_message_while_lost(&mut self, envelope: Envelope) {
-        let Some(lost) = &mut self.lost else {
+        let Some(lost) = self.life.lost_mut() else {
             return;
         };
         let Envelope { from, term, .. } = envelope;
         match envelope.message {
-            Message::AppendEntries { .. }
-            | Message::Heartbeat { .. }
-            | Message::Rest { .. }
-            | Message::InstallSnapshot { .. } => {
+            ref message if message.scope() == Scope::Leader => {
                 if lost.leader.is_none_or(|known| known.0 <= term) {
                     lost.leader = Some((term, from));
                     self.silence = 0;
@@ -102,22 +95,7 @@ impl Group {
                 membership,
                 applied,
             } => self.on_removed(from, *membership, applied),
-            Message::PreVote(_)
-            | Message::PreVoteResponse { .. }
-            | Message::RequestVote(_)
-            | Message::RequestVoteResponse { .. }
-            | Message::AppendEntriesResponse(_)
-            | Message::HeartbeatResponse { .. }
-            | Message::TimeoutNow
-            | Message::TransferLeadership { .. }
-            | Message::WantLeadership
-            | Message::ProposeConfChange { .. }
-            | Message::Propose { .. }
-            | Message::ProposeResponse { .. }
-            | Message::ReadIndex { .. }
-            | Message::AmIMember
-            | Message::Join(_)
-            | Message::JoinRefused(_) => {}
+            _ => {} // silence is the rule, also for a kind of message that is added later
         }
     }
 
@@ -129,7 +107,7 @@ impl Group {
             barrier,
             known,
             ..
-        }) = self.lost.as_ref()
+        }) = self.life.lost()
         else {
             return;
         };
@@ -143,11 +121,11 @@ impl Group {
         let Some(to) = self.next_to_ask(leader, &others) else {
             return;
         };
-        let lost = self.lost.as_mut().expect("looked at above");
+        let lost = self.life.lost_mut().expect("looked at above");
         let asks = lost.asks;
         lost.asks += 1;
         let is_repeated = asks.is_multiple_of(ASKS_A_PROPOSAL);
-        if is_repeated || !self.farewell.has_begun() {
+        if is_repeated || !self.life.farewell().is_some_and(Farewell::has_begun) {
             let remove = vec![Change::Remove(self.node)];
             let change = ConfChange {
                 expected: Some(known),

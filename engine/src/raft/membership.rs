@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::formats::Formats;
+use crate::interner::Interner;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
@@ -136,7 +137,7 @@ impl MemberRole {
 }
 
 /// One member of a group.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Member {
     /// What it does.
     pub role: MemberRole,
@@ -145,7 +146,7 @@ pub struct Member {
 }
 
 /// All members of a group, by node; during a change also those it leaves behind.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Membership {
     /// Every node with its role and address; the incoming half of a joint configuration.
     pub members: BTreeMap<NodeId, Member>,
@@ -162,7 +163,7 @@ pub struct Membership {
 }
 
 /// The half of a joint configuration that is on its way out (Raft §6).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Joint {
     /// The voters before the change. A member of both halves acts as its incoming role says; who
     /// becomes a learner still votes here until the change is left.
@@ -360,7 +361,7 @@ impl std::fmt::Display for DataMembers {
 }
 
 /// The sets that quorums are made of.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Configuration {
     /// All who vote, witnesses included; the incoming half of a joint configuration.
     pub voters: BTreeSet<NodeId>,
@@ -410,6 +411,21 @@ impl Configuration {
             .chain(&self.learners)
             .copied()
             .collect()
+    }
+}
+
+/// The memberships of a shard's groups, each stored once.
+#[derive(Debug, Default)]
+pub(crate) struct SharedMemberships {
+    memberships: Interner<Membership>,
+    configurations: Interner<Configuration>,
+}
+
+impl SharedMemberships {
+    /// The replica gives up its own copy of its membership, if another one has the same.
+    pub(crate) fn share(&mut self, replica: &mut super::Group) {
+        self.memberships.intern(&mut replica.membership);
+        self.configurations.intern(&mut replica.configuration);
     }
 }
 

@@ -177,7 +177,46 @@ pub enum JoinRefusal {
     LastVoter,
 }
 
+/// How a message is bound to the term in its envelope.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The leader of the term sends it, and the receiver follows that leader.
+    Leader,
+    /// It counts in that term only: the rules of terms apply (Raft §5.1).
+    Term,
+    /// It is a request or an answer that holds in any term, and changes no term.
+    AnyTerm,
+}
+
 impl Message {
+    /// How it is bound to a term.
+    pub fn scope(&self) -> Scope {
+        match self {
+            Self::AppendEntries { .. }
+            | Self::Heartbeat { .. }
+            | Self::Rest { .. }
+            | Self::InstallSnapshot { .. } => Scope::Leader,
+            Self::PreVote(_)
+            | Self::PreVoteResponse { .. }
+            | Self::RequestVote(_)
+            | Self::RequestVoteResponse { .. }
+            | Self::AppendEntriesResponse(_)
+            | Self::HeartbeatResponse { .. }
+            | Self::TimeoutNow => Scope::Term,
+            Self::TransferLeadership { .. }
+            | Self::WantLeadership
+            | Self::ProposeConfChange { .. }
+            | Self::Propose { .. }
+            | Self::ProposeResponse { .. }
+            | Self::ReadIndex { .. }
+            | Self::ReadIndexResponse { .. }
+            | Self::AmIMember
+            | Self::Removed { .. }
+            | Self::Join(_)
+            | Self::JoinRefused(_) => Scope::AnyTerm,
+        }
+    }
+
     /// Bytes of commands and entries in it, which is all that may be large.
     pub fn payload_bytes(&self) -> usize {
         match self {

@@ -9,7 +9,7 @@
 //! counts itself, and commits, only by what is durable (thesis §10.2.1).
 //!
 //! Read [`effects`], [`message`], this file, `terms`, then [`mod@follower`], [`mod@candidate`],
-//! [`mod@leader`], [`mod@incarnation`].
+//! [`mod@leader`], [`life`].
 
 pub mod candidate;
 pub mod conf_change;
@@ -19,6 +19,7 @@ pub mod formats;
 pub mod incarnation;
 pub mod joining;
 pub mod leader;
+pub mod life;
 pub mod limits;
 pub mod log;
 pub mod lost;
@@ -33,6 +34,8 @@ pub mod recovery;
 mod removal;
 pub mod replicate;
 pub mod rest;
+#[cfg(feature = "scenarios")]
+pub mod scenarios;
 pub mod stateless;
 mod terms;
 
@@ -45,17 +48,16 @@ use rand::{Rng, SeedableRng};
 pub use self::limits::{Limits, OnRemoval};
 
 use self::candidate::{Candidate, OwnVote};
-use self::effects::{Effects, Input, ProposalOutcome, Refusal, Source};
+use self::effects::{Effects, Input, Refusal, Source};
 use self::incarnation::Identity;
-use self::joining::Pursuit;
 use self::leader::Leader;
+use self::life::Life;
 use self::log::RaftLog;
 use self::lost::Lost;
 use self::membership::{Configuration, Membership};
 use self::message::{AppendResponse, Envelope, Message};
 use self::progress::{Progress, Wanted};
 use self::read_index::ReadMode;
-use self::removal::Farewell;
 use self::terms::LAST_TERM;
 use crate::description::{Description, Standing};
 use crate::traits::{GroupWrite, Room, StoredGroup};
@@ -108,22 +110,12 @@ pub struct Group {
     /// Ticks until the group is told of it again.
     format_wait: u32,
     limits: Arc<Limits>,
-    membership: Membership,
+    membership: Arc<Membership>,
     /// As the membership says.
-    configuration: Configuration,
+    configuration: Arc<Configuration>,
     /// Up to where changes of the configuration are in force, or have had no effect.
     judged: Index,
-    /// It waits for the group's state, and has no say until it has it.
-    is_joining: bool,
-    /// How far the group was when a leader spoke to it while it was joining; `None`: none did.
-    told: Option<Index>,
-    /// The term in which this life of the replica began.
-    begun_in: Term,
-    /// What it promised may be forgotten: it is silent, and joining, until the group goes on without it.
-    lost: Option<Lost>,
-    /// What this node wants of its membership.
-    pursuit: Option<Pursuit>,
-    farewell: Farewell,
+    life: Life,
     hard_state: HardState,
     /// As last written.
     written: HardState,
@@ -186,16 +178,21 @@ impl Group {
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
         let is_lost = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
-        let lost = is_lost.then(|| Lost::new(rng.random()));
-        let is_joining = standing == Standing::Joining || lost.is_some();
-        if is_joining {
-            log.await_state();
+        let life = if is_lost {
+            Life::given_up(Lost::new(rng.random()))
+        } else if standing == Standing::Joining {
+            Life::joining(hard_state.term)
         } else {
+            Life::default()
+        };
+        if life.is_member() {
             // A membership becomes durable when its entry is committed; the commit index may not be. Else: 1. a
             // leader without others adds a peer that has no state yet, and crashes; 2. it takes the entry for
             // uncommitted, and the peer has to hold it; 3. the peer needs a snapshot in which it is a member,
             // and none can be made before the entry is committed: the group is stuck.
             log.commit_to(membership.index.min(log.last()));
+        } else {
+            log.await_state();
         }
         let mut group = Self {
             id: stored.group,
@@ -204,15 +201,10 @@ impl Group {
             format: own.format,
             format_wait: 0,
             limits: Arc::clone(&limits),
-            configuration: membership.configuration(),
+            configuration: Arc::new(membership.configuration()),
             judged: membership.index,
-            membership,
-            is_joining,
-            told: None,
-            begun_in: hard_state.term,
-            lost,
-            pursuit: None,
-            farewell: Farewell::default(),
+            membership: Arc::new(membership),
+            life,
             hard_state: HardState {
                 commit: log.commit(),
                 ..hard_state
@@ -266,7 +258,7 @@ impl Group {
         self.wake_for(&input);
         match input {
             Input::Tick => self.on_tick(),
-            Input::Time(now) => self.now = now.max(self.now),
+            Input::Time(now) => self.set_time(now),
             Input::Message(envelope) => self.on_message(envelope),
             Input::Propose { request, payload } => self.on_propose(request, payload),
             Input::ProposeConfChange { request, change } => {
@@ -277,14 +269,11 @@ impl Group {
             Input::ConfChange(index, change) => self.on_conf_change(index, &change),
             Input::Applied(index) => self.on_applied(index),
             Input::Compact(index) => self.on_compact(index),
-            Input::Campaign => self.campaign(),
             Input::Wish(wish) => self.on_wish(wish),
             Input::TransferLeadership(to) => self.on_transfer(to),
             Input::WantLeadership => self.want_leadership(),
             Input::Import(snapshot) => self.on_import(snapshot),
             Input::Recover(survivors) => self.on_recover(survivors),
-            Input::ForgetLeader => self.on_forget_leader(),
-            Input::Unreachable(node) => self.on_unreachable(node),
             Input::Unsent(node, prev) => self.on_unsent(node, prev),
             Input::SnapshotSent(node, outcome) => self.on_snapshot_sent(node, outcome),
             Input::SnapshotLost(index) => self.log.on_snapshot_lost(index),
@@ -295,6 +284,11 @@ impl Group {
         }
         assert!(term <= self.hard_state.term, "term went back"); // Raft §5.1
         assert!(commit <= self.log.commit(), "commit index went back"); // Raft §5.3
+    }
+
+    /// The same as [`Input::Time`].
+    pub(crate) fn set_time(&mut self, now: Moment) {
+        self.now = now.max(self.now);
     }
 
     /// Whether the node's log takes new entries from now on.
@@ -335,32 +329,6 @@ impl Group {
         self.effects
             .take()
             .map_or_else(Effects::default, |all| *all)
-    }
-
-    /// Whether [`Group::take_effects`] would ask for something, [`Group::send_appends`] having been
-    /// called.
-    pub fn has_effects(&self) -> bool {
-        let state = HardState {
-            commit: self.written.commit,
-            ..self.hard_state
-        };
-        let is_own_vote_due = match &self.role {
-            Role::PreCandidate(candidate) | Role::Candidate(candidate) => {
-                !candidate.is_own_vote_queued
-            }
-            Role::Follower | Role::Leader(_) => false,
-        };
-        is_own_vote_due
-            || (self.effects.as_ref()).is_some_and(|all| !all.is_empty())
-            || state != self.written
-            || self.log.has_unwritten()
-            || self.log.has_committed(self.limits.apply_bytes)
-    }
-
-    /// What became of proposals in the last steps, ahead of the other effects.
-    pub fn take_outcomes(&mut self) -> Vec<ProposalOutcome> {
-        let effects = self.effects.as_mut();
-        effects.map_or_else(Vec::new, |all| std::mem::take(&mut all.proposals))
     }
 
     /// Term, vote and commit index, durable or not.
@@ -425,11 +393,6 @@ impl Group {
         peers.into_iter().flatten().map(|(&id, peer)| (id, peer))
     }
 
-    /// Sets the election timeout in use, until it is drawn anew. For scenarios.
-    pub fn set_election_timeout(&mut self, ticks: u32) {
-        self.election_timeout = ticks;
-    }
-
     fn on_tick(&mut self) {
         for write in &mut self.pending {
             write.age += 1;
@@ -486,24 +449,6 @@ impl Group {
     /// Compacts no further than what is applied.
     fn on_compact(&mut self, index: Index) {
         self.log.compact(index.min(self.log.applied()));
-    }
-
-    /// Makes this replica vote again, and propose to nobody, until it hears of a leader. Not with
-    /// leases, which count on its patience.
-    fn on_forget_leader(&mut self) {
-        let keeps = matches!(self.role, Role::Leader(_)) || self.limits.reads != ReadMode::Index;
-        if self.leader.is_some() && !keeps {
-            self.set_leader(None);
-        }
-    }
-
-    fn on_unreachable(&mut self, node: NodeId) {
-        if let Role::Leader(leader) = &mut self.role
-            && let Some(peer) = leader.peers.get_mut(&node)
-        {
-            peer.on_unreachable();
-            leader.want_entries(&self.configuration.witnesses);
-        }
     }
 
     fn on_unsent(&mut self, node: NodeId, prev: Index) {

@@ -377,6 +377,11 @@ impl Progress {
         self.paused = true;
     }
 
+    /// Gives back the room of an empty window.
+    pub(super) fn shrink_queues(&mut self) {
+        self.inflight.shrink_to_fit();
+    }
+
     fn become_probe(&mut self) {
         self.next = match self.state {
             ProgressState::Snapshot(index) => self.matched.max(index).next(),

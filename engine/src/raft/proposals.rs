@@ -192,8 +192,8 @@ impl Group {
             tracing::warn!(group = %self.id, count, "an answer to more proposals than are ever sent");
             return;
         }
-        if let (true, Ok(index)) = (self.is_joining, outcome) {
-            self.told = self.told.max(Some(index)); // the next request counts up to there
+        if let Ok(index) = outcome {
+            self.life.on_told(index); // the next request counts up to there
         }
         for i in 0..u64::from(count) {
             let Some(request) = first_request.checked_add(i) else {
@@ -272,6 +272,7 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return None;
         };
+        #[cfg(feature = "scenarios")]
         if self.limits.unchecked_conf_changes {
             return None;
         }

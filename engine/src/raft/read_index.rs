@@ -20,7 +20,9 @@
 //!
 //! [`Input::Time`]: super::effects::Input::Time
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+
+use litemap::LiteMap;
 
 use super::effects::{ReadOutcome, Refusal};
 use super::message::Message;
@@ -60,7 +62,7 @@ pub struct ReadRounds {
     /// When the last rounds were sent.
     sent_at: VecDeque<(u64, Moment)>,
     /// The newest round that each peer echoed.
-    echoed: BTreeMap<NodeId, u64>,
+    echoed: LiteMap<NodeId, u64>,
     open: Option<OpenRound>,
     waiting: Vec<Reader>,
 }
@@ -79,15 +81,19 @@ impl ReadRounds {
         self.waiting.push(reader);
     }
 
-    /// The number of the heartbeats sent now; forgets rounds older than `keep_ticks`.
-    pub fn next_round(&mut self, now: Moment, keep_ticks: u32) -> u64 {
+    /// The number of the heartbeats sent now.
+    pub fn next_round(&mut self) -> u64 {
         self.sent += 1;
+        self.sent
+    }
+
+    /// Notes for a lease when the last round was sent; forgets rounds older than `keep_ticks`.
+    pub fn note_time(&mut self, now: Moment, keep_ticks: u32) {
         let is_old = |sent: &(u64, Moment)| sent.1.after(keep_ticks) <= now;
         while self.sent_at.front().is_some_and(is_old) {
             self.sent_at.pop_front();
         }
         self.sent_at.push_back((self.sent, now));
-        self.sent
     }
 
     /// Waits for the next round if reads wait and none is waited for. `commit` is the leader's

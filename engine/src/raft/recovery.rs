@@ -116,7 +116,7 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        if self.is_joining || self.is_stateless() || self.is_amnesiac() {
+        if self.is_joining() || self.is_stateless() || self.is_amnesiac() {
             return Err(RecoveryRefusal::NoState);
         }
         let next = self.pending_configuration();

@@ -70,24 +70,26 @@ impl Group {
     /// All others who are members by what is known here, or by what was told.
     pub(super) fn known_others(&self) -> BTreeSet<NodeId> {
         let mut all = self.configuration.all();
-        all.extend(self.farewell.newest.configuration().all());
-        all.extend(self.lost.iter().flat_map(|lost| &lost.others));
+        if let Some(farewell) = self.life.farewell() {
+            all.extend(farewell.newest.configuration().all());
+        }
+        all.extend(self.life.lost().into_iter().flat_map(|lost| &lost.others));
         all.remove(&self.node);
         all
     }
 
     /// Whether this replica is no member by its own word.
     fn is_stranger(&self) -> bool {
-        self.is_joining || !self.configuration.contains(self.node)
+        self.is_joining() || !self.configuration.contains(self.node)
     }
 
     /// Tells who asks that it is no member, if that is so; once what says so is durable here.
     pub(super) fn on_am_i_member(&mut self, from: NodeId) {
-        if self.is_joining || self.configuration.contains(from) {
+        if self.is_joining() || self.configuration.contains(from) {
             return;
         }
         let removed = Message::Removed {
-            membership: Box::new(self.membership.clone()),
+            membership: Box::new(self.membership().clone()),
             applied: self.log.applied(),
         };
         self.promise(from, removed);
@@ -104,37 +106,41 @@ impl Group {
         let is_group = !configuration.voters.is_empty() && membership.index <= applied;
         let is_without_us = is_group && !configuration.contains(self.node);
         let comes_back = self.wants_to_join() && !self.is_lost();
-        let is_old = is_old || (self.is_joining && Some(applied) < self.told); // it may not know that we have come
+        let is_old = is_old || (self.is_joining() && Some(applied) < self.life.told()); // it may not know that we have come
         if is_old || !is_without_us || comes_back || self.may_have_forgotten(applied) {
             return;
         }
         let is_readable = self.log.unreadable() <= self.log.applied();
-        self.farewell.needs_kinds = is_readable && self.log.has_unknown_kinds();
+        let needs_kinds = is_readable && self.log.has_unknown_kinds();
+        self.life.farewell_mut().needs_kinds = needs_kinds;
         let last_change = if is_readable {
             self.log.last_conf_change()
         } else {
             self.log.last() // any entry may be one
         };
-        if self.farewell.needs_kinds || last_change > applied {
+        if needs_kinds || last_change > applied {
             return; // it asks again
         }
         let addresses = membership.addresses();
         let addresses = addresses.map(|(id, address)| (id, address.clone()));
         self.effects().learned.extend(addresses);
-        if self.farewell.told.is_empty() || membership.index > self.farewell.newest.index {
-            self.farewell = Farewell {
+        let farewell = self.life.farewell_mut();
+        if farewell.told.is_empty() || membership.index > farewell.newest.index {
+            *farewell = Farewell {
                 newest: membership,
                 told: BTreeSet::from([from]),
                 needs_kinds: false,
             };
-        } else if membership.index == self.farewell.newest.index {
-            self.farewell.told.insert(from);
+        } else if membership.index == farewell.newest.index {
+            farewell.told.insert(from);
         }
         self.maybe_go();
     }
 
     fn maybe_go(&mut self) {
-        let Farewell { newest, told, .. } = &self.farewell;
+        let Some(Farewell { newest, told, .. }) = self.life.farewell() else {
+            return;
+        };
         let configuration = newest.configuration();
         let is_told = |id| told.contains(&id).then_some(true);
         if joint_vote(configuration.halves(), is_told) != VoteResult::Won {

@@ -49,9 +49,18 @@ impl Group {
         self.rest -= passed;
         if let Role::Leader(leader) = &mut self.role {
             leader.ticks += u64::from(passed);
-            for peer in leader.peers.values_mut() {
+            for (_, peer) in &mut leader.peers {
                 peer.on_rested(passed);
             }
+        }
+    }
+
+    /// Gives back the room of empty queues: a resting replica needs none.
+    pub(crate) fn shrink_queues(&mut self) {
+        self.pending.shrink_to_fit();
+        self.log.shrink_queues();
+        if let Role::Leader(leader) = &mut self.role {
+            leader.shrink_queues();
         }
     }
 
@@ -59,7 +68,7 @@ impl Group {
     fn has_own_business(&self) -> bool {
         !self.pending.is_empty()
             || self.age < self.limits.election_ticks
-            || self.pursuit.is_some()
+            || self.life.pursuit().is_some()
             || self.has_news_of_format()
             || self.log.applying() < self.log.commit()
     }
@@ -82,13 +91,17 @@ impl Group {
             }
             _ => false,
         };
-        if is_quiet {
-            return;
+        if !is_quiet {
+            let leader = self.leader.filter(|&leader| !is_from(leader, input));
+            self.wake(leader);
         }
+    }
+
+    /// Ends a rest, and that of a leader that does not know the cause.
+    pub(super) fn wake(&mut self, unaware: Option<NodeId>) {
         self.calm = 0;
         if std::mem::take(&mut self.rest) > 0
-            && let Some(leader) = self.leader.filter(|&leader| leader != self.node)
-            && !is_from(leader, input)
+            && let Some(leader) = unaware.filter(|&leader| leader != self.node)
         {
             self.send(leader, Message::AmIMember); // a member gets no answer, but for a heartbeat
         }
@@ -112,7 +125,7 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
-        for peer in leader.peers.values_mut() {
+        for (_, peer) in &mut leader.peers {
             peer.recent_active = false; // asked anew after the rest
         }
         let peers = leader.peers.iter().filter(|(_, peer)| !peer.is_cut_off());

@@ -84,7 +84,7 @@ impl Group {
     pub(super) fn may_stand_in(&self) -> bool {
         self.silence >= STAND_IN * self.limits.election_ticks
             && self.is_stateless()
-            && !self.is_joining
+            && !self.is_joining()
             && self.configuration.may_lead(self.node)
             && self.log.applying() >= self.log.unreadable()
     }

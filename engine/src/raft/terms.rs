@@ -3,7 +3,7 @@
 
 use super::Group;
 use super::effects::{ReadOutcome, Refusal};
-use super::message::{Envelope, Message};
+use super::message::{Envelope, Message, Scope};
 use super::read_index::ReadMode;
 use crate::types::{Index, NodeId, Term};
 
@@ -37,6 +37,22 @@ impl Group {
             message,
             ..
         } = envelope;
+        if message.scope() == Scope::AnyTerm || self.check_term(from, term, &message) {
+            self.dispatch(from, term, message);
+        }
+    }
+
+    /// The rules that all servers follow (Raft Figure 2): newer terms rule, older ones are told so. Returns whether
+    /// the message is of this replica's term now, and still to be handled.
+    fn check_term(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
+        if term < self.hard_state.term {
+            self.on_old_term(from, message);
+            return false;
+        }
+        term == self.hard_state.term || self.enter_newer_term(from, term, message)
+    }
+
+    fn dispatch(&mut self, from: NodeId, term: Term, message: Message) {
         match message {
             Message::Propose {
                 first_request,
@@ -68,30 +84,6 @@ impl Group {
             } => self.on_removed(from, *membership, applied),
             Message::Join(request) => self.on_join(from, *request),
             Message::JoinRefused(reason) => self.on_join_refused(reason),
-            Message::PreVote(_)
-            | Message::PreVoteResponse { .. }
-            | Message::RequestVote(_)
-            | Message::RequestVoteResponse { .. }
-            | Message::AppendEntries { .. }
-            | Message::AppendEntriesResponse(_)
-            | Message::Heartbeat { .. }
-            | Message::HeartbeatResponse { .. }
-            | Message::Rest { .. }
-            | Message::InstallSnapshot { .. }
-            | Message::TimeoutNow => self.on_term_message(from, term, message),
-        }
-    }
-
-    /// The rules that all servers follow (Raft Figure 2): newer terms rule, older ones are told so.
-    fn on_term_message(&mut self, from: NodeId, term: Term, message: Message) {
-        if term > self.hard_state.term && !self.enter_newer_term(from, term, &message) {
-            return;
-        }
-        if term < self.hard_state.term {
-            self.on_old_term(from, &message);
-            return;
-        }
-        match message {
             Message::PreVote(request) => self.on_pre_vote(from, term, request),
             Message::RequestVote(request) => self.on_request_vote(from, request),
             Message::PreVoteResponse { granted } => self.on_pre_vote_response(from, granted),
@@ -118,19 +110,6 @@ impl Group {
                 self.on_heartbeat_response(from, read_round);
             }
             Message::TimeoutNow => self.on_timeout_now(),
-            Message::Propose { .. }
-            | Message::ProposeResponse { .. }
-            | Message::ProposeConfChange { .. }
-            | Message::TransferLeadership { .. }
-            | Message::WantLeadership
-            | Message::AmIMember
-            | Message::Removed { .. }
-            | Message::Join(_)
-            | Message::JoinRefused(_)
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. } => {
-                unreachable!("forwarded requests belong to no term")
-            }
         }
     }
 
@@ -150,27 +129,7 @@ impl Group {
                 self.on_pre_vote_response_ahead(from, term);
                 false
             }
-            Message::AppendEntries { .. }
-            | Message::Heartbeat { .. }
-            | Message::Rest { .. }
-            | Message::InstallSnapshot { .. } => self.follow_term(term, Some(from)),
-            Message::PreVoteResponse { granted: false }
-            | Message::RequestVote(_)
-            | Message::RequestVoteResponse { .. }
-            | Message::AppendEntriesResponse(_)
-            | Message::HeartbeatResponse { .. }
-            | Message::TimeoutNow
-            | Message::Propose { .. }
-            | Message::ProposeResponse { .. }
-            | Message::ProposeConfChange { .. }
-            | Message::TransferLeadership { .. }
-            | Message::WantLeadership
-            | Message::AmIMember
-            | Message::Removed { .. }
-            | Message::Join(_)
-            | Message::JoinRefused(_)
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. } => self.follow_term(term, None),
+            _ => self.follow_term(term, (message.scope() == Scope::Leader).then_some(from)),
         }
     }
 
@@ -208,23 +167,7 @@ impl Group {
                 };
                 self.send(from, response);
             }
-            Message::PreVoteResponse { .. }
-            | Message::RequestVoteResponse { .. }
-            | Message::AppendEntriesResponse(_)
-            | Message::HeartbeatResponse { .. }
-            | Message::TimeoutNow
-            | Message::InstallSnapshot { .. }
-            | Message::Propose { .. }
-            | Message::ProposeResponse { .. }
-            | Message::ProposeConfChange { .. }
-            | Message::TransferLeadership { .. }
-            | Message::WantLeadership
-            | Message::AmIMember
-            | Message::Removed { .. }
-            | Message::Join(_)
-            | Message::JoinRefused(_)
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. } => {}
+            _ => {} // the sender waits for no answer
         }
     }
 

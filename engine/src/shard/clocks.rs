@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use rustc_hash::FxHashSet;
+
 use super::Shard;
+use super::changing::Changing;
 use super::replica::Replica;
 use super::turn::Turn;
 use crate::raft::effects::Input;
@@ -12,15 +15,28 @@ use crate::types::GroupId;
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
     /// Groups that are told of each tick.
-    awake: BTreeSet<GroupId>,
-    /// When the rests of the others are over.
+    awake: FxHashSet<GroupId>,
+    /// The timers of the others. A timer outlives a rest that ends early, and serves the next one.
     rests: BTreeSet<(u64, GroupId)>,
+}
+
+/// What the shard's clocks know of one replica.
+#[derive(Debug, Default)]
+pub(super) struct Clock {
+    /// The replica is among those that are told of each tick.
+    is_awake: bool,
+    /// The tick in which its rest is over; 0: it does not rest.
+    rests_until: u64,
+    /// The tick of its timer; 0: it has none.
+    timer: u64,
 }
 
 impl Clocks {
     /// Those that are told of each tick. With nobody else anybody waits for anything.
     pub(super) fn awake(&self) -> Vec<GroupId> {
-        self.awake.iter().copied().collect()
+        let mut awake: Vec<GroupId> = self.awake.iter().copied().collect();
+        awake.sort_unstable();
+        awake
     }
 
     /// The group is here from now on, and awake.
@@ -44,46 +60,69 @@ impl<P, R> Replica<P, R> {
     /// Whether somebody waits here for something that takes time, or may never come.
     fn is_awaited(&self) -> bool {
         !(self.proposals.is_empty()
-            && self.reads.is_empty()
+            && self.question.is_none()
             && self.unserved.is_empty()
-            && self.arrived.is_empty()
-            && self.changes.is_empty()
-            && self.placed_changes.is_empty()
-            && self.joiners.is_empty()
-            && self.leavers.is_empty())
+            && self.arrived.is_empty())
+            || self.is_changing(Changing::is_awaited)
     }
 
     /// The core learns how much of its rest is over at this tick, before anything else happens to it.
     pub(super) fn catch_up(&mut self, tick: u64) {
-        if self.rests_until > 0 {
-            let left = self.rests_until.saturating_sub(tick);
+        if self.clock.rests_until > 0 {
+            let left = self.clock.rests_until.saturating_sub(tick);
             (self.raft).go_on_resting(u32::try_from(left).unwrap_or(u32::MAX));
         }
     }
 
     /// It is told of ticks again, from this one on.
-    fn wake(&mut self, tick: u64) {
-        self.catch_up(tick);
-        self.rests_until = 0;
+    fn wake(&mut self, turn: &mut Turn<P, R>) {
+        self.catch_up(turn.ticks);
+        self.clock.rests_until = 0;
+        self.clock.is_awake = true;
+        turn.clocks.awake.insert(self.group);
     }
 
     /// The replica was asked what it wants: from now on it is told of ticks, or not.
     pub(super) fn set_clock(&mut self, turn: &mut Turn<P, R>) {
-        let (clocks, group) = (&mut turn.clocks, self.group);
         let rest = self.raft.rest();
         if rest == 0 || self.is_awaited() {
-            if clocks.awake.insert(group) {
-                clocks.rests.remove(&(self.rests_until, group));
-                self.wake(turn.ticks);
+            if !self.clock.is_awake {
+                self.wake(turn);
             }
-        } else if clocks.awake.remove(&group) {
-            self.rests_until = turn.ticks + u64::from(rest);
-            clocks.rests.insert((self.rests_until, group));
+        } else if self.clock.rests_until == 0 {
+            turn.clocks.forget(self.group);
+            self.clock.is_awake = false;
+            self.clock.rests_until = turn.ticks + u64::from(rest);
+            self.set_timer(turn);
+            self.proposals.shrink_to_fit();
+            self.unserved.shrink_to_fit();
+            self.raft.shrink_queues();
+        }
+    }
+
+    /// The replica's timer goes off at the end of its rest, or earlier.
+    fn set_timer(&mut self, turn: &mut Turn<P, R>) {
+        let Clock {
+            rests_until, timer, ..
+        } = self.clock;
+        if timer == 0 || timer > rests_until {
+            turn.clocks.rests.remove(&(timer, self.group));
+            turn.clocks.rests.insert((rests_until, self.group));
+            self.clock.timer = rests_until;
+        }
+    }
+
+    fn on_timer(&mut self, turn: &mut Turn<P, R>) {
+        self.clock.timer = 0;
+        if self.clock.rests_until > turn.ticks {
+            self.set_timer(turn);
+        } else {
+            self.wake(turn);
         }
     }
 
     fn on_tick(&mut self, turn: &mut Turn<P, R>) {
-        self.raft.step(Input::Time(turn.now));
+        self.raft.set_time(turn.now);
         self.raft.step(Input::Tick);
         if self.has_old_question(turn.ticks) {
             self.ask_again();
@@ -98,10 +137,8 @@ impl<P, R> Shard<P, R> {
         turn.ticks += 1;
         for (until, group) in turn.clocks.take_rested(turn.ticks) {
             let replica = groups.get_mut(&group);
-            if let Some(replica) = replica.filter(|replica| replica.rests_until == until)
-                && turn.clocks.awake.insert(group)
-            {
-                replica.wake(until);
+            if let Some(replica) = replica.filter(|replica| replica.clock.timer == until) {
+                replica.on_timer(turn);
             }
         }
         for group in turn.clocks.awake() {
@@ -112,6 +149,9 @@ impl<P, R> Shard<P, R> {
                 }
             }
         }
+        // A walk over the set takes as long as its capacity is.
+        let awake = &mut turn.clocks.awake;
+        awake.shrink_to(4 * awake.len());
         self.ask_for_leads();
         let turn = &self.turn;
         let is_due = turn

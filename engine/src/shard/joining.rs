@@ -30,7 +30,7 @@ impl<P, R> Replica<P, R> {
     /// What is left to do for this replica when it is gone.
     pub(super) fn take_rejoin(&mut self) -> Option<Rejoin> {
         let place = self.raft.wished_place().filter(|_| self.raft.is_lost())?;
-        let joiners = std::mem::take(&mut self.joiners);
+        let joiners = std::mem::take(&mut self.changing().joiners);
         Some(Rejoin { place, joiners })
     }
 
@@ -68,7 +68,7 @@ impl<P, R> Replica<P, R> {
             turn.answer(Answer::Leave(reply, Err(error)));
             return;
         }
-        self.leavers.push(reply);
+        self.changing().leavers.push(reply);
         if self.may_just_go() {
             self.go(turn);
         } else {
@@ -79,8 +79,8 @@ impl<P, R> Replica<P, R> {
     /// Nobody waits any more for this node's joining or leaving. A replica that no leader has spoken to
     /// yet goes; one that is a member already goes on catching up.
     pub(super) fn on_give_up(&mut self, turn: &mut Turn<P, R>) {
-        self.joiners.clear();
-        self.leavers.clear();
+        self.changing().joiners.clear();
+        self.changing().leavers.clear();
         let is_forlorn = self.may_just_go();
         self.step(turn, Input::Wish(self.wish_of_lost()));
         if is_forlorn {
@@ -98,10 +98,10 @@ impl<P, R> Replica<P, R> {
     /// Tells those who wait for this node to have its place.
     pub(super) fn answer_joiners(&mut self, turn: &mut Turn<P, R>, refused: Option<JoinRefusal>) {
         if let Some(reason) = refused {
-            let refused = self.joiners.drain(..);
+            let refused = self.changing().joiners.drain(..);
             let refused = refused.map(|(_, reply)| Answer::Join(reply, Err(reason.into())));
             turn.out.answers.extend(refused);
-            if self.leavers.is_empty() {
+            if self.changing().leavers.is_empty() {
                 self.on_give_up(turn);
             } else {
                 self.step(turn, Input::Wish(Some(Wish::Leave)));
@@ -109,7 +109,10 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let raft = &self.raft;
-        let joined = (self.joiners).extract_if(.., |(place, _)| raft.has_place(place));
+        let Some(changing) = &mut self.changing else {
+            return;
+        };
+        let joined = (changing.joiners).extract_if(.., |(place, _)| raft.has_place(place));
         let joined = joined.map(|(_, reply)| Answer::Join(reply, Ok(())));
         turn.out.answers.extend(joined);
     }
@@ -135,7 +138,7 @@ impl<P, R> Shard<P, R> {
         }
         self.with(group, |replica, turn| {
             replica.raft.hear_of(named);
-            replica.joiners.push((member.clone(), reply));
+            replica.changing().joiners.push((member.clone(), reply));
             replica.step(turn, Input::Wish(Some(Wish::Join(member))));
         });
     }
@@ -189,7 +192,7 @@ impl<P, R> Shard<P, R> {
         told.members.insert(self.turn.config.node, place.clone());
         self.create_joining(group, told, place.role);
         self.with(group, |replica, turn| {
-            replica.joiners = joiners;
+            replica.changing().joiners = joiners;
             replica.step(turn, Input::Wish(Some(Wish::Join(place))));
         });
     }

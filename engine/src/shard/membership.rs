@@ -8,6 +8,7 @@
 //! Were they applied earlier, a crash could leave a machine that has applied the change beside a
 //! description without it, and the change would be lost: nobody applies it again.
 
+use super::changing::Changing;
 use super::replica::Replica;
 use super::turn::Turn;
 use super::{Answer, ApplyTask, MembershipReply, Shard};
@@ -80,7 +81,7 @@ impl<P, R> Replica<P, R> {
         reply: MembershipReply,
     ) {
         let request = turn.number_request();
-        self.changes.insert(request, (turn.ticks, reply));
+        self.changing().changes.insert(request, (turn.ticks, reply));
         let change = Box::new(change);
         self.step(turn, Input::ProposeConfChange { request, change });
     }
@@ -92,11 +93,11 @@ impl<P, R> Replica<P, R> {
         };
         self.handed_out = end;
         if blocks.iter().any(Block::has_conf_change) {
-            self.due.extend(changes(&blocks));
+            self.changing().due.extend(changes(&blocks));
             turn.changing.insert(self.group); // also with none that decodes: what is held has to go on
-            self.held.get_or_insert_default();
+            self.changing().held.get_or_insert_default();
             turn.out.wants_turn = true;
-        } else if !self.placed_changes.is_empty() {
+        } else if self.changing.is_some() {
             // An empty command in a change's place: the leader refused it.
             self.refuse_changes(turn, end);
         }
@@ -108,7 +109,11 @@ impl<P, R> Replica<P, R> {
         } else {
             ApplyTask::Apply(self.group, blocks)
         };
-        match &mut self.held {
+        match self
+            .changing
+            .as_mut()
+            .and_then(|changing| changing.held.as_mut())
+        {
             Some(held) => held.push(task),
             None => turn.out.apply.push(task),
         }
@@ -119,11 +124,11 @@ impl<P, R> Replica<P, R> {
     /// committed change that does not count; 3. nobody leads, and nobody sends it the state.
     pub(super) fn follow_without_state(&mut self, turn: &mut Turn<P, R>) {
         let cannot_apply = self.awaits_state() || self.raft.log().is_halted();
-        if !cannot_apply || !self.due.is_empty() || self.meta_writes > 0 {
+        if !cannot_apply || self.is_changing(Changing::is_reconfiguring) {
             return;
         }
-        self.due = self.raft.waiting_conf_changes();
-        if !self.due.is_empty() {
+        self.changing().due = self.raft.waiting_conf_changes();
+        if !self.changing().due.is_empty() {
             turn.changing.insert(self.group);
             turn.out.wants_turn = true;
         }
@@ -133,7 +138,7 @@ impl<P, R> Replica<P, R> {
     fn change_membership(&mut self, turn: &mut Turn<P, R>) {
         let before = self.raft.membership().index;
         let mut lacks_data = false;
-        for (index, change) in std::mem::take(&mut self.due) {
+        for (index, change) in std::mem::take(&mut self.changing().due) {
             let old = self.raft.membership().clone();
             self.tell(turn, Input::ConfChange(index, Box::new(change)));
             lacks_data |= self.follow_role();
@@ -145,7 +150,8 @@ impl<P, R> Replica<P, R> {
                     changed: changed_nodes(&old, membership),
                 });
                 let term = self.raft.log().term(index);
-                if let Some(placed) = self.placed_changes.get_mut(&index)
+                if let Some(changing) = &mut self.changing
+                    && let Some(placed) = changing.placed_changes.get_mut(&index)
                     && term == Some(placed.term)
                 {
                     placed.membership = Some(membership.clone());
@@ -163,20 +169,21 @@ impl<P, R> Replica<P, R> {
             self.begin_with_data(turn);
         }
         self.touch(turn);
-        self.tell_peers(turn);
+        self.on_membership(turn);
         self.maybe_want_lead(turn);
         self.refuse_changes(turn, end);
     }
 
     /// What the log says of this replica is to change with this turn.
     pub(super) fn describe(&mut self, turn: &mut Turn<P, R>) {
-        self.meta_writes += 1;
+        self.changing().meta_writes += 1;
         let description = self.description().encode();
         turn.descriptions.insert(self.group, description);
     }
 
     /// The membership is another: so may be where its members are reached.
-    pub(super) fn tell_peers(&self, turn: &mut Turn<P, R>) {
+    pub(super) fn on_membership(&mut self, turn: &mut Turn<P, R>) {
+        turn.memberships.share(&mut self.raft);
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
     }
@@ -192,7 +199,7 @@ impl<P, R> Replica<P, R> {
 
     /// Tells of changes that are in force and applied.
     pub(super) fn answer_changes(&mut self, turn: &mut Turn<P, R>, applied: Index) {
-        if self.placed_changes.is_empty() {
+        if self.changing.is_none() {
             return;
         }
         let in_force = |placed: &PlacedChange| placed.membership.is_some();
@@ -203,14 +210,14 @@ impl<P, R> Replica<P, R> {
 
     /// A description of this replica is durable.
     pub(super) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
-        self.meta_writes -= 1;
+        self.changing().meta_writes -= 1;
         self.release_applies(turn);
     }
 
     /// Step 3, once no change before the held entries is on its way.
     fn release_applies(&mut self, turn: &mut Turn<P, R>) {
-        if self.due.is_empty() && self.meta_writes == 0 {
-            let held = self.held.take().unwrap_or_default();
+        if !self.is_changing(Changing::is_reconfiguring) {
+            let held = self.changing().held.take().unwrap_or_default();
             turn.out.apply.extend(held);
             self.maybe_save(turn);
         }
@@ -224,7 +231,7 @@ impl<P, R> Replica<P, R> {
         mut placed: PlacedChange,
     ) -> Option<PlacedChange> {
         if index > self.handed_out {
-            return self.placed_changes.insert(index, placed);
+            return self.changing().placed_changes.insert(index, placed);
         }
         let membership = self.raft.membership();
         let is_applied = index <= self.raft.log().applied();
@@ -239,10 +246,13 @@ impl<P, R> Replica<P, R> {
         end: Index,
         due: impl Fn(&PlacedChange) -> bool,
     ) -> Vec<PlacedChange> {
-        let placed = self.placed_changes.range(..=end);
+        let Some(changing) = &mut self.changing else {
+            return Vec::new();
+        };
+        let placed = changing.placed_changes.range(..=end);
         let due: Vec<Index> = placed.filter(|(_, p)| due(p)).map(|(&at, _)| at).collect();
         let due = due.iter();
-        due.filter_map(|at| self.placed_changes.remove(at))
+        due.filter_map(|at| changing.placed_changes.remove(at))
             .collect()
     }
 }

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use super::clocks::Clock;
 use super::replica::Replica;
 use super::turn::Turn;
 use super::{ApplyTask, Shard, ShardInput};
@@ -93,7 +94,7 @@ impl<P, R> Replica<P, R> {
     /// The apply stage knows it again: those who came meanwhile wait there, and entries go there.
     fn attach(&mut self, turn: &mut Turn<P, R>, place: Place<P>) {
         turn.out.apply.push(ApplyTask::Attach(self.group, place));
-        for (index, term, waiter) in self.detached.take().into_iter().flatten() {
+        for (index, term, waiter) in self.changing().detached.take().into_iter().flatten() {
             let task = ApplyTask::Await(self.group, index, term, waiter);
             turn.out.apply.push(task);
         }
@@ -103,11 +104,14 @@ impl<P, R> Replica<P, R> {
     /// Its ticks are those of another shard from now on.
     fn count_anew(&mut self, before: u64, now: u64) {
         let anew = |tick: &mut u64| *tick = (*tick + now).saturating_sub(before);
-        self.proposals.values_mut().for_each(|(at, _)| anew(at));
-        self.changes.values_mut().for_each(|(at, _)| anew(at));
-        let placed = self.placed_changes.values_mut();
+        self.proposals.iter_mut().for_each(|p| anew(&mut p.asked));
+        self.changing()
+            .changes
+            .values_mut()
+            .for_each(|(at, _)| anew(at));
+        let placed = self.changing().placed_changes.values_mut();
         placed.for_each(|placed| anew(&mut placed.asked));
-        for question in self.reads.values_mut() {
+        if let Some(question) = &mut self.question {
             anew(&mut question.asked);
             question.readers.iter_mut().for_each(|(at, _)| anew(at));
         }
@@ -115,6 +119,7 @@ impl<P, R> Replica<P, R> {
         let unserved = self.unserved.iter_mut();
         unserved.for_each(|(_, (at, _))| anew(at));
         anew(self.snapshots.pause_end());
+        self.clock = Clock::default();
         self.work = Work::default();
         self.asks_at = 0;
     }
@@ -131,7 +136,7 @@ impl<P, R> Shard<P, R> {
             && !turn.leaving.contains_key(&group);
         let replica = groups.get_mut(&group).filter(|replica| replica.may_move());
         if let Some(replica) = replica.filter(|_| is_possible) {
-            replica.detached = Some(Vec::new());
+            replica.changing().detached = Some(Vec::new());
             turn.out.apply.push(ApplyTask::Detach(group));
             self.moving = Some(Moving {
                 group,

@@ -38,6 +38,10 @@ pub(super) struct Failures {
 }
 
 impl Failures {
+    pub(super) fn is_empty(&self) -> bool {
+        self.error.is_none() && self.last.is_none()
+    }
+
     /// What to try now that the state has failed at this entry.
     fn next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
         let remedy = match (error, self.last) {
@@ -56,7 +60,7 @@ impl Failures {
 impl<P, R> Replica<P, R> {
     /// Why this replica serves nothing, if it does not for a failure's sake.
     pub(super) fn failure(&self) -> Option<&GroupError> {
-        self.failures.error.as_ref()
+        self.changing.as_ref()?.failures.error.as_ref()
     }
 
     /// The newest state from which the log here can go on.
@@ -91,7 +95,7 @@ impl<P, R> Replica<P, R> {
         index: Index,
         error: GroupError,
     ) {
-        let remedy = self.failures.next_remedy(index, &error);
+        let remedy = self.changing().failures.next_remedy(index, &error);
         let input = match remedy {
             Remedy::Own => Input::StateLost(self.own_state()),
             Remedy::Peer => Input::StateLost(None),
@@ -104,8 +108,8 @@ impl<P, R> Replica<P, R> {
         };
         let group = self.group;
         tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {what}");
-        self.held = None;
-        self.due.clear();
+        self.changing().held = None;
+        self.changing().due.clear();
         self.step(turn, input);
         self.stop_serving(turn, error);
     }
@@ -113,7 +117,7 @@ impl<P, R> Replica<P, R> {
     /// A witness was removed and is a member with data now, before its replica was gone. Its log has nothing of what clients
     /// wrote: a peer has to send the state. Else it would serve, and perhaps lead, with what came since.
     pub(super) fn begin_with_data(&mut self, turn: &mut Turn<P, R>) {
-        self.held = None;
+        self.changing().held = None;
         self.raft.evict_entries(); // in memory nobody looks whether there is data
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
@@ -150,16 +154,16 @@ impl<P, R> Replica<P, R> {
         let refused = readers.map(|reader| (reader, Err(ReadError::Stateless(group))));
         turn.out.reads.extend(refused);
         self.is_ready = false;
-        self.failures.error = Some(error.clone());
+        self.changing().failures.error = Some(error.clone());
         turn.tell(GroupEvent::Halted { group, error });
     }
 
     /// A replica that stopped serving has its state again.
     pub(super) fn maybe_serve_again(&mut self, turn: &mut Turn<P, R>) {
-        if self.failures.error.is_none() || self.awaits_state() || self.raft.log().is_halted() {
+        if self.failure().is_none() || self.awaits_state() || self.raft.log().is_halted() {
             return;
         }
-        self.failures.error = None;
+        self.changing().failures.error = None;
         let group = self.group;
         tracing::info!(%group, "the replica has its state again");
         self.on_ready(turn);

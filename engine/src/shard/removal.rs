@@ -9,12 +9,12 @@
 //! rest.
 
 use super::joining::Rejoin;
-use super::membership::{PlacedChange, changed_nodes};
+use super::membership::changed_nodes;
 use super::replica::Replica;
 use super::turn::Turn;
 use super::{Answer, ApplyTask, BatchInFlight, LeaveReply, Shard};
 use crate::description::{Description, Standing};
-use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
+use crate::error::{JoinError, LeaveError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::membership::Membership;
 use crate::raft::message::{Envelope, Message};
@@ -71,19 +71,8 @@ impl<P, R> Replica<P, R> {
     /// Whoever waits for something of this replica waits in vain.
     fn refuse_all(mut self, turn: &mut Turn<P, R>) {
         let group = self.group;
-        let unknown = |reader| (reader, Err(ReadError::UnknownGroup(group)));
-        turn.out.reads.extend(self.take_readers().map(unknown));
-        let proposals = self.proposals.into_values();
-        let detached = self.detached.into_iter().flatten();
-        let waiters = proposals.map(|(_, waiter)| waiter);
-        let waiters = waiters.chain(detached.map(|(_, _, waiter)| waiter));
-        let unknown = waiters.map(|waiter| (waiter, ProposeError::Unknown));
-        turn.out.refused.extend(unknown);
-        let changes = self.changes.into_values();
-        let changes = changes.map(|(asked, reply)| PlacedChange::new(reply, asked, Term::ZERO));
-        let changes = changes.chain(self.placed_changes.into_values());
-        turn.out.answers.extend(changes.map(PlacedChange::answer));
-        for (_, reply) in self.joiners {
+        self.give_up_requests(turn, &ReadError::UnknownGroup(group));
+        for (_, reply) in self.changing().joiners.drain(..) {
             let removed = Err(JoinError::Removed(group));
             turn.answer(Answer::Join(reply, removed));
         }
@@ -154,7 +143,7 @@ impl<P, R> Shard<P, R> {
         replica.leave_budgets(&mut self.turn);
         replica.tell_removal(&mut self.turn, &membership);
         let works = replica.snapshots.works();
-        let leavers = std::mem::take(&mut replica.leavers);
+        let leavers = std::mem::take(&mut replica.changing().leavers);
         let rejoin = replica.take_rejoin();
         let hard_state = HardState {
             commit: Index::ZERO,

@@ -1,38 +1,24 @@
-//! A replica: one group on this node, from its first entry to what is left when it is gone.
-//!
-//! ```text
-//!            bootstrap, import                  the group goes on without it, and says so
-//!  nothing ─────────────────────▶ member ──────────────────────────────────────▶ ending ─▶ gone
-//!     │                           ▲  ▲ │ ▲ its state is here                       ▲         │
-//!     │ join            its state │  │ ▼ │ again                                   │         │ join
-//!     └────────────────────▶ joining │ without its state: serves nothing           │         ▼
-//!                              ▲     │                                             │      joining
-//!                              └─────┼──────────── lost: its promises are ─────────┘
-//!                                    │             forgotten, it is silent
-//!                                  the log's word at a start
-//! ```
-//! Each way has its file: `bootstrap.rs`, `joining.rs`, `refill.rs` (without its state), `removal.rs` (ending). What the core decides on them is in [`crate::raft::joining`], [`crate::raft::lost`] and
-//! `raft/removal.rs`. Of one that is gone the shard keeps its term and vote, if it has promised anything.
+//! A replica: one group on this node. [`crate::raft::life`] draws its whole life.
 //!
 //! All inputs but ticks come through [`Replica::step`]. At the end of the turn [`Replica::collect`] puts the replica's writes into the
 //! batch, and all else that it asks for into the [`Turn`].
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use super::cached::Kept;
+use super::changing::Changing;
+use super::clocks::Clock;
 use super::membership::PlacedChange;
 use super::moving::Work;
-use super::refill::Failures;
-use super::requests::{Question, Reader};
+use super::requests::{Proposal, Question, Reader};
 use super::snapshots::{ReplicaSource, Snapshots};
 use super::turn::Turn;
-use super::{Answer, ApplyTask, BatchInFlight, JoinReply, LeaveReply, MembershipReply, Writes};
+use super::{Answer, BatchInFlight, Writes};
 use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::Group;
-use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
-use crate::raft::membership::{DataMembers, Member};
+use crate::raft::membership::DataMembers;
 use crate::traits::LogError;
 use crate::types::{GroupId, Index, Term};
 
@@ -40,30 +26,17 @@ use crate::types::{GroupId, Index, Term};
 pub(super) struct Replica<P, R> {
     pub(super) group: GroupId,
     pub(super) raft: Group,
-    /// Proposals that the core or another node has, by number.
-    pub(super) proposals: BTreeMap<u64, (u64, P)>,
-    /// Reads that have no index yet, by number; a number stands for all reads of one turn.
-    pub(super) reads: BTreeMap<u64, Question<R>>,
+    /// Proposals that the core or another node has, by rising number.
+    pub(super) proposals: VecDeque<Proposal<P>>,
+    /// Reads that have no index yet.
+    pub(super) question: Option<Question<R>>,
     /// Reads that wait until their index is applied.
     pub(super) unserved: Vec<(Index, Reader<R>)>,
     /// Reads that the core is to be given with this turn.
     pub(super) arrived: Vec<Reader<R>>,
     /// Up to where committed entries went to the apply stage, or are held back.
     pub(super) handed_out: Index,
-    /// Configuration changes that the apply stage has come to, for the next turn.
-    pub(super) due: Vec<(Index, ConfChange)>,
-    /// What is to be applied once the membership before it is durable.
-    pub(super) held: Option<Vec<ApplyTask<P>>>,
-    /// Memberships on their way to the disk.
-    pub(super) meta_writes: u32,
-    /// Who wants to know what became of a change that the core or another node has, by number.
-    pub(super) changes: BTreeMap<u64, (u64, MembershipReply)>,
-    /// The same once its place in the log is known.
-    pub(super) placed_changes: BTreeMap<Index, PlacedChange>,
-    /// Who waits for this node to have a place in the group.
-    pub(super) joiners: Vec<(Member, JoinReply)>,
-    /// Who waits for this node to be out of it.
-    pub(super) leavers: Vec<LeaveReply>,
+    pub(super) changing: Option<Box<Changing<P>>>,
     pub(super) snapshots: Snapshots,
     /// Of its proposals, as counted last.
     pub(super) uncommitted_bytes: usize,
@@ -71,13 +44,9 @@ pub(super) struct Replica<P, R> {
     pub(super) applying_bytes: usize,
     /// What of its log is in memory.
     pub(super) kept: Kept,
-    pub(super) failures: Failures,
-    /// The tick in which its rest is over; 0: it is told of ticks.
-    pub(super) rests_until: u64,
+    pub(super) clock: Clock,
     /// It is among those that are asked at the end of the turn what they want.
     is_dirty: bool,
-    /// The apply stage knows nothing of the group at the moment ([`super::moving`]): who waits for the output of an entry.
-    pub(super) detached: Option<Vec<(Index, Term, P)>>,
     pub(super) work: Work,
     /// The tick in which it asks for its place as the leader ([`super::preferred`]); 0: it has it.
     pub(super) asks_at: u64,
@@ -93,26 +62,18 @@ impl<P, R> Replica<P, R> {
         Self {
             group,
             raft,
-            proposals: BTreeMap::new(),
-            reads: BTreeMap::new(),
+            proposals: VecDeque::new(),
+            question: None,
             unserved: Vec::new(),
             arrived: Vec::new(),
             handed_out: Index::ZERO,
-            due: Vec::new(),
-            held: None,
-            meta_writes: 0,
-            changes: BTreeMap::new(),
-            placed_changes: BTreeMap::new(),
-            joiners: Vec::new(),
-            leavers: Vec::new(),
+            changing: None,
             snapshots,
             uncommitted_bytes: 0,
             applying_bytes: 0,
             kept: Kept::default(),
-            failures: Failures::default(),
-            rests_until: 0,
+            clock: Clock::default(),
             is_dirty: false,
-            detached: None,
             work: Work::default(),
             asks_at: 0,
             is_witness: false,
@@ -145,7 +106,7 @@ impl<P, R> Replica<P, R> {
     /// The same where it is being asked what it wants.
     pub(super) fn tell(&mut self, turn: &Turn<P, R>, input: Input) {
         self.catch_up(turn.ticks);
-        self.raft.step(Input::Time(turn.now));
+        self.raft.set_time(turn.now);
         self.raft.set_room(turn.room);
         self.raft.step(input);
     }
@@ -196,6 +157,7 @@ impl<P, R> Replica<P, R> {
         batch.messages.append(&mut effects.send_when_durable);
         self.on_effects(turn, effects);
         self.follow_without_state(turn);
+        self.changing.take_if(|changing| changing.is_over());
         self.set_clock(turn);
     }
 
@@ -207,25 +169,31 @@ impl<P, R> Replica<P, R> {
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
     }
 
+    /// Proposals, reads and changes that wait here get no result from this replica.
+    pub(super) fn give_up_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
+        self.give_up_proposals(turn, u64::MAX);
+        let out = &mut turn.out;
+        let readers = self.take_readers();
+        out.reads
+            .extend(readers.map(|reader| (reader, Err(error.clone()))));
+        let changing = self.changing();
+        let detached = changing.detached.take().into_iter().flatten();
+        out.refused
+            .extend(detached.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
+        let changes = std::mem::take(&mut changing.changes).into_values();
+        let changes = changes.map(|(asked, reply)| PlacedChange::new(reply, asked, Term::ZERO));
+        let changes = changes.chain(std::mem::take(&mut changing.placed_changes).into_values());
+        out.answers.extend(changes.map(PlacedChange::answer));
+    }
+
     /// The node's log has failed: whoever waits here is told, and so are the others in the group.
     pub(super) fn fence(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
-        let out = &mut turn.out;
-        let proposals = std::mem::take(&mut self.proposals).into_values();
-        let detached = self.detached.take().into_iter().flatten();
-        let waiters = proposals.map(|(_, waiter)| waiter);
-        let waiters = waiters.chain(detached.map(|(_, _, waiter)| waiter));
-        let unknown = waiters.map(|waiter| (waiter, ProposeError::Unknown));
-        out.refused.extend(unknown);
-        let fenced = |reader| (reader, Err(ReadError::Fenced(error.clone())));
-        out.reads.extend(self.take_readers().map(fenced));
-        let changes = std::mem::take(&mut self.changes).into_values();
-        let changes = changes.map(|(asked, reply)| PlacedChange::new(reply, asked, Term::ZERO));
-        let changes = changes.chain(std::mem::take(&mut self.placed_changes).into_values());
-        out.answers.extend(changes.map(PlacedChange::answer));
+        self.give_up_requests(turn, &ReadError::Fenced(error.clone()));
+        let (out, changing) = (&mut turn.out, self.changing());
         let fenced = || error.clone();
-        let joiners = self.joiners.drain(..);
+        let joiners = changing.joiners.drain(..);
         let joiners = joiners.map(|(_, r)| Answer::Join(r, Err(JoinError::Fenced(fenced()))));
-        let leavers = self.leavers.drain(..);
+        let leavers = changing.leavers.drain(..);
         let leavers = leavers.map(|r| Answer::Leave(r, Err(LeaveError::Fenced(fenced()))));
         out.answers.extend(joiners.chain(leavers));
         out.send.extend(self.raft.last_call());
@@ -240,6 +208,7 @@ impl<P, R> Replica<P, R> {
         let uncommitted = self.raft.uncommitted_bytes();
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
+        let is_detached = self.is_changing(|changing| changing.detached.is_some());
         let mut source = ReplicaSource {
             group: self.group,
             rewrites: self.raft.log().rewrites(),
@@ -248,7 +217,7 @@ impl<P, R> Replica<P, R> {
             needs_data: !self.is_witness,
         };
         let has_room = turn.applying.has_room();
-        self.raft.set_may_apply(has_room && self.detached.is_none());
+        self.raft.set_may_apply(has_room && !is_detached);
         let effects = self.raft.take_effects(&mut source);
         let (at_apply, has_more) = self.raft.at_apply();
         let has_to_wait = has_more && !has_room;

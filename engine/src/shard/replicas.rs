@@ -2,7 +2,8 @@
 //! walk over thousands of groups that have nothing to do.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+
+use rustc_hash::FxHashMap;
 
 use super::replica::Replica;
 use crate::types::GroupId;
@@ -10,7 +11,7 @@ use crate::types::GroupId;
 /// All replicas of a shard, by group.
 pub(super) struct Replicas<P, R> {
     /// In boxes: the way to one replica leads past no others.
-    by_group: BTreeMap<GroupId, Box<Replica<P, R>>>,
+    by_group: FxHashMap<GroupId, Box<Replica<P, R>>>,
     /// How often a replica was looked at since the last turn ended.
     visits: Cell<u64>,
 }
@@ -18,7 +19,7 @@ pub(super) struct Replicas<P, R> {
 impl<P, R> Default for Replicas<P, R> {
     fn default() -> Self {
         Self {
-            by_group: BTreeMap::new(),
+            by_group: FxHashMap::default(),
             visits: Cell::new(0),
         }
     }
@@ -58,15 +59,24 @@ impl<P, R> Replicas<P, R> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (GroupId, &Replica<P, R>)> {
-        let all = self.by_group.iter();
+        let all = in_order(&self.by_group);
         all.map(|(&group, replica)| (group, &**replica))
             .inspect(|_| self.visit())
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (GroupId, &mut Replica<P, R>)> {
         let Self { by_group, visits } = self;
-        let all = by_group.iter_mut();
+        let all = in_order(by_group);
         all.map(|(&group, replica)| (group, &mut **replica))
             .inspect(|_| visits.set(visits.get() + 1))
     }
+}
+
+/// Sorts by group: no effect may depend on the order of a hash map.
+fn in_order<'a, T>(
+    all: impl IntoIterator<Item = (&'a GroupId, T)>,
+) -> impl Iterator<Item = (&'a GroupId, T)> {
+    let mut all: Vec<_> = all.into_iter().collect();
+    all.sort_unstable_by_key(|(group, _)| **group);
+    all.into_iter()
 }

@@ -19,8 +19,17 @@ const ASK_AGAIN_TICKS: u64 = 5;
 /// A client's read, and the tick in which it came.
 pub(super) type Reader<R> = (u64, R);
 
+/// A client's proposal that has no place in the log yet.
+pub(super) struct Proposal<P> {
+    request: u64,
+    /// The tick in which it came.
+    pub asked: u64,
+    waiter: P,
+}
+
 /// What the leader was asked for some reads.
 pub(super) struct Question<R> {
+    request: u64,
     /// In which tick.
     pub asked: u64,
     pub readers: Vec<Reader<R>>,
@@ -30,18 +39,18 @@ impl<P, R> Replica<P, R> {
     /// Whether another node has not answered a question for so long that it or the answer may be lost. Not
     /// while no leader is known: the next one is asked at once.
     pub(super) fn has_old_question(&self, tick: u64) -> bool {
-        let oldest = self.reads.first_key_value();
-        oldest.is_some_and(|(_, question)| tick >= question.asked + ASK_AGAIN_TICKS)
+        let question = self.question.as_ref();
+        question.is_some_and(|question| tick >= question.asked + ASK_AGAIN_TICKS)
             && self
                 .raft
                 .leader()
                 .is_some_and(|leader| leader != self.raft.node())
     }
 
-    /// All open questions become one, under a new number. A read may be asked for as often as one likes;
+    /// The open question is asked again, under a new number. A read may be asked for as often as one likes;
     /// an answer to an old number is not waited for any more.
     pub(super) fn ask_again(&mut self) {
-        let questions = std::mem::take(&mut self.reads).into_values();
+        let questions = self.question.take().into_iter();
         self.arrived
             .extend(questions.flat_map(|question| question.readers));
     }
@@ -60,24 +69,42 @@ impl<P, R> Replica<P, R> {
     /// The reads that came until this tick, and wait still.
     fn take_readers_until(&mut self, tick: u64) -> Vec<R> {
         let is_old = |reader: &mut Reader<R>| reader.0 <= tick;
-        let questions = self.reads.values_mut();
+        let questions = self.question.iter_mut();
         let mut old: Vec<Reader<R>> = questions
             .flat_map(|question| question.readers.extract_if(.., is_old))
             .collect();
-        self.reads
-            .retain(|_, question| !question.readers.is_empty());
+        self.question
+            .take_if(|question| question.readers.is_empty());
         let unserved = self.unserved.extract_if(.., |(_, reader)| is_old(reader));
         old.extend(unserved.map(|(_, reader)| reader));
         old.extend(self.arrived.extract_if(.., is_old));
         old.into_iter().map(|(_, reader)| reader).collect()
     }
 
+    /// Proposals that came until this tick may take effect or not: no answer will tell.
+    pub(super) fn give_up_proposals(&mut self, turn: &mut Turn<P, R>, tick: u64) {
+        let count = self.proposals.partition_point(|p| p.asked <= tick);
+        let old = self.proposals.drain(..count);
+        turn.out
+            .refused
+            .extend(old.map(|p| (p.waiter, ProposeError::Unknown)));
+    }
+
+    fn take_proposal(&mut self, request: u64) -> Option<P> {
+        let proposal = if self.proposals.front()?.request == request {
+            self.proposals.pop_front() // outcomes come in order, unless one is lost
+        } else {
+            let at = self.proposals.iter().position(|p| p.request == request);
+            self.proposals.remove(at?)
+        };
+        proposal.map(|proposal| proposal.waiter)
+    }
+
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, limit: u64) {
-        while let Some(entry) = (self.proposals.first_entry()).filter(|e| e.get().0 <= limit) {
-            let unknown = (entry.remove().1, ProposeError::Unknown);
-            turn.out.refused.push(unknown);
-        }
-        while let Some(entry) = (self.changes.first_entry()).filter(|e| e.get().0 <= limit) {
+        self.give_up_proposals(turn, limit);
+        while let Some(changing) = &mut self.changing
+            && let Some(entry) = (changing.changes.first_entry()).filter(|e| e.get().0 <= limit)
+        {
             let unknown = Err(ChangeMembershipError::Unknown);
             turn.answer(Answer::Membership(entry.remove().1, unknown));
         }
@@ -91,7 +118,7 @@ impl<P, R> Replica<P, R> {
 
     /// A leader is known, or another one: reads that wait for the one before are asked again.
     pub(super) fn ask_new_leader(&mut self, turn: &mut Turn<P, R>) {
-        if !self.reads.is_empty() {
+        if self.question.is_some() {
             self.ask_again();
             self.touch(turn);
             turn.out.wants_turn = true;
@@ -102,9 +129,7 @@ impl<P, R> Replica<P, R> {
     /// were forwarded to it as the leader may take effect or not; nobody will tell.
     pub(super) fn give_up_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
         if self.raft.leader() == Some(node) {
-            let unanswered = std::mem::take(&mut self.proposals).into_values();
-            let unknown = unanswered.map(|(_, waiter)| (waiter, ProposeError::Unknown));
-            turn.out.refused.extend(unknown);
+            self.give_up_proposals(turn, u64::MAX);
         }
     }
 
@@ -114,7 +139,11 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let request = turn.number_request();
-        self.proposals.insert(request, (turn.ticks, waiter));
+        self.proposals.push_back(Proposal {
+            request,
+            asked: turn.ticks,
+            waiter,
+        });
         self.step(turn, Input::Propose { request, payload });
     }
 
@@ -169,13 +198,17 @@ impl<P, R> Replica<P, R> {
 
     /// All reads of a group that come until the last question is answered are one question to the leader.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
-        if self.arrived.is_empty() || !self.reads.is_empty() {
+        if self.arrived.is_empty() || self.question.is_some() {
             return;
         }
         let request = turn.number_request();
         let readers = std::mem::take(&mut self.arrived);
         let asked = turn.ticks;
-        self.reads.insert(request, Question { asked, readers });
+        self.question = Some(Question {
+            request,
+            asked,
+            readers,
+        });
         self.tell(turn, Input::Read { request });
     }
 
@@ -195,23 +228,25 @@ impl<P, R> Replica<P, R> {
                 index,
                 term,
             } => {
-                if let Some((_, waiter)) = self.proposals.remove(&request) {
-                    if let Some(waiters) = &mut self.detached {
+                if let Some(waiter) = self.take_proposal(request) {
+                    if let Some(changing) = &mut self.changing
+                        && let Some(waiters) = &mut changing.detached
+                    {
                         waiters.push((index, term, waiter));
                         return;
                     }
                     let task = ApplyTask::Await(self.group, index, term, waiter);
                     turn.out.apply.push(task);
-                } else if let Some((asked, reply)) = self.changes.remove(&request) {
+                } else if let Some((asked, reply)) = self.changing().changes.remove(&request) {
                     let placed = PlacedChange::new(reply, asked, term);
                     let told = self.place_change(index, placed);
                     turn.out.answers.extend(told.map(PlacedChange::answer));
                 }
             }
             ProposalOutcome::Refused { request, reason } => {
-                if let Some((_, waiter)) = self.proposals.remove(&request) {
+                if let Some(waiter) = self.take_proposal(request) {
                     turn.out.refused.push((waiter, ProposeError::from(reason)));
-                } else if let Some((_, reply)) = self.changes.remove(&request) {
+                } else if let Some((_, reply)) = self.changing().changes.remove(&request) {
                     let refused = Err(ChangeMembershipError::NotAccepted(reason));
                     turn.answer(Answer::Membership(reply, refused));
                 }
@@ -225,7 +260,7 @@ impl<P, R> Replica<P, R> {
         request: u64,
         index: &Result<Index, ReadError>,
     ) {
-        let Some(Question { readers, .. }) = self.reads.remove(&request) else {
+        let Some(Question { readers, .. }) = self.question.take_if(|q| q.request == request) else {
             return; // it was asked again meanwhile
         };
         if !self.arrived.is_empty() {

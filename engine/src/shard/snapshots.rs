@@ -16,7 +16,7 @@ use super::replica::Replica;
 use super::turn::Turn;
 use super::{ApplyTask, BatchInFlight, Shard};
 use crate::block::Block;
-use crate::description::{Description, Standing};
+use crate::description::Description;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::effects::{Input, Snapshot, SnapshotOutcome, Source};
 use crate::raft::message::{Envelope, Message};
@@ -144,11 +144,7 @@ impl<P, R> Replica<P, R> {
     /// What the log is to say of this replica.
     pub(super) fn description(&self) -> Description {
         Description {
-            standing: if self.raft.is_joining() {
-                Standing::Joining
-            } else {
-                Standing::Member
-            },
+            standing: self.raft.standing(),
             is_witness: self.is_witness,
             membership: self.raft.membership().clone(),
         }
@@ -165,13 +161,13 @@ impl<P, R> Replica<P, R> {
     /// left when its state fails.
     fn has_heirs(&self) -> bool {
         let configuration = self.raft.configuration();
-        let mut others = configuration.all().into_iter();
-        others.any(|id| id != self.raft.node() && configuration.may_lead(id))
+        let mut others = configuration.halves().into_iter().flatten();
+        others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
     }
 
     /// Whether the core and the state machine agree on who belongs to the group.
     pub(super) fn has_settled_membership(&self) -> bool {
-        self.held.is_none() && self.due.is_empty() && self.meta_writes == 0
+        !self.is_changing(|changing| changing.held.is_some() || changing.is_reconfiguring())
     }
 
     /// Blocks go to the apply stage now: that may be enough for a snapshot.
@@ -410,7 +406,7 @@ impl<P, R> Replica<P, R> {
                 membership: membership.clone(),
                 changed: changed_nodes(&old, membership),
             });
-            self.tell_peers(turn);
+            self.on_membership(turn);
             self.maybe_want_lead(turn);
         }
     }
@@ -425,13 +421,16 @@ impl<P, R> Replica<P, R> {
         write: &mut GroupWrite,
     ) {
         self.follow_role();
-        self.held = None;
-        self.due.clear();
-        let later = self.placed_changes.split_off(&snapshot.index.next());
-        let covered = std::mem::replace(&mut self.placed_changes, later).into_values();
+        self.changing().held = None;
+        self.changing().due.clear();
+        let later = self
+            .changing()
+            .placed_changes
+            .split_off(&snapshot.index.next());
+        let covered = std::mem::replace(&mut self.changing().placed_changes, later).into_values();
         turn.out.answers.extend(covered.map(PlacedChange::answer));
         write.meta = Some(self.description().encode());
-        self.meta_writes += 1;
+        self.changing().meta_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
     }

@@ -15,7 +15,7 @@ use super::preferred::Wanted;
 use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Limits;
-use crate::raft::membership::Membership;
+use crate::raft::membership::{Membership, SharedMemberships};
 use crate::snapshot::Travelling;
 use crate::traits::{Log, LogError, PeerAddress, Room};
 use crate::types::{GroupId, Index, Moment, NodeId};
@@ -45,6 +45,7 @@ pub(super) struct Turn<P, R> {
     pub leaving: BTreeMap<GroupId, Membership>,
     /// Descriptions that changed in this turn.
     pub descriptions: BTreeMap<GroupId, Bytes>,
+    pub memberships: SharedMemberships,
     pub clocks: Clocks,
     /// Groups that another node leads in the place of this one.
     pub wanted: Wanted,
@@ -81,6 +82,7 @@ impl<P, R> Turn<P, R> {
             changing: BTreeSet::new(),
             leaving: BTreeMap::new(),
             descriptions: BTreeMap::new(),
+            memberships: SharedMemberships::default(),
             clocks: Clocks::default(),
             wanted: Wanted::default(),
             uncommitted_bytes: 0,

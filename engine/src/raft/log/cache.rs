@@ -22,6 +22,10 @@ impl Cache {
         self.bytes
     }
 
+    pub fn shrink_to_fit(&mut self) {
+        self.blocks.shrink_to_fit();
+    }
+
     pub fn push(&mut self, block: Block) {
         self.bytes += block.bytes().len();
         self.blocks.push_back(block);

@@ -12,6 +12,7 @@ use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{Envelope, Message as PeerMessage};
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
+use multiraft_engine::raft::scenarios::Control;
 use multiraft_engine::raft::{Limits, OnRemoval};
 use multiraft_engine::traits::{PeerAddress, Room};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
@@ -47,7 +48,7 @@ impl Cluster {
     fn dispatch(&mut self, command: &Command) -> Done {
         match command.name.as_str() {
             "add-nodes" => self.add_nodes(command),
-            "campaign" => self.step_first(command, Input::Campaign),
+            "campaign" => self.control_first(command, Control::Campaign),
             "tick-election" => self.tick(command, ELECTION_TICKS),
             "tick-heartbeat" => self.tick(command, 1),
             "propose" => self.propose(command),
@@ -59,7 +60,7 @@ impl Cluster {
             "stabilize" => self.stabilize_command(command),
             "transfer-leadership" => self.transfer(command),
             "want-leadership" => self.step_first(command, Input::WantLeadership),
-            "forget-leader" => self.step_first(command, Input::ForgetLeader),
+            "forget-leader" => self.control_first(command, Control::ForgetLeader),
             "report-unreachable" => self.report_unreachable(command),
             "send-snapshot" => self.send_snapshot(command),
             "compact" => self.compact(command),
@@ -113,8 +114,12 @@ impl Cluster {
     }
 
     fn step_first(&mut self, command: &Command, input: Input) -> Done {
-        let id = first_id(command)?;
-        self.node(id)?.step(input);
+        self.node(first_id(command)?)?.step(input);
+        Ok(())
+    }
+
+    fn control_first(&mut self, command: &Command, control: Control) -> Done {
+        self.node(first_id(command)?)?.control(control);
         Ok(())
     }
 
@@ -240,7 +245,7 @@ impl Cluster {
 
     fn report_unreachable(&mut self, command: &Command) -> Done {
         let [at, peer] = two_ids(command)?;
-        self.node(at)?.step(Input::Unreachable(peer));
+        self.node(at)?.control(Control::Unreachable(peer));
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use multiraft_engine::raft::incarnation::Identity;
 use multiraft_engine::raft::joining::Wish;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::{Envelope, Message};
+use multiraft_engine::raft::scenarios::Control;
 use multiraft_engine::raft::{Group, Limits};
 use multiraft_engine::traits::{GroupWrite, LogError, StoredGroup};
 use multiraft_engine::types::{GroupId, HardState, Index, Moment, NodeId, Term};
@@ -323,6 +324,12 @@ impl Node {
     /// One input, and the messages that follow from it alone.
     pub fn step(&mut self, input: Input) {
         self.raft.step(input);
+        self.raft.send_appends(&mut self.disk);
+    }
+
+    /// The same for what only a scenario can ask.
+    pub fn control(&mut self, control: Control) {
+        self.raft.control(control);
         self.raft.send_appends(&mut self.disk);
     }
 

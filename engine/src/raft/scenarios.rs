@@ -1,0 +1,78 @@
+//! Controls that only scenarios have over a replica. A node is built without them.
+
+use super::effects::ProposalOutcome;
+use super::read_index::ReadMode;
+use super::{Group, Role};
+use crate::types::{HardState, NodeId};
+
+/// What a scenario makes a replica do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Control {
+    /// The replica campaigns now, if it may.
+    Campaign,
+    /// The replica forgets its leader, so that it votes at once.
+    ForgetLeader,
+    /// The leader takes its appends to this peer for lost.
+    Unreachable(NodeId),
+}
+
+impl Group {
+    /// The counterpart of [`Group::step`].
+    pub fn control(&mut self, control: Control) {
+        self.wake(self.leader);
+        match control {
+            Control::Campaign => self.campaign(),
+            Control::ForgetLeader => self.on_forget_leader(),
+            Control::Unreachable(node) => self.on_unreachable(node),
+        }
+    }
+
+    /// Whether [`Group::take_effects`] would ask for something, [`Group::send_appends`] having been
+    /// called.
+    pub fn has_effects(&self) -> bool {
+        let state = HardState {
+            commit: self.written.commit,
+            ..self.hard_state
+        };
+        let is_own_vote_due = match &self.role {
+            Role::PreCandidate(candidate) | Role::Candidate(candidate) => {
+                !candidate.is_own_vote_queued
+            }
+            Role::Follower | Role::Leader(_) => false,
+        };
+        is_own_vote_due
+            || (self.effects.as_ref()).is_some_and(|all| !all.is_empty())
+            || state != self.written
+            || self.log.has_unwritten()
+            || self.log.has_committed(self.limits.apply_bytes)
+    }
+
+    /// What became of proposals in the last steps, ahead of the other effects.
+    pub fn take_outcomes(&mut self) -> Vec<ProposalOutcome> {
+        let effects = self.effects.as_mut();
+        effects.map_or_else(Vec::new, |all| std::mem::take(&mut all.proposals))
+    }
+
+    /// Sets the election timeout in use, until it is drawn anew. For scenarios.
+    pub fn set_election_timeout(&mut self, ticks: u32) {
+        self.election_timeout = ticks;
+    }
+
+    /// Makes this replica vote again, and propose to nobody, until it hears of a leader. Not with
+    /// leases, which count on its patience.
+    fn on_forget_leader(&mut self) {
+        let keeps = matches!(self.role, Role::Leader(_)) || self.limits.reads != ReadMode::Index;
+        if self.leader.is_some() && !keeps {
+            self.set_leader(None);
+        }
+    }
+
+    fn on_unreachable(&mut self, node: NodeId) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(peer) = leader.peers.get_mut(&node)
+        {
+            peer.on_unreachable();
+            leader.want_entries(&self.configuration.witnesses);
+        }
+    }
+}
