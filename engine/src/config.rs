@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::block::MAX_BLOCK_BYTES;
-use crate::raft::Limits;
 use crate::raft::formats::FIRST_FORMAT;
 use crate::raft::read_index::ReadMode;
+use crate::raft::{CommitNotice, Limits};
 use crate::types::NodeId;
 
 /// Threads of a kind at most.
@@ -120,7 +120,8 @@ impl Config {
             shards: u32::try_from(cores).unwrap_or(1),
             tick: Duration::from_millis(100),
             limits: Limits {
-                rest_ticks: 300,
+                rest_ticks: 144_000, // four hours
+                commit_notice: CommitNotice::OnDemand,
                 ..Limits::default()
             },
             inbox_requests: 16 << 10,

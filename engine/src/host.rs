@@ -1,10 +1,11 @@
 //! Threads around the shards and the apply stage: what an embedding service calls.
 //!
-//! Each shard has two threads: one runs [`Shard::turn`] over its mailbox, one applies. A few more, for all
+//! Each shard has two threads: one runs [`Shard::turn`] over its mailbox, one applies (`applying`). A few more, for all
 //! shards, work on snapshots, read old entries, and tell the state machine that time passes. A proposal takes one lock, that of its shard's mailbox,
 //! for a push.
 
 mod addresses;
+mod applying;
 mod backup;
 mod balance;
 mod clock;
@@ -28,6 +29,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use self::addresses::AddressBook;
+use self::applying::ApplyStage;
 use self::balance::Worked;
 pub use self::leadership::HandedOver;
 use self::observer::Observer;
@@ -35,7 +37,6 @@ use self::places::Places;
 pub use self::requests::Pending;
 use self::saves::{Saves, Work};
 use self::threads::Thread;
-use crate::apply::Applier;
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::description::{Description, Standing};
@@ -46,7 +47,7 @@ use crate::mailbox::{IDLE_ITEMS, Mailbox};
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
-use crate::shard::{ApplyTask, Fetch, GroupStatus, Shard, ShardInput, TurnEffects};
+use crate::shard::{Fetch, GroupStatus, Shard, ShardInput, TurnEffects};
 use crate::snapshot::{SnapshotStore, forget};
 use crate::start::{forget_left, load};
 use crate::state_machine::{GroupError, StateMachine};
@@ -63,7 +64,6 @@ const STUCK_ELECTIONS: u32 = 5;
 type Proposal<M> = oneshot::Sender<Result<<M as StateMachine>::Output, ProposeError>>;
 type Read = oneshot::Sender<Result<Index, ReadError>>;
 type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
-type ApplyBox<M> = Mailbox<ApplyTask<Proposal<M>>>;
 
 /// Told of connections on the transport's threads: must not block.
 pub trait ConnectionSink: Send + Sync + 'static {
@@ -107,7 +107,7 @@ struct Inner<M: StateMachine> {
     shards: Vec<ShardBox<M>>,
     places: Places,
     worked: Vec<Worked>,
-    appliers: Vec<ApplyBox<M>>,
+    appliers: Vec<ApplyStage<M>>,
     /// Work on snapshots, of all shards.
     snapshot_tasks: TaskQueue<Work>,
     saves: Saves,
@@ -119,8 +119,6 @@ struct Inner<M: StateMachine> {
     waiting: Mutex<BTreeMap<GroupId, usize>>,
     /// For proposals of clients here.
     budget: Arc<Budget>,
-    /// Since when each apply stage works on what it took last.
-    applying: Vec<Mutex<Option<Instant>>>,
     metrics: Metrics,
     /// Where the clients' tasks run, if the host was started there.
     runtime: Option<Handle>,
@@ -138,7 +136,9 @@ impl<M: StateMachine> Host<M> {
             shards: (0..count).map(|_| Mailbox::default()).collect(),
             places: Places::default(),
             worked: (0..count).map(|_| Worked::default()).collect(),
-            appliers: (0..count).map(|_| Mailbox::default()).collect(),
+            appliers: (0..count)
+                .map(|_| ApplyStage::new(&parts.machine))
+                .collect(),
             snapshot_tasks: TaskQueue::default(),
             saves: Saves::default(),
             fetches: TaskQueue::default(),
@@ -146,7 +146,6 @@ impl<M: StateMachine> Host<M> {
             leading: Leading::default(),
             waiting: Mutex::default(),
             budget: Budget::new(config.queue_bytes),
-            applying: (0..count).map(|_| Mutex::default()).collect(),
             metrics: Metrics::default(),
             runtime: Handle::try_current().ok(),
             stopping: AtomicBool::new(false),
@@ -301,11 +300,8 @@ impl<M: StateMachine> Host<M> {
     pub fn is_stuck(&self) -> bool {
         let Config { tick, limits, .. } = &self.inner.config;
         let patience = *tick * limits.election_ticks * STUCK_ELECTIONS;
-        let is_over = |since: &Mutex<Option<Instant>>| {
-            let since = *since.lock();
-            since.is_some_and(|since| since.elapsed() > patience)
-        };
-        self.inner.applying.iter().any(is_over)
+        let mut stages = self.inner.appliers.iter();
+        stages.any(|stage| stage.busy_for() > patience)
     }
 
     /// The host's counters.
@@ -410,13 +406,13 @@ impl<M: StateMachine> Inner<M> {
                 inputs.push(ShardInput::Tick);
                 inputs.shrink_to(IDLE_ITEMS);
                 self.shards[at].tend();
-                self.appliers[at].tend();
+                self.appliers[at].mailbox.tend();
                 // A pause is one tick, however long: time we did not see must not make us campaign. And two
                 // ticks are never closer than a period: followers count their promises to a leader in them.
                 next_tick = now + self.config.tick;
             }
         }
-        self.appliers[at].close();
+        self.appliers[at].mailbox.close();
     }
 
     /// In this order: the log first, so that what is sent is at least on its way to the disk; then watchers, and clients
@@ -447,36 +443,7 @@ impl<M: StateMachine> Inner<M> {
         for envelope in effects.send_snapshots {
             transport.send_snapshot(envelope);
         }
-        let mut tasks = Vec::with_capacity(effects.apply.len());
-        for task in effects.apply {
-            match task {
-                ApplyTask::Save(group, _) if !self.saves.answers_call(group) => {
-                    if self.snapshot_tasks.push(Work::Begin(group)).is_err() {
-                        break; // stopping
-                    }
-                    continue;
-                }
-                ApplyTask::Apply(_, ref blocks) => {
-                    let counts = blocks.iter().map(|b| u64::from(b.count()));
-                    self.metrics.committed.inc_by(counts.sum());
-                }
-                _ => {}
-            }
-            tasks.push(task);
-        }
-        // Nobody has to be woken before there is an entry: who only waits for one has time until then, or until the next tick.
-        let is_urgent = !tasks
-            .iter()
-            .all(|task| matches!(task, ApplyTask::Await(..)));
-        let applier = &self.appliers[at];
-        let pushed = if is_urgent {
-            applier.push_all(tasks)
-        } else {
-            applier.push_quietly(tasks)
-        };
-        if pushed.is_err() {
-            tracing::debug!("entries to be applied while stopping");
-        }
+        let inline = self.queue_applies(at, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
                 break; // stopping
@@ -514,6 +481,7 @@ impl<M: StateMachine> Inner<M> {
         for answer in effects.answers {
             answer.deliver();
         }
+        self.apply_inline(at, inline);
         unsent
     }
 
@@ -545,58 +513,6 @@ impl<M: StateMachine> Inner<M> {
         match runtime {
             Some(runtime) => drop(runtime.spawn(async move { tell() })),
             None => tell(),
-        }
-    }
-
-    fn run_applier(&self, at: usize) {
-        self.apply_until_closed(at);
-        // Its shard may not have come to its end yet. What it still hands over would lie here, and
-        // the clients that wait for it would never be told.
-        self.appliers[at].abandon();
-    }
-
-    fn apply_until_closed(&self, at: usize) {
-        let mut applier = Applier::new(Arc::clone(&self.parts.machine));
-        let mut tasks = Vec::new();
-        while self.appliers[at].take(&mut tasks, None) {
-            let begin = Instant::now();
-            *self.applying[at].lock() = Some(begin);
-            let round = applier.run(std::mem::take(&mut tasks));
-            *self.applying[at].lock() = None;
-            self.worked[at].add(begin.elapsed());
-            let round = match round {
-                Ok(round) => round,
-                Err(error) => {
-                    tracing::error!(%error, "the state machine failed: this node stops serving");
-                    self.fence(&LogError::Fenced(Arc::new(std::io::Error::other(error))));
-                    return;
-                }
-            };
-            self.metrics.applied.inc_by(round.entries as u64);
-            // First the shard, then the clients. Else: 1. a client hears that its proposal took effect, and asks for another
-            // membership; 2. the leader does not know yet that an entry of its term is applied, and refuses.
-            let has_news = !round.marks.is_empty();
-            let is_closed =
-                has_news && (self.shards[at].push(ShardInput::Applied(round.marks))).is_err();
-            self.tell(round.completions);
-            if is_closed {
-                return; // stopping
-            }
-            if !round.halted.is_empty()
-                && (self.shards[at].push(ShardInput::Halted(round.halted))).is_err()
-            {
-                return; // stopping
-            }
-            for (group, place) in round.detached {
-                if (self.shards[at].push(ShardInput::Detached(group, place))).is_err() {
-                    return; // stopping
-                }
-            }
-            for task in round.snapshots {
-                if !self.push_snapshot_task(task) {
-                    return; // stopping
-                }
-            }
         }
     }
 

@@ -42,6 +42,13 @@ pub trait StateMachine: Send + Sync + 'static {
         false
     }
 
+    /// Whether [`StateMachine::apply`] touches memory only, takes microseconds for an entry, and waits for nothing. The
+    /// shard's own thread calls it then, which saves two wake-ups a write. A slow call there delays the heartbeats of
+    /// all groups of the shard. Snapshots and long backlogs stay on other threads in any case.
+    fn applies_inline(&self) -> bool {
+        false
+    }
+
     /// A snapshot of this group is wanted soon. Called on a thread that may wait: a machine that has to load the state first
     /// does it here.
     fn prepare_snapshot(&self, group: GroupId) {

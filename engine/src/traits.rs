@@ -292,6 +292,7 @@ pub trait TransportObserver: Send + Sync + 'static {
     fn on_snapshot_received(&self, envelope: Envelope);
 
     /// The process of `node` is gone or cannot be reached: its end reset or refused us. Groups
-    /// led there need not wait for a whole election timeout.
+    /// led there need not wait for a whole election timeout. A transport has to tell this whenever a connection has
+    /// ended or was replaced: resting groups send nothing, and notice the loss of a leader in no other way.
     fn on_peer_down(&self, node: NodeId);
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use multiraft_engine::config::Config as EngineConfig;
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::host::{Host, Parts};
+use multiraft_engine::raft::CommitNotice;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::command::FORMAT;
@@ -35,10 +36,6 @@ use crate::tls::Certificates;
 
 /// How long a node that stops waits for the next leaders of what it leads.
 const HAND_OVER: Duration = Duration::from_secs(5);
-/// For so long nobody needs to hear the leader of a group without work.
-const REST: Duration = Duration::from_secs(30);
-/// How long open calls may take to end when the node stops; watches never end by themselves.
-const DRAIN: Duration = Duration::from_millis(500);
 
 /// Why a node did not start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -396,8 +393,7 @@ fn engine_config(config: &Config, incarnation: u64) -> EngineConfig {
         .div_ceil(config.heartbeat_period.as_nanos());
     engine.limits.election_ticks = u32::try_from(ticks).unwrap_or(u32::MAX / 4);
     engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(2);
-    let rest_ticks = REST.as_nanos() / engine.tick.as_nanos().max(1);
-    engine.limits.rest_ticks = u32::try_from(rest_ticks).unwrap_or(u32::MAX / 4);
+    engine.limits.commit_notice = CommitNotice::AtOnce; // clients watch keys at followers
     engine
 }
 

@@ -185,7 +185,7 @@ impl Config {
             control_queue_bytes: 8 << 20,
             frame_bytes: 1 << 20,
             handshake_timeout: Duration::from_secs(10),
-            ping_period: Duration::from_millis(500),
+            ping_period: Duration::from_secs(1),
             silence_timeout: Duration::from_secs(3),
             backoff_min: Duration::from_millis(20),
             backoff_max: Duration::from_secs(2),

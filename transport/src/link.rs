@@ -203,6 +203,7 @@ impl Link {
         };
         if let Some(older) = state.connection.take() {
             self.tell(&older.address, ConnectionState::Closed);
+            self.tell_down(&mut state); // the peer may have restarted before its silence was noticed
         }
         state.generation += 1;
         state.is_told_down = false;
@@ -233,6 +234,7 @@ impl Link {
         };
         self.show(&state);
         self.on_failure(&mut state, &ended.address, ConnectionState::Broken, error);
+        self.tell_down(&mut state); // whatever the error: no later one may come
         drop(state);
         self.changed.notify_waiters();
     }
@@ -266,12 +268,17 @@ impl Link {
             tracing::debug!(node = %self.node, %address, %error, "no connection");
         }
         self.tell(address, change);
-        // Once: the groups have nothing new to learn from each failed call.
-        if state.connection.is_none() && error.means_down() && !state.is_told_down {
-            state.is_told_down = true;
-            if let Some(observer) = self.common.observer() {
-                observer.on_peer_down(self.node);
-            }
+        if state.connection.is_none() && error.means_down() {
+            self.tell_down(state);
+        }
+    }
+
+    /// Tells the groups once: they have nothing new to learn from each failed call.
+    fn tell_down(&self, state: &mut State) {
+        if !std::mem::replace(&mut state.is_told_down, true)
+            && let Some(observer) = self.common.observer()
+        {
+            observer.on_peer_down(self.node);
         }
     }
 

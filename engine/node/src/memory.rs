@@ -1,6 +1,5 @@
 //! The state of each group as a value in memory.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,11 +12,16 @@ use multiraft_engine::state_machine::{
 };
 use multiraft_engine::types::{GroupId, Index, Term};
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 
 /// What a group replicates. A new group begins with the default.
 pub trait State: Default + Send + 'static {
     /// What whoever sent a command is told.
     type Output: Send + 'static;
+
+    /// Whether commands are applied on the thread that runs Raft, which is fastest. Set it to `false` where a command or
+    /// a read may take more than a millisecond: it would delay heartbeats.
+    const APPLIES_INLINE: bool = true;
 
     /// Does what a command says. All replicas have to come to the same: no clock, no chance, no order of a hash map.
     fn apply(&mut self, command: &[u8]) -> Self::Output;
@@ -49,7 +53,7 @@ impl State for () {
 /// If [`State::apply`] panics, that group stops on this node and begins again with its last snapshot; where it panics again it
 /// waits for another version. The other groups go on.
 pub struct InMemory<S> {
-    groups: Mutex<BTreeMap<GroupId, Arc<Mutex<Group<S>>>>>,
+    groups: Mutex<FxHashMap<GroupId, Arc<Mutex<Group<S>>>>>,
 }
 
 struct Group<S> {
@@ -159,6 +163,10 @@ impl<S: State> StateMachine for InMemory<S> {
             outputs.extend(run.iter().map(apply));
         }
         Ok(outputs)
+    }
+
+    fn applies_inline(&self) -> bool {
+        S::APPLIES_INLINE
     }
 
     fn flush(&self) -> Result<(), Infallible> {

@@ -149,6 +149,8 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
 impl<S: State<Output = Vec<u8>>> State for Once<S> {
     type Output = Told;
 
+    const APPLIES_INLINE: bool = S::APPLIES_INLINE;
+
     fn apply(&mut self, command: &[u8]) -> Told {
         let Some(sent) = command.strip_prefix(&MARK) else {
             return Told::Output(self.state.apply(command));

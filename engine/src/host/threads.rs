@@ -87,7 +87,7 @@ impl<M: StateMachine> Inner<M> {
         match thread {
             Thread::Shard(at) => {
                 self.shards[at].abandon();
-                self.appliers[at].close();
+                self.appliers[at].mailbox.close();
             }
             Thread::Applier(at) => self.appliers[at].abandon(),
             Thread::Snapshots(_) | Thread::Reader(_) | Thread::Clock => {}

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rand::Rng;
+
 use super::message::{Message, VoteRequest};
 use super::quorum::{VoteResult, joint_vote};
 use super::{Group, Role};
@@ -68,6 +70,25 @@ impl Group {
         self.configuration.may_lead(self.node) && has_state
     }
 
+    /// The ticks until this replica campaigns when its leader's node is gone. One successor, another one in each
+    /// group, goes first: two candidates at once may split the votes, and would then wait for a whole timeout.
+    pub(super) fn grace_after(&mut self, leader: NodeId) -> u32 {
+        let voters = self.configuration.voters.iter().copied();
+        let heirs: Vec<NodeId> = voters
+            .filter(|&id| id != leader && self.configuration.may_lead(id))
+            .collect();
+        // The remainder of this division has chosen the preferred leader.
+        let turn = self.id.0 as usize / (heirs.len() + 1);
+        if turn
+            .checked_rem(heirs.len())
+            .is_some_and(|at| heirs[at] == self.node)
+        {
+            return 1;
+        }
+        let least = (self.limits.election_ticks / 3).max(1);
+        self.rng.random_range(least..2 * least)
+    }
+
     /// The leader hands over: campaign at once, whatever the others heard (thesis §3.10). There is
     /// no need to ask before, for nobody was cut off.
     pub(super) fn on_timeout_now(&mut self) {
@@ -126,6 +147,9 @@ impl Group {
             envelope.term = term; // so that the asker knows which campaign is meant
         }
         self.effects().send.push(envelope);
+        if self.leader_lost && !self.knows_enough(request) {
+            self.campaign(); // the successor lacks entries: waiting for it is in vain
+        }
     }
 
     /// One vote a term, for a log at least as complete as ours (Raft §5.2, §5.4.1).

@@ -36,6 +36,8 @@ pub struct Limits {
     pub cache_bytes: usize,
     /// Bytes that the apply stage may have at a time.
     pub apply_bytes: usize,
+    /// When a follower learns of a new commit index.
+    pub commit_notice: CommitNotice,
     /// When committed entries may be applied.
     pub apply_rule: ApplyRule,
     /// How a leader makes sure that it still is one before it serves a read.
@@ -69,6 +71,7 @@ impl Default for Limits {
             uncommitted_bytes: 64 << 20,
             cache_bytes: 256 << 10,
             apply_bytes: 4 << 20,
+            commit_notice: CommitNotice::AtOnce,
             apply_rule: ApplyRule::Durable,
             reads: ReadMode::Index,
             election_priority: 0,
@@ -87,4 +90,14 @@ pub enum OnRemoval {
     StepDown,
     /// It leads on, without a vote, until somebody else is elected (thesis §4.2.2).
     LeadOn,
+}
+
+/// When a follower learns of a new commit index. No rule of safety depends on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommitNotice {
+    /// At once, by a message of its own if need be: for a service whose clients watch the state at followers.
+    AtOnce,
+    /// At once where a proposal or a read of the follower waits for it, or a change of the configuration. Else with
+    /// the next append or heartbeat, so that a follower's state may be one heartbeat period behind.
+    OnDemand,
 }

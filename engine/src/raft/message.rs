@@ -27,6 +27,20 @@ pub struct Envelope {
     pub message: Message,
 }
 
+impl Envelope {
+    /// An answer by a node that has no replica at hand, and so no term.
+    pub(crate) fn reply(&self, message: Message) -> Self {
+        Self {
+            group: self.group,
+            from: self.to,
+            to: self.from,
+            term: Term::ZERO,
+            incarnation: 0,
+            message,
+        }
+    }
+}
+
 /// The body of an [`Envelope`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {

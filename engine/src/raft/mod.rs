@@ -45,7 +45,7 @@ use std::sync::Arc;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-pub use self::limits::{Limits, OnRemoval};
+pub use self::limits::{CommitNotice, Limits, OnRemoval};
 
 use self::candidate::{Candidate, OwnVote};
 use self::effects::{Effects, Input, Refusal, Source};
@@ -528,7 +528,7 @@ impl Group {
         self.maybe_commit();
     }
 
-    /// The peer's node is gone. Evidence, not proof: a pre-vote after a short random grace asks
+    /// The peer's node is gone. Evidence, not proof: a pre-vote after a short grace asks
     /// the others (thesis §9.6 keeps that harmless when the evidence was wrong).
     fn on_peer_down(&mut self, node: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
@@ -539,10 +539,10 @@ impl Group {
             leader.want_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.leader_lost = true;
-            let grace = self
-                .rng
-                .random_range(1..=(self.limits.election_ticks / 3).max(1));
-            self.election_timeout = self.election_timeout.min(self.election_elapsed + grace);
+            let grace = self.grace_after(node);
+            self.election_timeout = self
+                .election_timeout
+                .min(self.election_elapsed.saturating_add(grace));
         }
     }
 

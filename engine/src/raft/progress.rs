@@ -72,6 +72,8 @@ pub struct Progress {
     pub snapshot_retry: Retry,
     /// The highest commit index on its way to the peer.
     sent_commit: Index,
+    /// A client at the peer waits for this entry to be committed.
+    awaited: Index,
     /// A probe is out, the window is full, or an append was dropped here: send nothing until word comes.
     paused: bool,
     /// Last index and bytes of each append in flight.
@@ -138,6 +140,7 @@ impl Progress {
             has_no_room: false,
             snapshot_retry: Retry::default(),
             sent_commit: Index::ZERO,
+            awaited: Index::ZERO,
             paused: false,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
@@ -241,6 +244,16 @@ impl Progress {
     /// A heartbeat told this commit index.
     pub fn on_commit_sent(&mut self, commit: Index) {
         self.sent_commit = commit;
+    }
+
+    /// A client at the peer waits for this entry to be committed.
+    pub(super) fn await_commit(&mut self, index: Index) {
+        self.awaited = self.awaited.max(index);
+    }
+
+    /// Whether the peer waits for a newer commit index than it was sent. All peers wait for `urgent`.
+    pub(super) fn awaits_commit(&self, urgent: Index) -> bool {
+        self.sent_commit < self.awaited.max(urgent)
     }
 
     /// Whether telling `commit` moves the peer's commit index within what it was sent.

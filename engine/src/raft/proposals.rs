@@ -170,6 +170,9 @@ impl Group {
         count: u32,
         outcome: Result<Index, Refusal>,
     ) {
+        if let Ok(first) = outcome {
+            self.await_commit(to, Index(first.0 + u64::from(count)).prev());
+        }
         self.send(
             to,
             Message::ProposeResponse {

@@ -253,6 +253,9 @@ impl Group {
             self.effects().reads.push(ReadOutcome { request, index });
         } else {
             let index = index.ok();
+            if let Some(index) = index {
+                self.await_commit(from, index);
+            }
             self.send(from, Message::ReadIndexResponse { request, index });
         }
     }

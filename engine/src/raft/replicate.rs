@@ -12,7 +12,7 @@ use super::membership::Configuration;
 use super::message::{AppendResponse, Message};
 use super::progress::{Progress, Retry, Wanted};
 use super::quorum::{blocking_index, joint_index};
-use super::{Group, Role};
+use super::{CommitNotice, Group, Role};
 use crate::block::Block;
 use crate::types::{Index, NodeId};
 
@@ -63,6 +63,7 @@ impl Group {
     /// A peer holds more than before: that may commit, free its window, end a transfer's wait.
     fn on_progress(&mut self, from: NodeId) {
         let committed = self.maybe_commit();
+        let urgent = self.urgent_commit();
         let (last, commit) = (self.log.last(), self.log.commit());
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -70,7 +71,7 @@ impl Group {
         let Some(peer) = leader.peers.get_mut(&from) else {
             return;
         };
-        if !committed && peer.can_bump_commit(commit) {
+        if !committed && peer.can_bump_commit(commit) && peer.awaits_commit(urgent) {
             peer.want(Wanted::Append);
         }
         peer.want(Wanted::Entries);
@@ -84,7 +85,7 @@ impl Group {
     }
 
     /// Commits what a quorum holds durably, ourselves by our own disk's word, if the entry is of
-    /// this term (Raft §5.4.2, Figure 8). Returns whether that was news; all are told of it then.
+    /// this term (Raft §5.4.2, Figure 8). Returns whether that was news.
     pub(super) fn maybe_commit(&mut self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -111,15 +112,41 @@ impl Group {
         if !(is_own || is_decided) || !self.log.commit_to(index) {
             return false;
         }
+        let urgent = self.urgent_commit();
         if let Role::Leader(leader) = &mut self.role {
-            leader.want_all(Wanted::Append);
+            for (_, peer) in &mut leader.peers {
+                if peer.awaits_commit(urgent) {
+                    peer.want(Wanted::Append);
+                }
+            }
         }
         self.advance_reads(); // those that waited for the first commit of the term
         true
     }
 
-    /// Up to where the change in the log that is not applied yet, if there is one, lets what the present
-    /// configuration agrees on be committed. What is behind a change that takes somebody's vote has to be
+    /// Up to this entry every peer is told of the commit index at once.
+    fn urgent_commit(&self) -> Index {
+        match (&self.role, self.limits.commit_notice) {
+            (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
+            _ => Index(u64::MAX),
+        }
+    }
+
+    /// A client at a peer waits until this entry is applied there.
+    pub(super) fn await_commit(&mut self, at: NodeId, index: Index) {
+        if self.limits.commit_notice == CommitNotice::OnDemand
+            && let Role::Leader(leader) = &mut self.role
+            && let Some(peer) = leader.peers.get_mut(&at)
+        {
+            peer.await_commit(index);
+            if peer.can_bump_commit(index.min(self.log.commit())) {
+                peer.want(Wanted::Append);
+            }
+        }
+    }
+
+    /// The upper bound for the commit index while a configuration change is pending.
+    /// What is behind a change that takes somebody's vote has to be
     /// held by those who keep theirs, so many that no majority is without them. Else: 1. leader L of
     /// {L, X, Y} logs the removal of X and an entry behind it; 2. L and X have both: they are committed,
     /// and X applies its removal before L does; 3. L is gone, and Y, which has neither, asks X, whose

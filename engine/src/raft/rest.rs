@@ -12,14 +12,15 @@
 //! Who wakes wakes its leader as well. Else: 1. a removed member comes back, does not know the leader, and asks the others for
 //! their votes; 2. they refuse, and count from then on; 3. they hear nothing, and elect one of them, though nothing is wrong.
 //!
-//! What may go wrong in a rest, and who finds it:
-//! - The leader's node dies, or is cut off: the transport tells, and those who rest wake ([`Input::PeerDown`]).
+//! A rest lasts for hours, so the liveness of nodes stands in for the heartbeats:
+//! - The leader's node dies, restarts or is cut off: the connection ends, and the transport tells at both ends
+//!   ([`Input::PeerDown`]). A `Rest` that arrives after this evidence is refused.
 //! - The leader's log fails, but not its connections: it calls the others before it is silent for good.
 //! - A node loses its power: the transport tells within seconds (its `silence_timeout`). Until then the node counts as there, also
 //!   where a change of the membership depends on it; in a group that does not rest it counts for an election timeout only.
-//! - Nobody tells: the first client's request wakes its replica, and so does the end of the rest.
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
-//! - The word is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
+//! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
+//! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
 
 use super::effects::Input;
 use super::message::{Envelope, Message};
@@ -30,7 +31,7 @@ use super::{Group, Role};
 use crate::types::{Index, NodeId};
 
 /// The longest that somebody rests by the word of another one.
-const MOST_TICKS: u32 = 10_000;
+const MOST_TICKS: u32 = 1 << 20;
 
 impl Group {
     /// For how many ticks nothing happens here if nothing comes but these: they need not be told.
@@ -40,6 +41,11 @@ impl Group {
         } else {
             self.rest
         }
+    }
+
+    /// Whether the replica expects no heartbeats, or sends none.
+    pub fn is_resting(&self) -> bool {
+        self.rest > 0
     }
 
     /// Of the ticks of [`Self::rest`] so many are left. The others have passed for the leader too; who was there when they began
@@ -121,7 +127,7 @@ impl Group {
         if !self.may_rest() {
             return false;
         }
-        let (commit, ticks) = (self.log.commit(), self.limits.rest_ticks);
+        let (commit, ticks) = (self.log.commit(), self.limits.rest_ticks.min(MOST_TICKS));
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
@@ -172,6 +178,9 @@ impl Group {
 
     /// The leader will be silent, for a shorter time than it says. Who does not have all that it thinks says so, which wakes it.
     pub(super) fn on_rest(&mut self, from: NodeId, commit: Index, ticks: u32) {
+        // Else: 1. the leader's node dies; 2. the evidence overtakes its last message; 3. no more evidence comes.
+        let is_doubted = self.leader != Some(from) || self.leader_lost;
+        self.rest = 0;
         if !self.follow(from) {
             return;
         }
@@ -182,6 +191,8 @@ impl Group {
         } else if commit > end {
             let last = self.log.commit();
             self.accept_up_to(from, last);
+        } else if is_doubted {
+            self.send(from, Message::AmIMember);
         } else {
             self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);
         }

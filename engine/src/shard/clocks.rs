@@ -85,7 +85,7 @@ impl<P, R> Replica<P, R> {
     /// The replica was asked what it wants: from now on it is told of ticks, or not.
     pub(super) fn set_clock(&mut self, turn: &mut Turn<P, R>) {
         let rest = self.raft.rest();
-        if rest == 0 || self.is_awaited() {
+        if rest == 0 || self.is_awaited() || self.snapshots.is_paused(turn.ticks) {
             if !self.clock.is_awake {
                 self.wake(turn);
             }

@@ -15,6 +15,7 @@ use super::turn::Turn;
 use super::{ApplyTask, Shard, ShardInput};
 use crate::apply::Place;
 use crate::error::ProposeError;
+use crate::raft::message::Message;
 use crate::snapshot::Travelling;
 use crate::traits::Unsent;
 use crate::types::GroupId;
@@ -39,6 +40,8 @@ pub struct Moved<P, R> {
     place: Place<P>,
     /// The ticks of the shard that it comes from.
     ticks: u64,
+    /// The next request number of that shard: the numbers of a replica only rise.
+    next_request: u64,
     /// Snapshots on their way to peers.
     sending: BTreeSet<Travelling>,
     /// What came for it meanwhile.
@@ -88,7 +91,7 @@ impl<P, R> Replica<P, R> {
             && !self.awaits_state()
             && !self.raft.log().is_halted()
             && !self.raft.is_joining()
-            && self.raft.rest() == 0
+            && !self.raft.is_resting()
     }
 
     /// The apply stage knows it again: those who came meanwhile wait there, and entries go there.
@@ -226,6 +229,7 @@ impl<P, R> Shard<P, R> {
             replica,
             place,
             ticks: turn.ticks,
+            next_request: turn.next_request,
             sending,
             waiting,
         };
@@ -240,12 +244,14 @@ impl<P, R> Shard<P, R> {
             mut replica,
             place,
             ticks,
+            next_request,
             sending,
             waiting,
         } = moved;
         let (group, turn) = (replica.group, &mut self.turn);
         self.moved.remove(&group);
         replica.count_anew(ticks, turn.ticks);
+        turn.next_request = turn.next_request.max(next_request);
         turn.sending.extend(sending);
         turn.clocks.adopt(group);
         replica.maybe_want_lead(turn);
@@ -284,7 +290,12 @@ impl<P, R> Shard<P, R> {
                 let away = envelopes.extract_if(.., |envelope| self.is_away(envelope.group));
                 for envelope in away.collect::<Vec<_>>() {
                     let group = envelope.group;
-                    self.send_after(group, ShardInput::Messages(vec![envelope]));
+                    if matches!(envelope.message, Message::Rest { .. }) {
+                        // Evidence of the leader's end goes to all shards at once, and could overtake it.
+                        self.turn.out.send.push(envelope.reply(Message::AmIMember));
+                    } else {
+                        self.send_after(group, ShardInput::Messages(vec![envelope]));
+                    }
                 }
                 self.on_input(ShardInput::Messages(envelopes));
             }

@@ -253,14 +253,7 @@ impl<P, R> Shard<P, R> {
                 membership: Box::new(membership.clone()),
                 applied: membership.index,
             };
-            self.turn.out.send.push(Envelope {
-                group: envelope.group,
-                from: self.turn.config.node,
-                to: envelope.from,
-                term: Term::ZERO,
-                incarnation: 0,
-                message: removed,
-            });
+            self.turn.out.send.push(envelope.reply(removed));
         }
     }
 

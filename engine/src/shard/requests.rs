@@ -94,8 +94,8 @@ impl<P, R> Replica<P, R> {
         let proposal = if self.proposals.front()?.request == request {
             self.proposals.pop_front() // outcomes come in order, unless one is lost
         } else {
-            let at = self.proposals.iter().position(|p| p.request == request);
-            self.proposals.remove(at?)
+            let at = self.proposals.binary_search_by_key(&request, |p| p.request);
+            self.proposals.remove(at.ok()?)
         };
         proposal.map(|proposal| proposal.waiter)
     }

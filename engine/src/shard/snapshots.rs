@@ -71,6 +71,11 @@ impl Snapshots {
         u32::from(self.is_making) + u32::from(self.is_restoring)
     }
 
+    /// Whether a snapshot has failed, and the next attempt waits for its tick.
+    pub fn is_paused(&self, tick: u64) -> bool {
+        tick < self.not_before
+    }
+
     /// Until when none is made.
     pub fn pause_end(&mut self) -> &mut u64 {
         &mut self.not_before
@@ -202,7 +207,7 @@ impl<P, R> Replica<P, R> {
     /// Where the state ends that can be made durable now; `None`: not now, for one is at work, or there is none, or a
     /// change of the membership is on its way.
     fn savable(&self, turn: &Turn<P, R>) -> Option<Index> {
-        let is_open = !self.snapshots.is_making && turn.ticks >= self.snapshots.not_before;
+        let is_open = !self.snapshots.is_making && !self.snapshots.is_paused(turn.ticks);
         let has_state = !self.is_witness && !self.awaits_state();
         let is_settled = self.has_settled_membership();
         (is_open && has_state && is_settled).then(|| self.raft.log().applying())
@@ -307,6 +312,7 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.is_making = false;
                 self.snapshots.was_kept = false;
                 self.snapshots.not_before = turn.ticks + pause;
+                self.touch(turn); // a resting replica has to count these ticks
             }
             SnapshotDone::Postponed => self.snapshots.is_making = false,
             SnapshotDone::Saved { snapshot, removed } => {

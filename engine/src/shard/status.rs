@@ -40,6 +40,8 @@ pub struct GroupStatus {
     pub membership: Membership,
     /// It waits for the group's state after joining; the membership is what it was told.
     pub is_joining: bool,
+    /// The group has no work, and no heartbeats: see [`crate::raft::rest`].
+    pub is_resting: bool,
     /// Why the replica serves nothing, if its state or its log failed: it is being refilled, or waits.
     pub failure: Option<GroupError>,
     /// What somebody who decides to go on without a quorum is to have seen.
@@ -101,6 +103,7 @@ impl<P, R> Shard<P, R> {
             snapshot: replica.snapshots.index(),
             membership: raft.membership().clone(),
             is_joining: raft.is_joining(),
+            is_resting: raft.is_resting() && !is_silent,
             failure: replica.failure().cloned(),
             seen: raft.seen(),
             followers: followers.collect(),

@@ -13,7 +13,7 @@ use multiraft_engine::raft::message::{Envelope, Message as PeerMessage};
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::raft::scenarios::Control;
-use multiraft_engine::raft::{Limits, OnRemoval};
+use multiraft_engine::raft::{CommitNotice, Limits, OnRemoval};
 use multiraft_engine::traits::{PeerAddress, Room};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
@@ -59,6 +59,10 @@ impl Cluster {
             "process-apply-thread" => self.each(command, Self::apply),
             "stabilize" => self.stabilize_command(command),
             "transfer-leadership" => self.transfer(command),
+            "peer-down" => {
+                let peer = *ids(command)?.get(1).ok_or("peer-down needs two nodes")?;
+                self.step_first(command, Input::PeerDown(peer))
+            }
             "want-leadership" => self.step_first(command, Input::WantLeadership),
             "forget-leader" => self.control_first(command, Control::ForgetLeader),
             "report-unreachable" => self.report_unreachable(command),
@@ -567,6 +571,11 @@ fn setup(command: &Command) -> Result<Setup, String> {
         uncommitted_bytes: usize::MAX / 2,
         cache_bytes: usize::MAX,
         apply_bytes: number(command, "max-committed-size-per-ready")?.unwrap_or(usize::MAX),
+        commit_notice: if flag(command, "commit-on-demand")? {
+            CommitNotice::OnDemand
+        } else {
+            CommitNotice::AtOnce
+        },
         apply_rule,
         reads,
         on_removal,

@@ -70,9 +70,11 @@ pub enum Fault {
     Import,
     /// A group goes to another shard of its node.
     Move,
+    /// Nodes hold so few bytes of proposals that leaders refuse more as busy.
+    Busy,
 }
 
-const ALL: [Fault; 30] = [
+const ALL: [Fault; 31] = [
     Fault::Crash,
     Fault::CrashAll,
     Fault::FailSync,
@@ -103,6 +105,7 @@ const ALL: [Fault; 30] = [
     Fault::Recover,
     Fault::Import,
     Fault::Move,
+    Fault::Busy,
 ];
 
 impl fmt::Display for Fault {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use multiraft_engine::apply::Applier;
 use multiraft_engine::config::Config;
 use multiraft_engine::description::{Description, Standing};
-use multiraft_engine::raft::Limits;
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
+use multiraft_engine::raft::{CommitNotice, Limits};
 use multiraft_engine::shard::{ApplyTask, Fetch, Shard, ShardInput};
 use multiraft_engine::snapshot::{SnapshotStore, SnapshotTask};
 use multiraft_engine::start::{forget_left, load};
@@ -495,7 +495,7 @@ impl Node {
 
 /// How all nodes of a run make sure of their reads: a lease counts on the patience of all others.
 pub fn read_mode(rng: &mut Dice) -> ReadMode {
-    if rng.random() {
+    if rng.random_bool(0.3) {
         ReadMode::Lease { drift_ticks: 2 }
     } else {
         ReadMode::Index
@@ -528,6 +528,7 @@ fn limits(rng: &mut Dice, reads: ReadMode) -> Limits {
         cache_bytes: rng.random_range(0..800),
         apply_bytes: rng.random_range(300..1600),
         rest_ticks: [0, 20, 100][rng.random_range(0..3)],
+        commit_notice: [CommitNotice::AtOnce, CommitNotice::OnDemand][rng.random_range(0..2)],
         ..Limits::default()
     }
 }

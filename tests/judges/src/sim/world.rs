@@ -6,6 +6,7 @@ mod import;
 mod joining;
 mod recovery;
 mod replies;
+mod rests;
 mod settle;
 mod snapshots;
 mod wipe;
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_engine::error::ProposeError;
 use multiraft_engine::events::GroupEvent;
+use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::shard::{ApplyTask, ShardInput, TurnEffects};
@@ -28,6 +30,7 @@ use self::import::Import;
 use self::joining::Request;
 use self::recovery::Recovery;
 use self::replies::Replies;
+use self::rests::Rests;
 use super::client::{Clients, Judged, OpId};
 use super::dice::Dice;
 use super::faults::{Counters, Fault, FaultSet};
@@ -62,6 +65,8 @@ pub struct World {
     recoveries: BTreeMap<GroupId, Recovery>,
     /// Replicas one of whose snapshots has rotted, and the newest one of these, until there is a newer one.
     rotten: BTreeMap<(GroupId, NodeId), Index>,
+    /// `None`: rests are short, and evidence against a node may be missing.
+    rests: Option<Rests>,
     replies: Replies,
     clients: Clients,
     /// Who thinks that it leads a group, and in which term.
@@ -93,6 +98,12 @@ impl World {
                 node.clock.rate = rng.random_range(rates(reads));
             }
         }
+        if plan.faults.has(Fault::Busy) {
+            for node in &mut nodes {
+                node.config.queue_bytes = rng.random_range(100..1_000);
+            }
+        }
+        let rests = Rests::draw(&mut nodes, &mut rng);
         let draw = |group| (GroupId(group), membership(&ids, &mut rng));
         let groups: BTreeMap<GroupId, Membership> = (1..=plan.groups).map(draw).collect();
         Self {
@@ -110,6 +121,7 @@ impl World {
             imports: BTreeMap::new(),
             recoveries: BTreeMap::new(),
             rotten: BTreeMap::new(),
+            rests,
             replies: Replies::default(),
             clients: Clients::default(),
             leaders: BTreeMap::new(),
@@ -144,6 +156,7 @@ impl World {
             self.repair_sometimes();
             self.recover_sometimes();
             self.ask_something();
+            self.check_sleepers();
         }
         self.heal();
         self.settle();
@@ -199,6 +212,7 @@ impl World {
             self.mix(u64::from(to.get()) << 32 | envelopes.len() as u64);
             self.node(to).receive(envelopes);
         }
+        self.tell_ended_connections();
         self.turn_transfers();
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.shuffle(&mut self.rng);
@@ -426,6 +440,9 @@ impl World {
     }
 
     fn on_refused(&mut self, operation: OpId, error: &ProposeError) {
+        if matches!(error, ProposeError::Refused(Refusal::Busy)) {
+            self.counters.count(Fault::Busy);
+        }
         match error {
             ProposeError::Unknown | ProposeError::Stopped => self.clients.on_unknown(operation),
             _ => self.clients.on_failed(operation, error.to_string()),

@@ -55,6 +55,7 @@ impl World {
                 | Fault::Delay
                 | Fault::SlowDisk
                 | Fault::SlowApply
+                | Fault::Busy
                 | Fault::Join => continue,
             };
             if self.rng.random_range(0..mean_ticks) == 0 {
@@ -106,6 +107,7 @@ impl World {
             }
             Fault::Reset => {
                 self.network.reset(id, peer);
+                self.end_connection(id, peer);
                 self.transfers.reset(id, peer, tick);
                 self.fault(fault, Some(id), || format!("to n{peer}"));
             }
@@ -150,6 +152,7 @@ impl World {
             | Fault::Delay
             | Fault::SlowDisk
             | Fault::SlowApply
+            | Fault::Busy
             | Fault::Join => {}
         }
         if self.nodes[at].process.as_ref().is_some_and(|p| p.is_fenced) {
@@ -201,14 +204,16 @@ impl World {
         }
         self.network.reset_node(id);
         self.transfers.on_crash(id);
-        for other in &mut self.nodes {
+        for other in 0..self.nodes.len() {
+            self.end_connection(id, self.nodes[other].id);
+            let other = &mut self.nodes[other];
             if other.id != id && self.rng.random_bool(0.6) {
                 other.push_all(|| ShardInput::PeerDown(id));
             }
         }
     }
 
-    fn cut_links(&mut self, fault: Fault, node: NodeId) {
+    pub(super) fn cut_links(&mut self, fault: Fault, node: NodeId) {
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         let side: BTreeSet<NodeId> = ids.iter().copied().filter(|_| self.rng.random()).collect();
         let is_deaf: bool = self.rng.random();
@@ -222,6 +227,7 @@ impl World {
                 };
                 if cut && from != to {
                     self.network.cut.insert((from, to));
+                    self.end_connection(from, to);
                     if fault == Fault::Partial {
                         self.network.cut.insert((to, from));
                     }

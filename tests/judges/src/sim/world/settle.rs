@@ -85,9 +85,10 @@ impl World {
         }
         self.agree_soon();
         self.answer_everybody();
+        self.disturb_rests();
     }
 
-    fn agree_soon(&mut self) {
+    pub(super) fn agree_soon(&mut self) {
         for node in &mut self.nodes {
             node.push_all(|| ShardInput::LeadAgain); // somebody has asked for other leaders before
         }

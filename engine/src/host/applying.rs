@@ -1,0 +1,166 @@
+//! Which thread runs a shard's apply stage.
+//!
+//! The stage has a thread of its own, so that a slow state machine delays no heartbeat. For a machine that
+//! [applies inline](StateMachine::applies_inline) the shard's thread does short rounds itself, but only while the
+//! stage's thread has nothing left: tasks keep their order.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::saves::Work;
+use super::{Inner, Proposal};
+use crate::apply::{Applied, Applier};
+use crate::mailbox::Mailbox;
+use crate::shard::{ApplyTask, ShardInput};
+use crate::state_machine::StateMachine;
+use crate::traits::LogError;
+
+/// The most entries that a shard applies itself in one turn. A longer backlog goes to the stage's thread.
+const MOST_INLINE_ENTRIES: u64 = 4096;
+
+type Tasks<M> = Vec<ApplyTask<Proposal<M>>>;
+
+/// The apply stage of one shard.
+pub(super) struct ApplyStage<M: StateMachine> {
+    pub mailbox: Mailbox<ApplyTask<Proposal<M>>>,
+    /// `None`: the stage has ended, and its clients were told.
+    applier: Mutex<Option<Applier<M, Proposal<M>>>>,
+    /// Tasks that went into the mailbox, and whose results are not told yet.
+    queued: AtomicUsize,
+    /// When the present round began.
+    since: Mutex<Option<Instant>>,
+}
+
+impl<M: StateMachine> ApplyStage<M> {
+    pub fn new(machine: &Arc<M>) -> Self {
+        Self {
+            mailbox: Mailbox::default(),
+            applier: Mutex::new(Some(Applier::new(Arc::clone(machine)))),
+            queued: AtomicUsize::new(0),
+            since: Mutex::default(),
+        }
+    }
+
+    /// How long the present round has taken so far.
+    pub fn busy_for(&self) -> Duration {
+        self.since
+            .lock()
+            .map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Ends the stage. Its clients learn that no answer will come.
+    pub fn abandon(&self) {
+        self.mailbox.abandon();
+        let applier = self.applier.lock().take();
+        drop(applier); // not under the lock: clients are woken
+    }
+}
+
+impl<M: StateMachine> Inner<M> {
+    /// Hands the tasks of a turn to the stage's thread, or gives them back for [`Self::apply_inline`].
+    pub(super) fn queue_applies(&self, at: usize, mut tasks: Tasks<M>) -> Tasks<M> {
+        let (mut entries, mut has_other_work) = (0, false);
+        tasks.retain(|task| {
+            match task {
+                ApplyTask::Save(group, _) if !self.saves.answers_call(*group) => {
+                    if self.snapshot_tasks.push(Work::Begin(*group)).is_err() {
+                        tracing::debug!(%group, "a snapshot while stopping");
+                    }
+                    return false;
+                }
+                ApplyTask::Apply(_, blocks) => {
+                    entries += blocks.iter().map(|b| u64::from(b.count())).sum::<u64>();
+                }
+                ApplyTask::Await(..) => {}
+                _ => has_other_work = true,
+            }
+            true
+        });
+        self.metrics.committed.inc_by(entries);
+        let stage = &self.appliers[at];
+        let is_short = !has_other_work && entries <= MOST_INLINE_ENTRIES;
+        if is_short
+            && self.parts.machine.applies_inline()
+            && stage.queued.load(Ordering::Acquire) == 0
+        {
+            return tasks;
+        }
+        stage.queued.fetch_add(tasks.len(), Ordering::Relaxed);
+        // A waiter alone wakes no thread: it has time until its entry comes, or the next tick.
+        let pushed = if entries > 0 || has_other_work {
+            stage.mailbox.push_all(tasks)
+        } else {
+            stage.mailbox.push_quietly(tasks)
+        };
+        if pushed.is_err() {
+            tracing::debug!("entries to be applied while stopping");
+        }
+        Vec::new()
+    }
+
+    /// Runs a round on the shard's thread.
+    pub(super) fn apply_inline(&self, at: usize, tasks: Tasks<M>) {
+        if !tasks.is_empty() {
+            self.apply_round(at, tasks);
+        }
+    }
+
+    /// The stage's thread, until its shard has ended.
+    pub(super) fn run_applier(&self, at: usize) {
+        let stage = &self.appliers[at];
+        let mut tasks = Vec::new();
+        while stage.mailbox.take(&mut tasks, None) {
+            let (begin, count) = (Instant::now(), tasks.len());
+            self.apply_round(at, std::mem::take(&mut tasks));
+            stage.queued.fetch_sub(count, Ordering::Release);
+            self.worked[at].add(begin.elapsed());
+        }
+        stage.abandon();
+    }
+
+    fn apply_round(&self, at: usize, tasks: Tasks<M>) {
+        let stage = &self.appliers[at];
+        *stage.since.lock() = Some(Instant::now());
+        let round = stage
+            .applier
+            .lock()
+            .as_mut()
+            .map(|applier| applier.run(tasks));
+        *stage.since.lock() = None;
+        let goes_on = match round {
+            Some(Ok(round)) => self.tell_round(at, round),
+            Some(Err(error)) => {
+                tracing::error!(%error, "the state machine failed: this node stops serving");
+                self.fence(&LogError::Fenced(Arc::new(std::io::Error::other(error))));
+                false
+            }
+            None => false,
+        };
+        if !goes_on {
+            stage.abandon();
+        }
+    }
+
+    /// Tells the shard, then the clients. Else: 1. a client hears that its proposal took effect, and asks for another
+    /// membership; 2. the leader does not know yet that an entry of its term is applied, and refuses. Returns false
+    /// when the host stops.
+    fn tell_round(&self, at: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
+        self.metrics.applied.inc_by(round.entries as u64);
+        let mut news = Vec::new();
+        if !round.marks.is_empty() {
+            news.push(ShardInput::Applied(round.marks));
+        }
+        if !round.halted.is_empty() {
+            news.push(ShardInput::Halted(round.halted));
+        }
+        let detached = round.detached.into_iter();
+        news.extend(detached.map(|(group, place)| ShardInput::Detached(group, place)));
+        let is_open = self.shards[at].push_all(news).is_ok();
+        self.tell(round.completions);
+        let mut snapshots = round.snapshots.into_iter();
+        is_open && snapshots.all(|task| self.push_snapshot_task(task))
+    }
+}

@@ -1,0 +1,199 @@
+//! Runs in which a rest outlasts the run, as it does with a node's defaults: only evidence wakes a group.
+//!
+//! The network then keeps the transport's promise, and tells both ends of each connection that has ended. The rules:
+//!
+//! - No lost wake-up: no replica rests for long under a leader that has ceased to lead.
+//! - No group stays without a leader while a quorum is connected, though no client asks for anything.
+//! - No lone sleeper: a replica that has missed entries gets them without a client's help.
+//! - A settled group comes to rest on all its replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft_engine::config::Config;
+use multiraft_engine::raft::RoleName;
+use multiraft_engine::raft::read_index::ReadMode;
+use multiraft_engine::shard::{GroupStatus, ShardInput};
+use multiraft_engine::types::{GroupId, NodeId, Term};
+use rand::Rng;
+
+use super::World;
+use super::settle::SETTLE_TICKS;
+use crate::sim::dice::Dice;
+use crate::sim::faults::Fault;
+use crate::sim::node::Node;
+
+/// The transport notices a silent connection within so many ticks.
+const SILENCE_TICKS: u64 = 30;
+/// Ticks between two looks for lost wake-ups: more than pauses, delays and silence take together.
+const LOOK_TICKS: u64 = 400;
+/// Outages that the settled cluster meets at rest.
+const OUTAGES: usize = 2;
+
+/// The replicas of one group, each with the place of its node.
+type Replicas = [(usize, GroupStatus)];
+
+/// See the module's documentation.
+#[derive(Default)]
+pub(super) struct Rests {
+    /// Connections that have ended, by the node that will notice it and its peer, and the tick in which it does.
+    ended: BTreeMap<(NodeId, NodeId), u64>,
+    /// Replicas that rested without a leader at the last look.
+    orphans: BTreeSet<(GroupId, usize, Term)>,
+}
+
+impl Rests {
+    /// Gives the nodes of some runs a node's default settings for rests and elections.
+    pub(super) fn draw(nodes: &mut [Node], rng: &mut Dice) -> Option<Self> {
+        if nodes[0].config.limits.reads != ReadMode::Index || !rng.random_bool(0.7) {
+            return None;
+        }
+        for node in nodes {
+            let (limits, default) = (&mut node.config.limits, Config::new(node.id).limits);
+            limits.rest_ticks = default.rest_ticks;
+            limits.pre_vote = default.pre_vote;
+            limits.check_quorum = default.check_quorum;
+        }
+        Some(Self::default())
+    }
+}
+
+impl World {
+    /// The connection between two nodes has ended: each will notice it.
+    pub(super) fn end_connection(&mut self, one: NodeId, other: NodeId) {
+        if let Some(rests) = self.rests.as_mut().filter(|_| one != other) {
+            for ends in [(one, other), (other, one)] {
+                let noticed = self.tick + self.rng.random_range(1..=SILENCE_TICKS);
+                rests.ended.entry(ends).or_insert(noticed);
+            }
+        }
+    }
+
+    pub(super) fn tell_ended_connections(&mut self) {
+        let Some(rests) = &mut self.rests else {
+            return;
+        };
+        rests.ended.retain(|&(id, peer), &mut noticed| {
+            if noticed <= self.tick {
+                self.network.reset(id, peer);
+                self.nodes[id.get() as usize - 1].push_all(|| ShardInput::PeerDown(peer));
+            }
+            noticed > self.tick
+        });
+    }
+
+    /// No replica rests at two looks in a row under a leader that does not lead.
+    pub(super) fn check_sleepers(&mut self) {
+        if self.rests.is_none() || !self.tick.is_multiple_of(LOOK_TICKS) {
+            return;
+        }
+        let mut orphans = BTreeSet::new();
+        for replicas in self.statuses() {
+            let is_led = |term| leaders(&replicas).any(|(_, leader)| leader.term == term);
+            let lone = replicas
+                .iter()
+                .filter(|(_, s)| s.is_resting && !is_led(s.term));
+            orphans.extend(lone.map(|(at, status)| (status.group, *at, status.term)));
+        }
+        let rests = self.rests.as_mut().expect("looked at above");
+        if let Some((group, at, term)) = orphans.intersection(&rests.orphans).next() {
+            panic!(
+                "a lost wake-up: n{} rests in g{group}, whose term {term} has no leader",
+                at + 1
+            );
+        }
+        rests.orphans = orphans;
+    }
+
+    /// The settled cluster rests, and meets outages while no client asks for anything.
+    pub(super) fn disturb_rests(&mut self) {
+        if self.rests.is_none() {
+            return;
+        }
+        for _ in 0..OUTAGES {
+            self.expect_soon("a settled group does not rest", |_, replicas| {
+                replicas.iter().all(|(_, status)| status.is_resting)
+            });
+            let at = self.rng.random_range(0..self.nodes.len());
+            let id = self.nodes[at].id;
+            let fault =
+                [Fault::Crash, Fault::Partition, Fault::Partial][self.rng.random_range(0..3)];
+            if fault == Fault::Crash {
+                self.crash(at);
+                self.nodes[at].restart_at = if self.rng.random() { 0 } else { u64::MAX };
+            } else {
+                self.cut_links(fault, id);
+            }
+            self.fault(fault, Some(id), || "at rest".to_owned());
+            self.expect_soon("a connected quorum has no leader", |world, replicas| {
+                world.is_led(replicas) || !world.can_elect(replicas)
+            });
+            for _ in 0..self.rng.random_range(0..2 * SILENCE_TICKS) {
+                self.advance(); // the majority may come to rest without the others
+            }
+            self.network.cut.clear();
+            self.nodes[at].restart_at = 0;
+            self.agree_soon();
+        }
+    }
+
+    /// Each group comes to a moment in which this holds.
+    fn expect_soon(&mut self, broken: &str, holds: impl Fn(&Self, &Replicas) -> bool) {
+        let end = self.tick + SETTLE_TICKS;
+        let mut done = BTreeSet::new();
+        loop {
+            for _ in 0..10 {
+                self.advance();
+            }
+            let mut open = self.statuses();
+            done.extend(
+                open.iter()
+                    .filter(|replicas| holds(self, replicas))
+                    .map(|replicas| replicas[0].1.group),
+            );
+            open.retain(|replicas| !done.contains(&replicas[0].1.group));
+            let Some(first) = open.first() else {
+                return;
+            };
+            let cut = &self.network.cut;
+            assert!(self.tick < end, "{broken}: {first:?}, cut links {cut:?}");
+        }
+    }
+
+    /// Whether a leader reaches a quorum that follows it.
+    fn is_led(&self, replicas: &Replicas) -> bool {
+        leaders(replicas)
+            .any(|leader| self.reaches_quorum(leader, replicas, |s| s.term == leader.1.term))
+    }
+
+    /// Whether a voter with its data reaches a quorum whose logs are no newer than its own.
+    fn can_elect(&self, replicas: &Replicas) -> bool {
+        replicas.iter().any(|candidate @ (at, status)| {
+            let end = |s: &GroupStatus| (s.seen.last.1, s.last);
+            status
+                .membership
+                .configuration()
+                .may_lead(self.nodes[*at].id)
+                && self.reaches_quorum(candidate, replicas, |s| end(s) <= end(status))
+        })
+    }
+
+    fn reaches_quorum(
+        &self,
+        (from, status): &(usize, GroupStatus),
+        replicas: &Replicas,
+        counts: impl Fn(&GroupStatus) -> bool,
+    ) -> bool {
+        let voters = status.membership.configuration().voters;
+        let reached = replicas.iter().filter(|(to, status)| {
+            let (from, to) = (self.nodes[*from].id, self.nodes[*to].id);
+            voters.contains(&to) && self.network.is_open(from, to) && counts(status)
+        });
+        2 * reached.count() > voters.len()
+    }
+}
+
+fn leaders(replicas: &Replicas) -> impl Iterator<Item = &(usize, GroupStatus)> {
+    replicas
+        .iter()
+        .filter(|(_, status)| status.role == RoleName::Leader)
+}
