@@ -1,5 +1,7 @@
 //! What the engine tells about its groups, in the order in which it happened.
 
+use std::sync::Arc;
+
 use crate::raft::membership::Membership;
 use crate::state_machine::GroupError;
 use crate::types::{GroupId, Index, NodeId, Term};
@@ -13,14 +15,14 @@ pub enum GroupEvent {
         /// Whose.
         group: GroupId,
         /// Everyone in it.
-        membership: Membership,
+        membership: Arc<Membership>,
     },
     /// A configuration change took effect here.
     MembershipChanged {
         /// Whose.
         group: GroupId,
         /// Everyone in it now.
-        membership: Membership,
+        membership: Arc<Membership>,
         /// Who came, went, or has another role or address; nobody when a joint configuration was
         /// left.
         changed: Vec<NodeId>,

@@ -25,7 +25,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 
 use self::addresses::AddressBook;
@@ -120,8 +120,10 @@ struct Inner<M: StateMachine> {
     /// For proposals of clients here.
     budget: Arc<Budget>,
     metrics: Metrics,
-    /// Where the clients' tasks run, if the host was started there.
+    /// Where the clients' tasks run, if the host was started there and the runtime has threads of its own.
     runtime: Option<Handle>,
+    /// Held while the shards are told to lead again, so that a drain has the last word.
+    is_drained: Mutex<bool>,
     stopping: AtomicBool,
 }
 
@@ -147,7 +149,10 @@ impl<M: StateMachine> Host<M> {
             waiting: Mutex::default(),
             budget: Budget::new(config.queue_bytes),
             metrics: Metrics::default(),
-            runtime: Handle::try_current().ok(),
+            runtime: Handle::try_current()
+                .ok()
+                .filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread),
+            is_drained: Mutex::new(false),
             stopping: AtomicBool::new(false),
             config,
             parts,
@@ -353,7 +358,19 @@ impl<M: StateMachine> Inner<M> {
 
     /// Puts an input into the mailbox of a group's shard. An error: the host stops.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) -> Result<(), ()> {
-        self.shards[self.shard_of(group)].push(input).map_err(drop)
+        let push = |at: usize| self.shards[at].push(input);
+        self.places
+            .with(group, self.shards.len(), push)
+            .map_err(drop)
+    }
+
+    /// Puts an input into the mailbox of each shard.
+    fn broadcast(&self, input: impl Fn() -> ShardInput<Proposal<M>, Read>) {
+        for shard in &self.shards {
+            if shard.push(input()).is_err() {
+                tracing::debug!("an input for all shards while stopping");
+            }
+        }
     }
 
     /// Gives a shard a group of its log; the state machine is restored from the snapshot with which
@@ -426,7 +443,7 @@ impl<M: StateMachine> Inner<M> {
             return Vec::new();
         }
         for (to, input) in effects.for_shards {
-            self.pass_on(to as usize, input);
+            self.pass_on(at, to as usize, input);
         }
         let transport = &self.parts.transport;
         for (group, peers) in effects.peers {
@@ -485,43 +502,28 @@ impl<M: StateMachine> Inner<M> {
         unsent
     }
 
-    /// A shard has something for another one.
-    fn pass_on(&self, to: usize, input: ShardInput<Proposal<M>, Read>) {
-        let moved = match &input {
-            ShardInput::Adopt(moved) => Some(moved.group()),
-            _ => None,
-        };
-        if self.shards[to].push(input).is_err() {
-            tracing::debug!("a group moves while stopping");
-        }
-        // Only now: what comes before follows the group.
-        if let Some(group) = moved {
-            self.places.set(group, to, self.shards.len());
-            self.metrics.moved.inc();
-        }
-    }
-
-    /// Answers clients. Many at once are told by one task of their runtime: each wake-up from another thread would take
-    /// a lock there, and may wake a thread.
-    fn tell<T: Send + 'static>(&self, answers: Vec<(oneshot::Sender<T>, T)>) {
-        let runtime = self.runtime.as_ref().filter(|_| answers.len() > 1);
-        let tell = || {
-            for (waiter, answer) in answers {
-                drop(waiter.send(answer)); // one that has left needs none
+    /// A shard has something for another one. A group takes along what waits for it in the old mailbox: later requests
+    /// go to the new one, and would overtake that.
+    fn pass_on(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
+        let push = |inputs| {
+            if self.shards[to].push_all(inputs).is_err() {
+                tracing::debug!("a group moves while stopping");
             }
         };
-        match runtime {
-            Some(runtime) => drop(runtime.spawn(async move { tell() })),
-            None => tell(),
-        }
+        let ShardInput::Adopt(moved) = &input else {
+            return push(vec![input]);
+        };
+        let group = moved.group();
+        self.places.set(group, to, self.shards.len(), || {
+            let mut inputs = vec![input];
+            inputs.extend(self.shards[from].extract(|input| input.group() == Some(group)));
+            push(inputs);
+        });
+        self.metrics.moved.inc();
     }
 
     fn fence(&self, error: &LogError) {
         self.metrics.fenced.set(1);
-        for shard in &self.shards {
-            if shard.push(ShardInput::Fence(error.clone())).is_err() {
-                tracing::debug!("fenced while stopping");
-            }
-        }
+        self.broadcast(|| ShardInput::Fence(error.clone()));
     }
 }

@@ -189,6 +189,11 @@ impl<T> Mailbox<T> {
         !state.closed || !items.is_empty()
     }
 
+    /// Takes these items out, in their order.
+    pub fn extract(&self, is_wanted: impl FnMut(&mut T) -> bool) -> Vec<T> {
+        self.state.lock().items.extract_if(.., is_wanted).collect()
+    }
+
     /// Takes nothing new and drops what waits: nobody will come for it.
     pub fn abandon(&self) {
         self.close();

@@ -284,6 +284,7 @@ impl<P, R> Shard<P, R> {
             }
             ShardInput::Move(group, to) => self.on_move(group, to),
             ShardInput::Relieve(to, wanted) => self.on_relieve(to, wanted),
+            ShardInput::GiveWay => self.turn.wanted.gives_way = true,
             ShardInput::LeadAgain => self.on_lead_again(),
             ShardInput::Compact(group, index) => {
                 self.with(group, |replica, turn| replica.compact_covered(turn, index));

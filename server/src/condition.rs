@@ -55,6 +55,7 @@ pub async fn tell(health: &HealthReporter, status: ServingStatus) {
 pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthReporter) {
     let mut told = NodeCondition::Serving;
     let mut handed_over: Option<Instant> = None;
+    let mut since = Instant::now();
     loop {
         let machine = Arc::clone(host.machine());
         if let Err(error) = tokio::task::spawn_blocking(move || machine.look_for_room()).await {
@@ -62,7 +63,7 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
         }
         let now = condition(&host, &log);
         if now != told {
-            told = now;
+            (told, since) = (now, Instant::now());
             let status = match now {
                 NodeCondition::Serving => ServingStatus::Serving,
                 NodeCondition::DiskFull | NodeCondition::Stuck | NodeCondition::Failed => {
@@ -77,6 +78,9 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
                 condition = now.as_str_name(),
                 "the condition of this node changed"
             );
+        }
+        if now == NodeCondition::Serving && since.elapsed() >= HAND_OVER_PATIENCE {
+            handed_over = None; // the node takes its groups back, and has to give them up at once the next time
         }
         let is_due = handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_PERIOD);
         let gives_way = matches!(now, NodeCondition::DiskFull | NodeCondition::Stuck);

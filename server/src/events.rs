@@ -63,7 +63,7 @@ impl Present {
 #[derive(Default)]
 struct PresentGroup {
     members: Vec<Event>,
-    membership: Membership,
+    membership: Arc<Membership>,
     leader: Option<(Term, Option<NodeId>, Event)>,
 }
 
@@ -143,7 +143,7 @@ impl EventHub {
     /// The members of a group; `None` if it has no replica here.
     pub fn membership(&self, group: GroupId) -> Option<Membership> {
         let present = self.present.lock();
-        Some(present.groups.get(&group)?.membership.clone())
+        Some(Membership::clone(&present.groups.get(&group)?.membership))
     }
 
     /// The node that a group here has as a member at this address.

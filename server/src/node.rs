@@ -190,7 +190,7 @@ impl Node {
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
         self.watching.shutdown().await;
         condition::tell(&self.health, ServingStatus::NotServing).await;
-        self.host.hand_over_all(HAND_OVER).await;
+        self.host.drain(HAND_OVER).await;
         if self.stop.send(()).is_err() {
             tracing::warn!("the API had ended before");
         }

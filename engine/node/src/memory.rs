@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use multiraft_engine::block::{Entry, EntryKind};
+use multiraft_engine::error::ReadError;
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
 use multiraft_engine::state_machine::{
     GroupError, Outputs, RestoreError, StateError, StateMachine,
@@ -74,7 +75,7 @@ impl<S> Default for InMemory<S> {
 impl<S> InMemory<S> {
     /// Looks at a group's state as it is here, which may be behind; `None`: there is none.
     pub fn peek<T>(&self, group: GroupId, look: impl FnOnce(&S) -> T) -> Option<T> {
-        self.look(group, Index::ZERO, look)
+        self.look(group, Index::ZERO, look).ok()
     }
 
     /// The same of a group that has applied this entry.
@@ -83,10 +84,16 @@ impl<S> InMemory<S> {
         group: GroupId,
         needed: Index,
         look: impl FnOnce(&S) -> T,
-    ) -> Option<T> {
-        let group = self.find(group)?;
-        let group = group.lock();
-        (needed <= group.applied).then(|| look(&group.state))
+    ) -> Result<T, ReadError> {
+        let gone = || ReadError::UnknownGroup(group); // it was taken off this node meanwhile
+        let found = self.find(group).ok_or_else(gone)?;
+        let found = found.lock();
+        if found.has_failed {
+            return Err(ReadError::Stateless(group)); // half of a command may be in the state
+        }
+        (needed <= found.applied)
+            .then(|| look(&found.state))
+            .ok_or_else(gone)
     }
 
     fn find(&self, group: GroupId) -> Option<Arc<Mutex<Group<S>>>> {
@@ -203,7 +210,23 @@ impl<S: State> StateMachine for InMemory<S> {
     }
 
     fn remove(&self, group: GroupId) -> Result<(), StateError<Infallible>> {
-        self.groups.lock().remove(&group);
+        let removed = self.groups.lock().remove(&group);
+        drop(removed); // not under the lock that all groups need
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_in_which_a_command_has_panicked_is_not_read() {
+        let (machine, group) = (InMemory::<()>::default(), GroupId(1));
+        let found = machine.find_or_begin(group);
+        assert_eq!(machine.peek(group, |()| ()), Some(()));
+        found.lock().has_failed = true;
+        let read = machine.look(group, Index::ZERO, |()| ());
+        assert!(matches!(read, Err(ReadError::Stateless(_))), "{read:?}");
     }
 }

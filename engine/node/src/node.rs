@@ -392,8 +392,7 @@ impl<S: State> Node<InMemory<S>> {
     pub async fn read<T>(&self, group: u32, look: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
         let group = GroupId(group);
         let needed = self.host.read_index_within(group, self.patience).await?;
-        let found = self.host.machine().look(group, needed, look);
-        found.ok_or(ReadError::UnknownGroup(group)) // taken off this node meanwhile
+        self.host.machine().look(group, needed, look)
     }
 }
 

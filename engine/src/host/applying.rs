@@ -5,7 +5,7 @@
 //! stage's thread has nothing left: tasks keep their order.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,8 +18,10 @@ use crate::shard::{ApplyTask, ShardInput};
 use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
-/// The most entries that a shard applies itself in one turn. A longer backlog goes to the stage's thread.
-const MOST_INLINE_ENTRIES: u64 = 4096;
+/// A shard applies a round itself if the last round says that this takes at most a tenth of a tick.
+const TICK_SHARE: u32 = 10;
+/// It never applies more bytes in one turn, however quick the last round was.
+const MOST_INLINE_BYTES: usize = 1 << 20;
 
 type Tasks<M> = Vec<ApplyTask<Proposal<M>>>;
 
@@ -30,6 +32,8 @@ pub(super) struct ApplyStage<M: StateMachine> {
     applier: Mutex<Option<Applier<M, Proposal<M>>>>,
     /// Tasks that went into the mailbox, and whose results are not told yet.
     queued: AtomicUsize,
+    /// How many entries fit into the shard's share of a tick, at the pace of the last round.
+    inline_entries: AtomicU64,
     /// When the present round began.
     since: Mutex<Option<Instant>>,
 }
@@ -40,6 +44,7 @@ impl<M: StateMachine> ApplyStage<M> {
             mailbox: Mailbox::default(),
             applier: Mutex::new(Some(Applier::new(Arc::clone(machine)))),
             queued: AtomicUsize::new(0),
+            inline_entries: AtomicU64::new(0),
             since: Mutex::default(),
         }
     }
@@ -62,7 +67,7 @@ impl<M: StateMachine> ApplyStage<M> {
 impl<M: StateMachine> Inner<M> {
     /// Hands the tasks of a turn to the stage's thread, or gives them back for [`Self::apply_inline`].
     pub(super) fn queue_applies(&self, at: usize, mut tasks: Tasks<M>) -> Tasks<M> {
-        let (mut entries, mut has_other_work) = (0, false);
+        let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
                 ApplyTask::Save(group, _) if !self.saves.answers_call(*group) => {
@@ -73,6 +78,7 @@ impl<M: StateMachine> Inner<M> {
                 }
                 ApplyTask::Apply(_, blocks) => {
                     entries += blocks.iter().map(|b| u64::from(b.count())).sum::<u64>();
+                    bytes += blocks.iter().map(|b| b.bytes().len()).sum::<usize>();
                 }
                 ApplyTask::Await(..) => {}
                 _ => has_other_work = true,
@@ -81,7 +87,9 @@ impl<M: StateMachine> Inner<M> {
         });
         self.metrics.committed.inc_by(entries);
         let stage = &self.appliers[at];
-        let is_short = !has_other_work && entries <= MOST_INLINE_ENTRIES;
+        let is_short = !has_other_work
+            && bytes <= MOST_INLINE_BYTES
+            && entries <= stage.inline_entries.load(Ordering::Relaxed);
         if is_short
             && self.parts.machine.applies_inline()
             && stage.queued.load(Ordering::Acquire) == 0
@@ -123,7 +131,8 @@ impl<M: StateMachine> Inner<M> {
 
     fn apply_round(&self, at: usize, tasks: Tasks<M>) {
         let stage = &self.appliers[at];
-        *stage.since.lock() = Some(Instant::now());
+        let begin = Instant::now();
+        *stage.since.lock() = Some(begin);
         let round = stage
             .applier
             .lock()
@@ -131,7 +140,19 @@ impl<M: StateMachine> Inner<M> {
             .map(|applier| applier.run(tasks));
         *stage.since.lock() = None;
         let goes_on = match round {
-            Some(Ok(round)) => self.tell_round(at, round),
+            Some(Ok(round)) => {
+                if let Some(each) = begin
+                    .elapsed()
+                    .as_nanos()
+                    .checked_div(round.entries as u128)
+                {
+                    let fit = (self.config.tick / TICK_SHARE).as_nanos() / each.max(1);
+                    stage
+                        .inline_entries
+                        .store(u64::try_from(fit).unwrap_or(u64::MAX), Ordering::Relaxed);
+                }
+                self.tell_round(at, round)
+            }
             Some(Err(error)) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
                 self.fence(&LogError::Fenced(Arc::new(std::io::Error::other(error))));

@@ -55,6 +55,8 @@ impl Balance {
             })
             .collect();
         if let Some((from, to, part)) = relief(&loads)
+// A stage that hangs in one round looks idle.
+&& inner.appliers[to as usize].busy_for() < inner.config.tick
             && (inner.shards[from].push(ShardInput::Relieve(to, part))).is_err()
         {
             tracing::debug!("shards are balanced while stopping");

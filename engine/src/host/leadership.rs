@@ -30,21 +30,28 @@ pub struct HandedOver {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Asks for what this node is to lead and has handed over: its disk has room again, say. After a restart it does so by itself.
+    /// Asks for what this node is to lead and has handed over: its disk has room again, say. A drained node does not.
+    /// After a restart a node asks by itself.
     pub fn lead_again(&self) {
-        for shard in &self.inner.shards {
-            if shard.push(ShardInput::LeadAgain).is_err() {
-                tracing::debug!("leadership is wanted while stopping");
-            }
+        let is_drained = self.inner.is_drained.lock();
+        if !*is_drained {
+            self.inner.broadcast(|| ShardInput::LeadAgain);
         }
     }
 
+    /// As [`Host::hand_over_all`], for maintenance: the node asks for no group until its next start.
+    pub async fn drain(&self, patience: Duration) -> HandedOver {
+        *self.inner.is_drained.lock() = true;
+        self.hand_over_all(patience).await
+    }
+
     /// Hands over all that this node leads, all groups at once. Returns when it leads nothing that another node could
-    /// lead, and no later than `patience`.
+    /// lead, and no later than `patience`. The node asks for no group until [`Host::lead_again`].
     pub async fn hand_over_all(&self, patience: Duration) -> HandedOver {
         if self.metrics().fenced.get() != 0 {
             return HandedOver::default(); // its peers hear nothing of it, and have elected others
         }
+        self.inner.broadcast(|| ShardInput::GiveWay);
         let mut moved = 0;
         let mut kept = BTreeMap::new();
         let mut led: Option<usize> = None;

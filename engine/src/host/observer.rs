@@ -114,13 +114,8 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
     }
 
     fn on_peer_down(&self, node: NodeId) {
-        let Some(inner) = self.0.upgrade() else {
-            return;
-        };
-        for shard in &inner.shards {
-            if shard.push(ShardInput::PeerDown(node)).is_err() {
-                tracing::debug!(%node, "peer down while stopping");
-            }
+        if let Some(inner) = self.0.upgrade() {
+            inner.broadcast(|| ShardInput::PeerDown(node));
         }
     }
 }

@@ -23,12 +23,24 @@ impl Places {
         if self.moves() == 0 {
             return home;
         }
-        self.moved.read().get(&group).copied().unwrap_or(home)
+        self.with(group, shards, |shard| shard)
     }
 
-    /// The group is there now.
-    pub fn set(&self, group: GroupId, shard: usize, shards: usize) {
+    /// Calls `push` with the group's shard. The group does not move meanwhile, so that its inputs keep their order.
+    pub fn with<T>(&self, group: GroupId, shards: usize, push: impl FnOnce(usize) -> T) -> T {
+        let moved = self.moved.read();
+        push(
+            moved
+                .get(&group)
+                .copied()
+                .unwrap_or(group.0 as usize % shards),
+        )
+    }
+
+    /// The group is in this shard once `carry` has brought it there.
+    pub fn set(&self, group: GroupId, shard: usize, shards: usize, carry: impl FnOnce()) {
         let mut moved = self.moved.write();
+        carry();
         if group.0 as usize % shards == shard {
             moved.remove(&group);
         } else {

@@ -27,7 +27,7 @@ pub struct Pending<T, E> {
     error: Option<E>,
     /// Given back when the client goes, answered or not. Else: 1. a group loses its quorum; 2. its clients give up,
     /// and nobody takes their place in line; 3. no other group of this node is served any more.
-    _charge: Option<Charge>,
+    charge: Option<Charge>,
 }
 
 impl<T, E> Pending<T, E> {
@@ -35,7 +35,7 @@ impl<T, E> Pending<T, E> {
         Self {
             answer: None,
             error: Some(error),
-            _charge: None,
+            charge: None,
         }
     }
 
@@ -48,7 +48,7 @@ impl<T, E> Pending<T, E> {
         Self {
             answer: Some(answer),
             error: Some(stopped),
-            _charge: charge,
+            charge,
         }
     }
 }
@@ -60,6 +60,7 @@ impl<T, E: Unpin> Future for Pending<T, E> {
         if let Some(answer) = &mut self.answer
             && let Ok(result) = ready!(Pin::new(answer).poll(context))
         {
+            self.charge = None;
             return Poll::Ready(result);
         }
         let error = self.error.take();
@@ -115,20 +116,44 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
+/// Answers that reach their clients when this is dropped: also by a runtime that has ended, and runs no task.
+struct Answers<T>(Vec<(oneshot::Sender<T>, T)>);
+
+impl<T> Drop for Answers<T> {
+    fn drop(&mut self) {
+        for (client, answer) in self.0.drain(..) {
+            drop(client.send(answer)); // a client that has left needs none
+        }
+    }
+}
+
 impl<M: StateMachine> Inner<M> {
+    /// Answers clients. Many at once are told by one task of their runtime: each wake-up from another thread would take
+    /// a lock there, and may wake a thread.
+    pub(super) fn tell<T: Send + 'static>(&self, answers: Vec<(oneshot::Sender<T>, T)>) {
+        let answers = Answers(answers);
+        if let Some(runtime) = self.runtime.as_ref().filter(|_| answers.0.len() > 1) {
+            runtime.spawn(async move { drop(answers) });
+        }
+    }
+
     /// Puts a request into the mailbox of its shard.
     pub(super) fn push_request(
         &self,
         group: GroupId,
         input: ShardInput<Proposal<M>, Read>,
     ) -> Result<(), NotTaken> {
-        let shard = &self.shards[self.shard_of(group)];
         let limit = Weight {
             count: self.config.inbox_requests,
-            bytes: usize::MAX, // the node's budget bounds them
+            bytes: self.config.queue_bytes, // the node's budget does not count those whose clients have gone
         };
-        let one = Weight { count: 1, bytes: 0 };
-        let pushed = shard.push_bounded(input, Lane::Requests, one, limit);
+        let bytes = match &input {
+            ShardInput::Propose(_, command, _) => command.len(),
+            _ => 0,
+        };
+        let one = Weight { count: 1, bytes };
+        let push = |at: usize| self.shards[at].push_bounded(input, Lane::Requests, one, limit);
+        let pushed = self.places.with(group, self.shards.len(), push);
         pushed.map_err(|(_, is_closed)| {
             if is_closed {
                 NotTaken::Stopped

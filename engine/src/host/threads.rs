@@ -88,6 +88,8 @@ impl<M: StateMachine> Inner<M> {
             Thread::Shard(at) => {
                 self.shards[at].abandon();
                 self.appliers[at].mailbox.close();
+                // Its replicas make no last call: resting peers learn of it by the end of the connections.
+                self.parts.transport.shut_down();
             }
             Thread::Applier(at) => self.appliers[at].abandon(),
             Thread::Snapshots(_) | Thread::Reader(_) | Thread::Clock => {}

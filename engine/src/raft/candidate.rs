@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rand::Rng;
-
 use super::message::{Message, VoteRequest};
 use super::quorum::{VoteResult, joint_vote};
 use super::{Group, Role};
@@ -55,7 +53,7 @@ impl Group {
     /// Not a learner, a witness or a stranger; not while a snapshot is on its way in, nor while the disk
     /// hangs; and not with a committed configuration change that is not in force: see
     /// [`super::conf_change`].
-    fn may_campaign(&self) -> bool {
+    pub(super) fn may_campaign(&self) -> bool {
         !matches!(self.role, Role::Leader(_))
             && (self.may_lead() || self.may_stand_in())
             && !self.is_amnesiac()
@@ -70,23 +68,21 @@ impl Group {
         self.configuration.may_lead(self.node) && has_state
     }
 
-    /// The ticks until this replica campaigns when its leader's node is gone. One successor, another one in each
-    /// group, goes first: two candidates at once may split the votes, and would then wait for a whole timeout.
-    pub(super) fn grace_after(&mut self, leader: NodeId) -> u32 {
+    /// The ticks until this replica campaigns when its leader's node is gone. The voters take turns, in another order in
+    /// each group: two candidates at once may split the votes, and would then wait for a whole timeout.
+    pub(super) fn grace_after(&self, leader: NodeId) -> u32 {
         let voters = self.configuration.voters.iter().copied();
-        let heirs: Vec<NodeId> = voters
+        let mut heirs: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
         // The remainder of this division has chosen the preferred leader.
         let turn = self.id.0 as usize / (heirs.len() + 1);
-        if turn
-            .checked_rem(heirs.len())
-            .is_some_and(|at| heirs[at] == self.node)
-        {
-            return 1;
-        }
-        let least = (self.limits.election_ticks / 3).max(1);
-        self.rng.random_range(least..2 * least)
+        let first = turn.checked_rem(heirs.len()).unwrap_or(0);
+        heirs.rotate_left(first);
+        let ahead = heirs.iter().take_while(|&&id| id != self.node);
+        let step = (self.limits.election_ticks / 3).max(1);
+        1 + ahead.map(|_| step).sum::<u32>()
+            + self.limits.election_priority * self.limits.election_ticks
     }
 
     /// The leader hands over: campaign at once, whatever the others heard (thesis §3.10). There is
@@ -147,8 +143,8 @@ impl Group {
             envelope.term = term; // so that the asker knows which campaign is meant
         }
         self.effects().send.push(envelope);
-        if self.leader_lost && !self.knows_enough(request) {
-            self.campaign(); // the successor lacks entries: waiting for it is in vain
+        if self.leader_lost && self.configuration.voters.len() <= 3 && !self.knows_enough(request) {
+            self.campaign(); // the only other candidate lacks entries
         }
     }
 

@@ -162,6 +162,7 @@ impl Group {
         self.role = Role::Leader(Box::new(leader));
         self.note_own_leave();
         self.first_candidate = false;
+        self.forget_hand_over();
         self.reset_election_timer();
         self.set_leader(Some(self.node));
     }
@@ -291,6 +292,9 @@ impl Group {
     }
 
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, read_round: u64) {
+        if self.is_resting() {
+            return; // a late echo: the peer is asked anew after the rest
+        }
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -368,6 +372,7 @@ impl Group {
         self.configuration = Arc::new(membership.configuration());
         self.judged = self.judged.max(membership.index);
         self.membership = Arc::new(membership);
+        self.wake_removed();
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;

@@ -1,7 +1,7 @@
 //! The life of a replica, from its creation to what is left of it: one state machine.
 //!
 //! ```text
-//!              1 bootstrap, import          6 removed            7 deleted
+//!              1 bootstrap                  6 removed            7 deleted
 //!  (nothing) ───────────────────▶ Member ─────────────▶ Ending ───────────▶ Left
 //!      │                           ▲  │                  ▲  ▲                │
 //!      │ 2 join        3 snapshot  │  │ 4 log given up   │  │                │
@@ -14,22 +14,26 @@
 //!
 //! | stage | takes entries | votes | the log stores |
 //! |---|---|---|---|
-//! | Member | yes | as its role says | [`Standing::Member`] |
+//! | Member | yes | yes; a candidate counts only voters and witnesses | [`Standing::Member`] |
 //! | Joining | no | only in a configuration newer than the one it left by | [`Standing::Joining`] |
 //! | Lost | no | never | [`Standing::Lost`] |
 //! | Ending, Left | no | never | [`Standing::Left`]: term, vote, last membership |
 //!
-//! 1. Every first member gets the same call (`shard/bootstrap.rs`).
+//! 1. Every first member gets the same call (`shard/bootstrap.rs`). An import takes steps 2 and 3 in one write,
+//!    with a snapshot of its own.
 //! 2. The node asks the members until the leader has logged it as a learner or a witness ([`super::joining`]).
 //!    The caller waits in `shard/joining.rs`.
 //! 3. The leader's snapshot brings state and membership. A learner that wants a vote goes on asking. The leader
 //!    logs which [`super::incarnation`] of the node's data is the member.
-//! 4. A repair has dropped the replica's part of the log, so its promises may be forgotten. The replica is silent,
-//!    asks for its removal, and joins again when it has left ([`super::lost`]).
-//! 5. The caller gives up before a leader counts on the replica (`shard/joining.rs`).
+//! 4. A repair has dropped the replica's part of the log, or its stored term is absurd: its promises may be
+//!    forgotten. The replica is silent, asks for its removal, and joins again when it has left ([`super::lost`]).
+//! 5. The caller gives up, leaves or is refused while the replica knows no leader (`shard/joining.rs`). A witness
+//!    that a leader has spoken to stays: the group may need its vote.
 //! 6. A quorum of a configuration without the replica has applied that configuration (`raft/removal.rs`). The
-//!    replica has asked to leave, or an operator has removed it. The last member needs no quorum.
-//! 7. The log forgets the entries, then state and snapshots are deleted (`shard/removal.rs`).
+//!    replica has asked to leave, or an operator has removed it. The last member needs no quorum. Until then a
+//!    removed replica answers as before.
+//! 7. The log forgets the entries, then state and snapshots are deleted (`Removing` in `shard/removal.rs`).
+//!    Of a replica that has promised nothing, nothing is left.
 //!
 //! The core exists in the first three stages; the shard alone holds the last two. A member may [`super::rest`],
 //! move to another shard (`shard/moving.rs`), or lose its state and get it again ([`super::stateless`]). It has

@@ -384,6 +384,11 @@ impl Group {
         &self.membership
     }
 
+    /// The same, to be kept without a copy.
+    pub fn shared_membership(&self) -> Arc<Membership> {
+        Arc::clone(&self.membership)
+    }
+
     /// What a leader knows of its peers, by rising id; empty for everybody else.
     pub fn progress(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
         let peers = match &self.role {
@@ -487,11 +492,12 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        let has_handed_over = leader.timeout_now_sent && leader.claimant.is_none();
+        let has_handed_over =
+            leader.timeout_now_sent && leader.transferee.is_some() && leader.claimant.is_none();
         for reader in leader.reads.take_all() {
             self.answer_read(reader, Err(Refusal::NoLeader));
         }
-        if has_handed_over && self.is_preferred(self.node) {
+        if has_handed_over && self.is_preferred(self.node) && !self.is_stateless() {
             self.handed_over_in = self.hard_state.term;
         }
     }

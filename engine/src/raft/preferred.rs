@@ -20,6 +20,7 @@ impl Group {
     pub fn misses_leadership(&self) -> bool {
         self.leader.is_some_and(|leader| leader != self.node)
             && self.is_preferred(self.node)
+            && self.limits.election_priority == 0
             && self.handed_over_in == Term::ZERO
     }
 
@@ -33,7 +34,10 @@ impl Group {
     }
 
     pub(super) fn want_leadership(&mut self) {
-        if let Some(leader) = self.leader.filter(|_| self.misses_leadership()) {
+        // The leader sees how much of the log is here, but not how much is applied.
+        let is_ready =
+            self.may_campaign() && self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
+        if let Some(leader) = self.leader.filter(|_| is_ready && self.misses_leadership()) {
             self.send(leader, Message::WantLeadership);
         }
     }

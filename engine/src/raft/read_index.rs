@@ -59,6 +59,8 @@ pub struct Reader {
 pub struct ReadRounds {
     /// The last round sent.
     sent: u64,
+    /// The last round that was sent before the group last had work.
+    before_work: u64,
     /// When the last rounds were sent.
     sent_at: VecDeque<(u64, Moment)>,
     /// The newest round that each peer echoed.
@@ -118,9 +120,16 @@ impl ReadRounds {
         }
     }
 
-    /// Whether a peer has echoed the last round that was sent.
-    pub fn has_last_echo_of(&self, id: NodeId) -> bool {
-        self.echoed.get(&id) == Some(&self.sent)
+    /// The group has work.
+    pub(super) fn on_work(&mut self) {
+        self.before_work = self.sent;
+    }
+
+    /// Whether no read waits, and a peer has echoed a round from after the last work, if one was sent. The last round
+    /// is not needed: where a round trip takes longer than a heartbeat period, its echo is never there in time.
+    pub(super) fn is_settled_with(&self, id: NodeId) -> bool {
+        let needed = self.sent.min(self.before_work + 1);
+        self.open.is_none() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
     }
 
     /// The newest round that this node has echoed; of the leader itself, the last one sent.

@@ -15,10 +15,11 @@
 //! A rest lasts for hours, so the liveness of nodes stands in for the heartbeats:
 //! - The leader's node dies, restarts or is cut off: the connection ends, and the transport tells at both ends
 //!   ([`Input::PeerDown`]). A `Rest` that arrives after this evidence is refused.
-//! - The leader's log fails, but not its connections: it calls the others before it is silent for good.
+//! - A node's log fails, but not its connections: each replica calls the others before it is silent for good.
 //! - A node loses its power: the transport tells within seconds (its `silence_timeout`). Until then the node counts as there, also
 //!   where a change of the membership depends on it; in a group that does not rest it counts for an election timeout only.
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
+//! - A member is removed, and the append that says so is lost: the leader wakes it, and it asks.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
 //! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
 
@@ -106,6 +107,9 @@ impl Group {
     /// Ends a rest, and that of a leader that does not know the cause.
     pub(super) fn wake(&mut self, unaware: Option<NodeId>) {
         self.calm = 0;
+        if let Role::Leader(leader) = &mut self.role {
+            leader.reads.on_work();
+        }
         if std::mem::take(&mut self.rest) > 0
             && let Some(leader) = unaware.filter(|&leader| leader != self.node)
         {
@@ -113,13 +117,25 @@ impl Group {
         }
     }
 
-    /// This node serves nothing any more, though its connections live: who rests by the word of a leader here has to look for
-    /// another one.
+    /// This node serves nothing any more, though its connections live. Its followers have to look for another leader,
+    /// and its leader must not count on it for the rest of a rest.
     pub fn last_call(&self) -> Vec<Envelope> {
-        let peers = self.progress();
-        peers
-            .map(|(peer, _)| self.envelope(peer, Message::AmIMember))
+        let mut others = self.configuration.all();
+        others.remove(&self.node);
+        others
+            .into_iter()
+            .map(|peer| self.envelope(peer, Message::AmIMember))
             .collect()
+    }
+
+    /// A leader wakes the peers that it is about to forget: it sends them nothing more.
+    pub(super) fn wake_removed(&mut self) {
+        let peers = self.progress().map(|(id, _)| id);
+        let may_sleep =
+            |id: &NodeId| self.limits.rest_ticks > 0 && !self.configuration.contains(*id);
+        for removed in peers.filter(may_sleep).collect::<Vec<_>>() {
+            self.send(removed, Message::AmIMember);
+        }
     }
 
     /// A leader whose heartbeats are due falls silent instead, if it can. Returns whether it does.
@@ -154,6 +170,7 @@ impl Group {
             && self.log.applied() == last
             && !self.has_own_business()
             && !self.configuration.is_joint()
+            && self.configuration.votes(self.node)
             && self.has_met_all()
             && !self.is_stateless();
         let has_nothing_to_do =
@@ -162,7 +179,7 @@ impl Group {
             return false;
         }
         let answers = |id: NodeId, peer: &Progress| {
-            peer.has_all(last) && leader.reads.has_last_echo_of(id) && !peer.is_cut_off()
+            peer.has_all(last) && leader.reads.is_settled_with(id) && !peer.is_cut_off()
         };
         // A voter that is away wakes the others when it is back: it hears nothing, and asks for their votes. But it may only have
         // missed a message, and be there: then it answers a heartbeat.

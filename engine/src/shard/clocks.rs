@@ -29,6 +29,19 @@ pub(super) struct Clock {
     rests_until: u64,
     /// The tick of its timer; 0: it has none.
     timer: u64,
+    /// The replica has come from another shard, whose last tick may be a moment ago. It skips the next one: a
+    /// follower's promise to a leader with a lease is counted in whole periods.
+    skips_tick: bool,
+}
+
+impl Clock {
+    /// Of a replica that comes from another shard.
+    pub(super) fn adopted() -> Self {
+        Self {
+            skips_tick: true,
+            ..Self::default()
+        }
+    }
 }
 
 impl Clocks {
@@ -122,6 +135,9 @@ impl<P, R> Replica<P, R> {
     }
 
     fn on_tick(&mut self, turn: &mut Turn<P, R>) {
+        if std::mem::take(&mut self.clock.skips_tick) {
+            return;
+        }
         self.raft.set_time(turn.now);
         self.raft.step(Input::Tick);
         if self.has_old_question(turn.ticks) {

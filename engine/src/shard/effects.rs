@@ -81,6 +81,8 @@ pub enum ShardInput<P, R> {
     Recover(GroupId, BTreeSet<NodeId>, Seen, RecoverReply),
     /// Hand leadership of a group over to this voter.
     TransferLeadership(GroupId, NodeId),
+    /// Ask for no group until [`ShardInput::LeadAgain`]: this node hands over what it leads.
+    GiveWay,
     /// Ask for the groups again that this node has given away, though it is to lead them.
     LeadAgain,
     /// Hand a group over to this shard of the same node, if it can go now.
@@ -112,7 +114,7 @@ pub enum ShardInput<P, R> {
 
 impl<P, R> ShardInput<P, R> {
     /// Which group it is about, if it is about one alone.
-    pub(super) fn group(&self) -> Option<GroupId> {
+    pub(crate) fn group(&self) -> Option<GroupId> {
         match self {
             Self::Propose(group, ..)
             | Self::Read(group, _)
@@ -144,6 +146,7 @@ impl<P, R> ShardInput<P, R> {
             | Self::Fetched(_)
             | Self::Halted(_)
             | Self::PeerDown(_)
+            | Self::GiveWay
             | Self::LeadAgain
             | Self::Relieve(..)
             | Self::Detached(..)

@@ -139,14 +139,15 @@ impl<P, R> Replica<P, R> {
         let before = self.raft.membership().index;
         let mut lacks_data = false;
         for (index, change) in std::mem::take(&mut self.changing().due) {
-            let old = self.raft.membership().clone();
+            let old = self.raft.shared_membership();
             self.tell(turn, Input::ConfChange(index, Box::new(change)));
+            turn.memberships.share(&mut self.raft);
             lacks_data |= self.follow_role();
             let membership = self.raft.membership();
-            if *membership != old {
+            if *membership != *old {
                 turn.tell(GroupEvent::MembershipChanged {
                     group: self.group,
-                    membership: membership.clone(),
+                    membership: self.raft.shared_membership(),
                     changed: changed_nodes(&old, membership),
                 });
                 let term = self.raft.log().term(index);

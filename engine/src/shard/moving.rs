@@ -60,20 +60,30 @@ impl<P, R> Moved<P, R> {
 pub(super) struct Work {
     window: u32,
     units: u32,
+    /// The units of the window before: the present one may just have begun.
+    before: u32,
 }
 
 impl Work {
     pub(super) fn add(&mut self, tick: u64, units: u32) {
         let window = window(tick);
-        if std::mem::replace(&mut self.window, window) != window {
-            self.units = 0;
+        if self.window != window {
+            self.before = if self.window.saturating_add(1) == window {
+                self.units
+            } else {
+                0
+            };
+            (self.window, self.units) = (window, 0);
         }
         self.units = self.units.saturating_add(units);
     }
 
     fn lately(&self, tick: u64) -> u64 {
-        let is_recent = self.window == window(tick);
-        if is_recent { self.units.into() } else { 0 }
+        match window(tick).saturating_sub(self.window) {
+            0 => u64::from(self.before) + u64::from(self.units),
+            1 => self.units.into(),
+            _ => 0,
+        }
     }
 }
 
@@ -88,7 +98,7 @@ impl<P, R> Replica<P, R> {
         self.has_settled_membership()
             && self.snapshots.works() == 0
             && self.failure().is_none()
-            && !self.awaits_state()
+            && !self.raft.log().has_pending_snapshot()
             && !self.raft.log().is_halted()
             && !self.raft.is_joining()
             && !self.raft.is_resting()
@@ -122,7 +132,8 @@ impl<P, R> Replica<P, R> {
         let unserved = self.unserved.iter_mut();
         unserved.for_each(|(_, (at, _))| anew(at));
         anew(self.snapshots.pause_end());
-        self.clock = Clock::default();
+        self.clock = Clock::adopted();
+        self.is_dirty = false; // it was on the list of the other shard
         self.work = Work::default();
         self.asks_at = 0;
     }
@@ -161,7 +172,9 @@ impl<P, R> Shard<P, R> {
             .collect();
         let all: u64 = works.iter().map(|&(_, work)| work).sum();
         let wanted = u64::from(wanted) * all / 1000;
-        let fits = |&(_, work): &(GroupId, u64)| work > wanted / 8 && work < wanted * 7 / 4;
+        let fits = |(group, work): &(GroupId, u64)| {
+            *work < wanted * 7 / 4 && self.groups.get(group).is_some_and(Replica::may_move)
+        };
         let fitting = works.into_iter().filter(fits);
         if let Some((group, _)) = fitting.min_by_key(|&(_, work)| work.abs_diff(wanted)) {
             self.on_move(group, to);

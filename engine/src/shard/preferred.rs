@@ -16,7 +16,11 @@ const MOST_DOUBLINGS: u32 = 8;
 
 /// Groups that somebody else leads: when they ask, and how often they have.
 #[derive(Debug, Default)]
-pub(super) struct Wanted(BTreeSet<(u64, GroupId, u32)>);
+pub(super) struct Wanted {
+    due: BTreeSet<(u64, GroupId, u32)>,
+    /// The node is drained or unwell, and asks for none.
+    pub gives_way: bool,
+}
 
 impl<P, R> Replica<P, R> {
     /// The group has a leader: if it is the wrong one, this replica asks for its place after some time.
@@ -32,7 +36,7 @@ impl<P, R> Replica<P, R> {
         self.asks_at = 0;
         if delay > 0 && self.raft.misses_leadership() {
             self.asks_at = turn.ticks + delay;
-            turn.wanted.0.insert((self.asks_at, self.group, tries));
+            turn.wanted.due.insert((self.asks_at, self.group, tries));
         }
     }
 }
@@ -41,12 +45,15 @@ impl<P, R> Shard<P, R> {
     /// Those whose time has come ask for their groups.
     pub(super) fn ask_for_leads(&mut self) {
         let Self { groups, turn, .. } = self;
+        if turn.wanted.gives_way {
+            return;
+        }
         for _ in 0..ASKED_A_TICK {
-            let due = turn.wanted.0.first().filter(|due| due.0 <= turn.ticks);
+            let due = turn.wanted.due.first().filter(|due| due.0 <= turn.ticks);
             let Some(&(at, group, tries)) = due else {
                 return;
             };
-            turn.wanted.0.pop_first();
+            turn.wanted.due.pop_first();
             let replica = groups.get_mut(&group);
             let Some(replica) = replica.filter(|replica| replica.asks_at == at) else {
                 continue; // it has gone, or asks at another time
@@ -62,6 +69,7 @@ impl<P, R> Shard<P, R> {
     /// What this node has given away it may have again.
     pub(super) fn on_lead_again(&mut self) {
         let Self { groups, turn, .. } = self;
+        turn.wanted = Wanted::default();
         for (_, replica) in groups.iter_mut() {
             replica.raft.forget_hand_over();
             replica.want_lead(turn, 0);

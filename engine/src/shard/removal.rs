@@ -60,7 +60,7 @@ impl<P, R> Replica<P, R> {
         if !self.raft.is_joining() && old != membership {
             turn.tell(GroupEvent::MembershipChanged {
                 group,
-                membership: membership.clone(),
+                membership: membership.clone().into(),
                 changed: changed_nodes(old, membership),
             });
         }

@@ -46,7 +46,7 @@ pub(super) struct Replica<P, R> {
     pub(super) kept: Kept,
     pub(super) clock: Clock,
     /// It is among those that are asked at the end of the turn what they want.
-    is_dirty: bool,
+    pub(super) is_dirty: bool,
     pub(super) work: Work,
     /// The tick in which it asks for its place as the leader ([`super::preferred`]); 0: it has it.
     pub(super) asks_at: u64,
@@ -131,7 +131,7 @@ impl<P, R> Replica<P, R> {
         if !std::mem::replace(&mut self.is_ready, true) {
             turn.tell(GroupEvent::MemberReady {
                 group: self.group,
-                membership: self.raft.membership().clone(),
+                membership: self.raft.shared_membership(),
             });
         }
     }

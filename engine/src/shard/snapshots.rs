@@ -409,7 +409,7 @@ impl<P, R> Replica<P, R> {
         if old != *membership {
             turn.tell(GroupEvent::MembershipChanged {
                 group: self.group,
-                membership: membership.clone(),
+                membership: self.raft.shared_membership(),
                 changed: changed_nodes(&old, membership),
             });
             self.on_membership(turn);

@@ -64,6 +64,13 @@ async fn a_shard_dies() {
     *world.log.disk.lock() = Disk::Kills;
     assert!(propose(&host, GROUP).is_err());
     *world.log.disk.lock() = Disk::Works;
+    while host.metrics().fenced.get() == 0 {
+        std::thread::yield_now();
+    }
+    assert!(
+        *world.network.is_shut_down.lock(),
+        "resting peers are not told"
+    );
     check_fenced(&world, &host);
 }
 

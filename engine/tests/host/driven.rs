@@ -12,7 +12,8 @@ use multiraft_engine::traits::{Log, LogError, LogObserver, Unsent};
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
 
-use super::support::MemoryLog;
+use super::support::{MemoryLog, id};
+use super::voters;
 
 pub type Input = ShardInput<u64, u64>;
 
@@ -50,6 +51,8 @@ pub struct Driven {
     pub applied: BTreeMap<GroupId, Index>,
     /// Groups that want to go to another shard.
     pub detached: Vec<GroupId>,
+    /// What it has for other shards.
+    pub for_shards: Vec<Input>,
     /// Reads that nobody will answer.
     pub lost_reads: Vec<u64>,
     /// States that a machine that keeps its own is to flush, up to which entry.
@@ -82,6 +85,7 @@ impl Driven {
             visits: 0,
             applied: BTreeMap::new(),
             detached: Vec::new(),
+            for_shards: Vec::new(),
             lost_reads: Vec::new(),
             flushing: Vec::new(),
             fetched: (0, 0),
@@ -119,6 +123,8 @@ impl Driven {
         } else {
             self.outbox.extend(effects.send);
         }
+        self.for_shards
+            .extend(effects.for_shards.into_iter().map(|(_, input)| input));
         self.snapshots.extend(effects.send_snapshots);
         for fetch in effects.fetches {
             let fetched = fetch.run(&*self.log);
@@ -172,7 +178,7 @@ impl Driven {
     }
 
     /// What it has said arrives, and its snapshots too.
-    fn deliver_to(&mut self, to: &mut Self) {
+    pub fn deliver_to(&mut self, to: &mut Self) {
         let messages = std::mem::take(&mut self.outbox);
         to.inbox.push(ShardInput::Messages(messages));
         for envelope in std::mem::take(&mut self.snapshots) {
@@ -211,4 +217,32 @@ pub fn talk(nodes: &mut [Driven; 2]) {
         one.deliver_to(two);
         two.deliver_to(one);
     }
+}
+
+/// Lets ticks pass on both nodes, which talk after each.
+pub fn pass(nodes: &mut [Driven; 2], ticks: u32) {
+    for _ in 0..ticks {
+        for node in &mut *nodes {
+            node.inbox.push(ShardInput::Tick);
+        }
+        talk(nodes);
+    }
+}
+
+/// Two nodes with a node's default settings, and groups from 1 on that rest. The first node leads the even ones.
+pub fn resting_pair(groups: u32) -> [Driven; 2] {
+    let mut nodes = [1, 2].map(|node| {
+        let mut driven = Driven::new(Config {
+            shards: 2,
+            ..Config::new(id(node))
+        });
+        let start = |group| ShardInput::Bootstrap(GroupId(group), voters([1, 2]), Box::new(drop));
+        driven.inbox.extend((1..=groups).map(start));
+        driven
+    });
+    pass(&mut nodes, 10);
+    for node in &mut nodes {
+        assert!(node.status().iter().all(|status| status.is_resting));
+    }
+    nodes
 }

@@ -1,12 +1,14 @@
 //! Groups that go from one shard of a node to another, and leaders that go back to where they belong.
 
+use bytes::Bytes;
+use multiraft_engine::apply::Place;
 use multiraft_engine::config::Config;
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::message::Message;
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, Index};
 
-use super::driven::Driven;
+use super::driven::{Driven, pass, resting_pair, talk};
 use super::requests::{TERM, lead, say};
 use super::support::{World, id};
 use super::{COMMAND, GROUP, led, propose, voters};
@@ -84,4 +86,73 @@ async fn a_node_that_is_back_asks_for_the_groups_that_it_is_to_lead() {
     say(&world, 2, TERM, Message::TimeoutNow);
     let asks = |message: &Message| matches!(message, Message::RequestVote(_)).then_some(());
     lead(&world, 2, TERM, asks).await;
+}
+
+#[tokio::test]
+async fn proposals_keep_their_order_while_their_group_moves() {
+    let mut world = World::new();
+    let host = led(&mut world).await;
+    let mut numbers = 0_u64..;
+    let mut pending = std::collections::VecDeque::new();
+    while host.metrics().moved.get() < 200 {
+        let shard = u32::try_from(numbers.start / 8).unwrap() % world.config.shards;
+        host.move_to_shard(GROUP, shard);
+        for number in numbers.by_ref().take(8) {
+            pending.push_back(host.propose(GROUP, Bytes::copy_from_slice(&number.to_be_bytes())));
+        }
+        while pending.len() > 256 {
+            pending.pop_front().unwrap().await.unwrap();
+        }
+    }
+    assert!(
+        host.machine()
+            .seen
+            .lock()
+            .iter()
+            .is_sorted_by_key(|seen| &seen.0)
+    );
+}
+
+/// The answer to one read has the replica ask for another turn, in the very turn in which it moves.
+#[test]
+fn a_group_that_moves_between_two_reads_goes_on() {
+    let group = GroupId(2);
+    let mut nodes = resting_pair(2);
+    let [leader, follower] = &mut nodes;
+    leader.inbox.push(ShardInput::Read(group, 1));
+    leader.settle();
+    leader
+        .inbox
+        .extend([ShardInput::Read(group, 2), ShardInput::Move(group, 1)]);
+    leader.deliver_to(follower);
+    follower.settle();
+    follower.deliver_to(leader);
+    leader
+        .inbox
+        .push(ShardInput::Detached(group, Place::default()));
+    leader.settle();
+    let adopt = leader.for_shards.pop().expect("it has moved");
+    let before = leader.applied[&group];
+    leader
+        .inbox
+        .extend([adopt, ShardInput::Propose(group, COMMAND, 3)]);
+    talk(&mut nodes);
+    assert_eq!(nodes[0].applied[&group], before.next());
+}
+
+#[test]
+fn a_node_that_gives_way_asks_for_no_group() {
+    let mut nodes = resting_pair(1);
+    nodes[1]
+        .inbox
+        .push(ShardInput::TransferLeadership(GroupId(1), id(1)));
+    pass(&mut nodes, 5);
+    nodes[1]
+        .inbox
+        .extend([ShardInput::LeadAgain, ShardInput::GiveWay]);
+    pass(&mut nodes, 300);
+    assert_eq!(nodes[0].status()[0].role, RoleName::Leader);
+    nodes[1].inbox.push(ShardInput::LeadAgain);
+    pass(&mut nodes, 300);
+    assert_eq!(nodes[1].status()[0].role, RoleName::Leader);
 }

@@ -72,6 +72,7 @@ fn gate() -> (Stop, Gate) {
 #[derive(Default)]
 pub struct Network {
     pub sent: Mutex<Vec<Envelope>>,
+    pub is_shut_down: Mutex<bool>,
     /// It drops appends.
     pub is_full: Mutex<bool>,
     pub peers: Mutex<BTreeMap<NodeId, Vec<PeerAddress>>>,
@@ -119,7 +120,9 @@ impl Transport for Network {
         *self.observer.lock() = Some(observer);
     }
 
-    fn shut_down(&self) {}
+    fn shut_down(&self) {
+        *self.is_shut_down.lock() = true;
+    }
 }
 
 struct Told(UnboundedSender<GroupEvent>);

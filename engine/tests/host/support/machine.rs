@@ -41,6 +41,9 @@ pub struct Machine {
     pub wishes: Mutex<Vec<(GroupId, Bytes)>>,
     /// It cannot tell what it has applied of this group.
     pub damaged: Mutex<Option<GroupId>>,
+    pub is_inline: Mutex<bool>,
+    /// Each command, and the name of the thread that applied it.
+    pub seen: Mutex<Vec<(Bytes, String)>>,
     /// One more than there are views of it.
     views: Arc<()>,
     stop: Mutex<Option<Stop>>,
@@ -108,9 +111,15 @@ impl StateMachine for Machine {
             }
             let before = applied.insert(*group, entry.index).unwrap_or_default();
             assert_eq!(entry.index, before.next(), "each once, in order");
+            let thread = std::thread::current().name().unwrap_or_default().to_owned();
+            self.seen.lock().push((entry.payload.clone(), thread));
             Ok(entry.payload.clone())
         };
         Ok(entries.iter().map(apply).collect())
+    }
+
+    fn applies_inline(&self) -> bool {
+        *self.is_inline.lock()
     }
 
     fn flush(&self) -> io::Result<()> {

@@ -40,7 +40,7 @@ impl AdminService {
 
     /// Hands over all that this node leads, all groups at once.
     pub(super) async fn lead_nothing(&self) -> DrainResponse {
-        let HandedOver { moved, kept } = self.node.host.hand_over_all(PATIENCE).await;
+        let HandedOver { moved, kept } = self.node.host.drain(PATIENCE).await;
         let kept = kept.into_iter().map(|(group, reason)| KeptLeadership {
             group_id: group.0,
             reason: reason.to_owned(),

@@ -18,8 +18,10 @@ use rand::Rng;
 
 use super::World;
 use super::settle::SETTLE_TICKS;
+use crate::sim::client::Ask;
 use crate::sim::dice::Dice;
 use crate::sim::faults::Fault;
+use crate::sim::machine::Command;
 use crate::sim::node::Node;
 
 /// The transport notices a silent connection within so many ticks.
@@ -81,17 +83,25 @@ impl World {
         });
     }
 
-    /// No replica rests at two looks in a row under a leader that does not lead.
+    /// No replica rests at two looks in a row under a leader that does not lead it.
     pub(super) fn check_sleepers(&mut self) {
         if self.rests.is_none() || !self.tick.is_multiple_of(LOOK_TICKS) {
             return;
         }
         let mut orphans = BTreeSet::new();
         for replicas in self.statuses() {
-            let is_led = |term| leaders(&replicas).any(|(_, leader)| leader.term == term);
+            let is_led = |at: usize, term| {
+                leaders(&replicas).any(|(_, leader)| {
+                    leader.term == term
+                        && leader
+                            .membership
+                            .configuration()
+                            .contains(self.nodes[at].id)
+                })
+            };
             let lone = replicas
                 .iter()
-                .filter(|(_, s)| s.is_resting && !is_led(s.term));
+                .filter(|(at, s)| s.is_resting && !is_led(*at, s.term));
             orphans.extend(lone.map(|(at, status)| (status.group, *at, status.term)));
         }
         let rests = self.rests.as_mut().expect("looked at above");
@@ -127,6 +137,16 @@ impl World {
             self.expect_soon("a connected quorum has no leader", |world, replicas| {
                 world.is_led(replicas) || !world.can_elect(replicas)
             });
+            for (leader, status) in self
+                .statuses()
+                .iter()
+                .flat_map(|replicas| leaders(replicas))
+            {
+                if self.rng.random_bool(0.3) {
+                    let write = Ask::Write(Command::Put(0, self.clients.next_value()));
+                    self.begin(*leader, status.group, write); // the others miss it
+                }
+            }
             for _ in 0..self.rng.random_range(0..2 * SILENCE_TICKS) {
                 self.advance(); // the majority may come to rest without the others
             }
@@ -155,7 +175,24 @@ impl World {
                 return;
             };
             let cut = &self.network.cut;
-            assert!(self.tick < end, "{broken}: {first:?}, cut links {cut:?}");
+            let show = |(at, s): &(usize, GroupStatus)| {
+                format!(
+                    "g{} n{} {:?} {:?} term={} leader={:?} last={} resting={}",
+                    s.group,
+                    at + 1,
+                    s.member_role,
+                    s.role,
+                    s.term,
+                    s.leader,
+                    s.last,
+                    s.is_resting
+                )
+            };
+            assert!(
+                self.tick < end,
+                "{broken}: {:?}, cut links {cut:?}",
+                first.iter().map(show).collect::<Vec<_>>()
+            );
         }
     }
 

@@ -78,20 +78,26 @@ impl World {
             "all groups serve again only {} ticks after everything works",
             self.healed_ticks
         );
-        self.agree_soon();
+        self.agree_anew();
         for _ in 0..FINAL_OPERATIONS {
             self.serve_everybody(Final::Write, Patience::Expects);
             self.serve_everybody(Final::Read, Patience::Expects);
         }
-        self.agree_soon();
+        self.agree_anew();
         self.answer_everybody();
         self.disturb_rests();
     }
 
-    pub(super) fn agree_soon(&mut self) {
+    /// As [`Self::agree_soon`], and transfers that operators have asked for count no more.
+    fn agree_anew(&mut self) {
         for node in &mut self.nodes {
             node.push_all(|| ShardInput::LeadAgain); // somebody has asked for other leaders before
         }
+        self.agree_soon();
+    }
+
+    /// All replicas agree, under the preferred leader.
+    pub(super) fn agree_soon(&mut self) {
         let start = self.tick;
         let (mut progress, mut since) = (Vec::new(), start);
         loop {

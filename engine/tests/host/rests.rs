@@ -1,0 +1,82 @@
+//! What resting groups cost, and what wakes them.
+
+use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
+use multiraft_engine::raft::message::Message;
+use multiraft_engine::shard::ShardInput;
+use multiraft_engine::types::GroupId;
+
+use super::COMMAND;
+use super::driven::{Driven, pass, resting_pair, talk};
+use super::support::{failed, id};
+
+/// Led by the first node.
+const GROUP: GroupId = GroupId(2);
+
+fn rests(node: &mut Driven) -> bool {
+    node.status()
+        .iter()
+        .any(|status| status.group == GROUP && status.is_resting)
+}
+
+#[test]
+fn resting_groups_take_no_time_for_an_hour_and_little_memory() {
+    const GROUPS: u32 = 1000;
+    let mut nodes = resting_pair(GROUPS);
+    for group in 1..=GROUPS {
+        let burst = (0..20).map(|request| ShardInput::Propose(GroupId(group), COMMAND, request));
+        nodes[0].inbox.extend(burst);
+    }
+    pass(&mut nodes, 10);
+    let before = nodes.each_ref().map(|node| node.visits);
+    pass(&mut nodes, 36_000);
+    assert_eq!(nodes.each_ref().map(|node| node.visits), before);
+    let [Driven { shard, .. }, _] = nodes;
+    let freed = -allocation_counter::measure(|| drop(shard)).bytes_current;
+    let each = freed / i64::from(GROUPS);
+    assert!((500..1600).contains(&each), "{each} bytes a replica");
+}
+
+#[test]
+fn a_follower_whose_log_fails_wakes_its_leader() {
+    let mut nodes = resting_pair(2);
+    nodes[1].inbox.push(ShardInput::Fence(failed()));
+    pass(&mut nodes, 30);
+    let status = nodes[0].status();
+    assert!(
+        status.iter().all(|s| s.leader.is_none()),
+        "no quorum is left: {status:?}"
+    );
+}
+
+#[test]
+fn a_rest_that_evidence_has_overtaken_is_refused() {
+    let mut nodes = resting_pair(2);
+    nodes[0].inbox.push(ShardInput::Propose(GROUP, COMMAND, 0));
+    talk(&mut nodes);
+    let [leader, follower] = &mut nodes;
+    leader.inbox.push(ShardInput::Tick);
+    leader.settle();
+    assert!(rests(leader));
+    follower.inbox.push(ShardInput::PeerDown(id(1)));
+    leader.deliver_to(follower);
+    assert!(!rests(follower));
+}
+
+#[test]
+fn a_removed_member_that_gets_no_append_learns_of_it() {
+    let mut nodes = resting_pair(2);
+    let change = |change| {
+        let change = ConfChange::new(Transition::Auto, vec![change]);
+        ShardInput::ChangeMembership(GROUP, change, Box::new(|result| drop(result.unwrap())))
+    };
+    nodes[0].inbox.push(change(Change::Learner(id(2))));
+    pass(&mut nodes, 10);
+    assert!(rests(&mut nodes[1]));
+    nodes[0].inbox.push(change(Change::Remove(id(2))));
+    nodes[0].settle();
+    nodes[0]
+        .outbox
+        .retain(|sent| !matches!(sent.message, Message::AppendEntries { .. }));
+    pass(&mut nodes, 40);
+    assert!(nodes[1].status().iter().all(|status| status.group != GROUP));
+}
