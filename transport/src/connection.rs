@@ -42,6 +42,7 @@ async fn write_frames(mut writer: Writer, link: &Link, generation: u64) -> Resul
                 if waiting.await.is_ok() {
                     continue;
                 }
+                link.on_idle();
                 Vec::new() // a ping
             }
         };

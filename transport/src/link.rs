@@ -352,6 +352,13 @@ impl Link {
         Ok(Next::Items(items))
     }
 
+    /// Nothing was sent for a whole ping period.
+    pub fn on_idle(&self) {
+        if let Some(up) = &mut self.state.lock().connection {
+            up.queue.shrink_to_fit();
+        }
+    }
+
     /// No frame can carry this message. A frame that its receiver refuses would end the connection of all
     /// groups; and the message would be sent again on the next one.
     pub fn on_oversized(&self, item: &Item) {

@@ -126,6 +126,12 @@ impl Queue {
         taken
     }
 
+    /// Gives back the room that a burst has taken.
+    pub fn shrink_to_fit(&mut self) {
+        self.control.items.shrink_to_fit();
+        self.data.items.shrink_to_fit();
+    }
+
     /// Bytes that wait, about.
     pub fn bytes(&self) -> usize {
         self.control.bytes + self.data.bytes

@@ -70,7 +70,7 @@ pub enum Fault {
     Import,
     /// A group goes to another shard of its node.
     Move,
-    /// Nodes hold so few bytes of proposals that leaders refuse more as busy.
+    /// Groups hold so few bytes of proposals that leaders refuse more as busy.
     Busy,
 }
 

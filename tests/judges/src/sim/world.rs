@@ -100,7 +100,8 @@ impl World {
         }
         if plan.faults.has(Fault::Busy) {
             for node in &mut nodes {
-                node.config.queue_bytes = rng.random_range(100..1_000);
+                // Less than a burst, and more than the single operations of the end.
+                node.config.limits.uncommitted_bytes = rng.random_range(100..200);
             }
         }
         let rests = Rests::draw(&mut nodes, &mut rng);
