@@ -203,6 +203,7 @@ impl Block {
     }
 
     /// Index of the last entry.
+    #[inline]
     pub fn last(&self) -> Index {
         Index(self.first.0 + u64::from(self.count) - 1)
     }
@@ -213,11 +214,13 @@ impl Block {
     }
 
     /// Whether it is as a witness stores it: what clients wrote is not in it.
+    #[inline]
     pub fn is_headers_only(&self) -> bool {
         u32_at(&self.bytes, 28) & FLAG_HEADERS_ONLY != 0
     }
 
     /// Whether an entry in it changes the configuration.
+    #[inline]
     pub fn has_conf_change(&self) -> bool {
         u32_at(&self.bytes, 28) & FLAG_CONF_CHANGE != 0
     }
@@ -283,10 +286,12 @@ fn conf_change_flag(mut kinds: impl Iterator<Item = EntryKind>) -> u32 {
     }
 }
 
+#[inline]
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
+#[inline]
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }

@@ -23,6 +23,7 @@ mod removal;
 mod replica;
 mod replicas;
 mod requests;
+mod run_queue;
 mod snapshots;
 mod status;
 mod turn;
@@ -40,6 +41,7 @@ use self::moving::Moving;
 use self::removal::{Forgetting, Removing};
 use self::replica::Replica;
 use self::replicas::Replicas;
+use self::run_queue::{RunQueue, Step};
 pub use self::status::{FollowerStatus, GroupStatus};
 use self::turn::Turn;
 use crate::apply::Halted;
@@ -94,6 +96,7 @@ struct BatchInFlight {
 pub struct Shard<P, R> {
     id: u32,
     groups: Replicas<P, R>,
+    queue: RunQueue<P, R>,
     turn: Turn<P, R>,
     ticket: u64,
     in_flight: VecDeque<BatchInFlight>,
@@ -127,6 +130,7 @@ impl<P, R> Shard<P, R> {
             id,
             groups: Replicas::default(),
             turn: Turn::new(id, config, log, keeps_state, seed),
+            queue: RunQueue::default(),
             ticket: 0,
             in_flight: VecDeque::new(),
             created: Vec::new(),
@@ -216,12 +220,16 @@ impl<P, R> Shard<P, R> {
         self.turn.out.wants_turn |= self.wants_to_apply();
         self.evict_entries();
         self.go_on_moving();
+        self.run_steps(); // of a group that stays after all
         self.turn.out.fetches = self.turn.fetches.take_due();
         self.turn.out.visits = self.groups.take_visits();
         std::mem::take(&mut self.turn.out)
     }
 
     fn on_input(&mut self, input: ShardInput<P, R>) {
+        if !input.is_frequent() {
+            self.run_steps();
+        }
         match input {
             ShardInput::Time(now) => self.turn.now = now,
             ShardInput::Status(groups, reply) => reply(self.status(&groups)),
@@ -242,7 +250,7 @@ impl<P, R> Shard<P, R> {
             }
             ShardInput::Applied(marks) => {
                 for (group, index) in marks {
-                    self.with(group, |replica, turn| replica.on_applied(turn, index));
+                    self.queue.push(group, Step::Applied(index));
                 }
             }
             ShardInput::Halted(halted) => self.on_halted(halted),
@@ -259,10 +267,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::Tick => self.on_tick(),
             ShardInput::Messages(envelopes) => {
                 for envelope in envelopes {
-                    match self.groups.get_mut(&envelope.group) {
-                        Some(replica) => replica.on_message(&mut self.turn, envelope),
-                        None => self.answer_for_left(&envelope),
-                    }
+                    self.queue.push(envelope.group, Step::Message(envelope));
                 }
             }
             ShardInput::SnapshotReceived(envelope) => self.on_snapshot_received(envelope),
@@ -329,7 +334,10 @@ impl<P, R> Shard<P, R> {
                 return;
             };
             for (group, number) in batch.writes {
-                self.step(group, Input::Durable(number));
+                self.queue.push(group, Step::Durable(number));
+            }
+            if !batch.descriptions.is_empty() || !batch.installs.is_empty() {
+                self.run_steps();
             }
             self.turn.out.send.extend(batch.messages);
             for group in batch.descriptions {
@@ -382,14 +390,14 @@ impl<P, R> Shard<P, R> {
             });
         }
         let mut writes = Writes::new(writes);
-        let dirty = std::mem::take(&mut self.turn.dirty);
-        if self.turn.fenced.is_none() {
-            for group in dirty {
-                self.with(group, |replica, turn| {
-                    replica.collect(turn, &mut batch, &mut writes);
-                });
-            }
+        for group in std::mem::take(&mut self.turn.dirty) {
+            self.queue.push(group, Step::Visit);
         }
+        self.run_queue(|replica, turn| {
+            if turn.fenced.is_none() {
+                replica.collect(turn, &mut batch, &mut writes);
+            }
+        });
         batch.replies.append(&mut self.repeated);
         self.hand_out(batch, writes.all);
     }

@@ -80,7 +80,12 @@ impl End {
         let closed = Seen::Connection(id(node), ConnectionKind::Messages, ConnectionState::Closed);
         let first = self.next();
         // The connection whose place this one takes, if there was one, is closed first.
-        let seen = if first == closed { self.next() } else { first };
+        let seen = if first == closed {
+            assert_eq!(self.next(), Seen::Down(id(node)), "it may have restarted");
+            self.next()
+        } else {
+            first
+        };
         assert_eq!(seen, up);
         stream
     }
@@ -179,7 +184,7 @@ async fn a_peer_that_falls_silent_is_given_up_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_that_are_no_frame_end_the_connection_and_prove_nothing_about_the_node() {
+async fn bytes_that_are_no_frame_end_the_connection_and_wake_the_groups() {
     let five = five(|_| {}).await;
     let mut oversized = BytesMut::new();
     for word in [u32::MAX, u32::MAX, 0, 1] {
@@ -189,6 +194,7 @@ async fn bytes_that_are_no_frame_end_the_connection_and_prove_nothing_about_the_
         let mut stream = five.met(2).await;
         stream.write_all(bytes).await.unwrap();
         five.next_is(2, ConnectionState::Broken);
+        assert_eq!(five.next(), Seen::Down(id(2)));
     }
     five.met(2).await;
 }

@@ -7,6 +7,7 @@ use rustc_hash::FxHashSet;
 use super::Shard;
 use super::changing::Changing;
 use super::replica::Replica;
+use super::run_queue::Step;
 use super::turn::Turn;
 use crate::raft::effects::Input;
 use crate::types::GroupId;
@@ -134,7 +135,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    fn on_tick(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn on_tick(&mut self, turn: &mut Turn<P, R>) {
         if std::mem::take(&mut self.clock.skips_tick) {
             return;
         }
@@ -158,13 +159,9 @@ impl<P, R> Shard<P, R> {
             }
         }
         for group in turn.clocks.awake() {
-            match groups.get_mut(&group) {
-                Some(replica) => replica.on_tick(turn),
-                None => {
-                    turn.clocks.awake.remove(&group);
-                }
-            }
+            self.queue.push(group, Step::Tick);
         }
+        self.queue.shrink();
         // A walk over the set takes as long as its capacity is.
         let awake = &mut turn.clocks.awake;
         awake.shrink_to(4 * awake.len());
@@ -174,6 +171,7 @@ impl<P, R> Shard<P, R> {
             .ticks
             .is_multiple_of(u64::from(turn.config.forward_ticks.max(1)));
         if is_due {
+            self.run_steps(); // answers may wait there
             self.expire_requests();
         }
     }

@@ -113,6 +113,19 @@ pub enum ShardInput<P, R> {
 }
 
 impl<P, R> ShardInput<P, R> {
+    /// Whether it goes through the run queue.
+    pub(super) fn is_frequent(&self) -> bool {
+        matches!(
+            self,
+            Self::Tick
+                | Self::Messages(_)
+                | Self::Propose(..)
+                | Self::Read(..)
+                | Self::Durable(_)
+                | Self::Applied(_)
+        )
+    }
+
     /// Which group it is about, if it is about one alone.
     pub(crate) fn group(&self) -> Option<GroupId> {
         match self {

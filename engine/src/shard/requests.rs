@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::membership::PlacedChange;
 use super::replica::Replica;
+use super::run_queue::Step;
 use super::turn::Turn;
 use super::{Answer, ApplyTask, Shard};
 use crate::error::{ChangeMembershipError, ProposeError, ReadError};
@@ -133,7 +134,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    fn on_propose(&mut self, turn: &mut Turn<P, R>, payload: Bytes, waiter: P) {
+    pub(super) fn on_propose(&mut self, turn: &mut Turn<P, R>, payload: Bytes, waiter: P) {
         if let Some(error) = self.why_not_propose(turn) {
             turn.out.refused.push((waiter, error));
             return;
@@ -183,7 +184,7 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    fn on_read(&mut self, turn: &mut Turn<P, R>, waiter: R) {
+    pub(super) fn on_read(&mut self, turn: &mut Turn<P, R>, waiter: R) {
         let error = match self.data_elsewhere() {
             Some(members) => ReadError::Witness(members),
             None if self.failure().is_some() => ReadError::Stateless(self.group),
@@ -294,22 +295,24 @@ impl<P, R> Shard<P, R> {
     }
 
     pub(super) fn on_propose(&mut self, group: GroupId, payload: Bytes, waiter: P) {
-        let turn = &mut self.turn;
-        let error = match (&turn.fenced, self.groups.get_mut(&group)) {
-            (Some(error), _) => ProposeError::Fenced(error.clone()),
-            (None, None) => ProposeError::UnknownGroup(group),
-            (None, Some(replica)) => return replica.on_propose(turn, payload, waiter),
-        };
-        turn.out.refused.push((waiter, error));
+        match &self.turn.fenced {
+            Some(error) => self
+                .turn
+                .out
+                .refused
+                .push((waiter, ProposeError::Fenced(error.clone()))),
+            None => self.queue.push(group, Step::Propose(payload, waiter)),
+        }
     }
 
     pub(super) fn on_read(&mut self, group: GroupId, waiter: R) {
-        let turn = &mut self.turn;
-        let error = match (&turn.fenced, self.groups.get_mut(&group)) {
-            (Some(error), _) => ReadError::Fenced(error.clone()),
-            (None, None) => ReadError::UnknownGroup(group),
-            (None, Some(replica)) => return replica.on_read(turn, waiter),
-        };
-        turn.out.reads.push((waiter, Err(error)));
+        match &self.turn.fenced {
+            Some(error) => self
+                .turn
+                .out
+                .reads
+                .push((waiter, Err(ReadError::Fenced(error.clone())))),
+            None => self.queue.push(group, Step::Read(waiter)),
+        }
     }
 }
