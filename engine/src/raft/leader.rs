@@ -15,7 +15,7 @@ use super::progress::{Progress, Wanted};
 use super::quorum::{VoteResult, joint_vote};
 use super::read_index::{ReadMode, ReadRounds};
 use super::removal::Farewell;
-use super::{Group, OnRemoval, Role};
+use super::{Group, Limits, OnRemoval, Role};
 use crate::block::EntryKind;
 use crate::types::{Index, NodeId};
 
@@ -54,6 +54,10 @@ pub struct Leader {
     /// Somebody was told to campaign in this term, whatever became of it.
     pub(super) timeout_now_sent: bool,
     heartbeat_elapsed: u32,
+    /// Where the log ended when heartbeats were last due.
+    last_at_heartbeat: Index,
+    /// Ticks of heartbeats in a row that appends have stood in for.
+    spared_ticks: u32,
     /// Last index and bytes of proposals that are not applied yet.
     room: VecDeque<(Index, usize)>,
     room_bytes: usize,
@@ -107,6 +111,26 @@ impl Leader {
         }
     }
 
+    /// Heartbeats are due. Returns whether new entries have gone to all peers since the last time, and say as much. They
+    /// stand in for a quarter of an election timeout at most: appends may wait behind other data, and their answers for
+    /// a disk. Reads and leases need the echoes.
+    fn spares_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
+        let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
+        let ticks = std::mem::take(&mut self.spared_ticks) + limits.heartbeat_ticks;
+        let is_spared = has_grown
+            && ticks <= limits.election_ticks / 4
+            && limits.reads == ReadMode::Index
+            && !self.reads.is_open()
+            && self
+                .peers
+                .values()
+                .all(|peer| peer.next > last && !peer.is_paused());
+        if is_spared {
+            self.spared_ticks = ticks;
+        }
+        is_spared
+    }
+
     /// Gives back the room of empty queues.
     pub(super) fn shrink_queues(&mut self) {
         self.room.shrink_to_fit();
@@ -152,6 +176,8 @@ impl Group {
             timeout_now_due: false,
             timeout_now_sent: false,
             heartbeat_elapsed: 0,
+            last_at_heartbeat: last,
+            spared_ticks: 0,
             room: VecDeque::new(),
             room_bytes: 0,
             room_taken: 0,
@@ -225,10 +251,13 @@ impl Group {
         leader.heartbeat_elapsed += 1;
         if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
             leader.heartbeat_elapsed = 0;
+            let is_spared = leader.spares_heartbeats(self.log.last(), &self.limits);
             if self.maybe_rest() {
                 return;
             }
-            self.send_heartbeats();
+            if !is_spared {
+                self.send_heartbeats();
+            }
         }
         self.admit_members();
         self.maybe_leave_joint();

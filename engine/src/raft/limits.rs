@@ -98,6 +98,6 @@ pub enum CommitNotice {
     /// At once, by a message of its own if need be: for a service whose clients watch the state at followers.
     AtOnce,
     /// At once where a proposal or a read of the follower waits for it, or a change of the configuration. Else with
-    /// the next append or heartbeat, so that a follower's state may be one heartbeat period behind.
+    /// the next append or heartbeat, so that a follower's state may be two heartbeat periods behind.
     OnDemand,
 }

@@ -120,6 +120,11 @@ impl ReadRounds {
         }
     }
 
+    /// Whether reads wait for an echo.
+    pub(super) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
     /// The group has work.
     pub(super) fn on_work(&mut self) {
         self.before_work = self.sent;
@@ -129,7 +134,7 @@ impl ReadRounds {
     /// is not needed: where a round trip takes longer than a heartbeat period, its echo is never there in time.
     pub(super) fn is_settled_with(&self, id: NodeId) -> bool {
         let needed = self.sent.min(self.before_work + 1);
-        self.open.is_none() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
+        !self.is_open() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
     }
 
     /// The newest round that this node has echoed; of the leader itself, the last one sent.

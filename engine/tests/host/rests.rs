@@ -80,3 +80,22 @@ fn a_removed_member_that_gets_no_append_learns_of_it() {
     pass(&mut nodes, 40);
     assert!(nodes[1].status().iter().all(|status| status.group != GROUP));
 }
+
+#[test]
+fn appends_stand_in_for_two_heartbeats_in_a_row() {
+    let [mut leader, _] = resting_pair(2);
+    let beats = [0, 1, 2, 3, 4, 5].map(|request| {
+        for input in [
+            ShardInput::Propose(GROUP, COMMAND, request),
+            ShardInput::Tick,
+        ] {
+            leader.inbox.push(input);
+            leader.settle();
+        }
+        leader
+            .outbox
+            .drain(..)
+            .any(|sent| matches!(sent.message, Message::Heartbeat { .. }))
+    });
+    assert_eq!(beats, [false, false, true, false, false, true]);
+}

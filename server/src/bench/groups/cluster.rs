@@ -12,8 +12,9 @@ use multiraft_engine::events::{EventSink, GroupEvent};
 use multiraft_engine::host::Host;
 use multiraft_engine::types::GroupId;
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::super::BenchError;
 use super::window::resident_kib;
@@ -56,19 +57,23 @@ impl State for Tally {
 }
 
 /// Of each group the newest term with a leader, and that.
-pub(super) struct Leaders(Vec<AtomicU64>);
+pub(super) struct Leaders {
+    known: Vec<AtomicU64>,
+    /// Clients that wait for a leader of the group.
+    elected: Vec<Notify>,
+}
 
 impl Leaders {
     const NODE_BITS: u32 = 8;
 
     fn get(&self, group: u32) -> Option<usize> {
-        let known = self.0[group as usize].load(Ordering::Relaxed);
+        let known = self.known[group as usize].load(Ordering::Relaxed);
         let node = usize::try_from(known & ((1 << Self::NODE_BITS) - 1)).ok()?;
         node.checked_sub(1)
     }
 
     fn count(&self) -> usize {
-        let known = self.0.iter();
+        let known = self.known.iter();
         known
             .filter(|known| known.load(Ordering::Relaxed) > 0)
             .count()
@@ -83,10 +88,11 @@ impl EventSink for Leaders {
                 term,
                 leader: Some(leader),
             } = event
-                && let Some(known) = self.0.get(group.0 as usize)
+                && let Some(known) = self.known.get(group.0 as usize)
             {
                 let told = term.0 << Self::NODE_BITS | u64::from(leader.get());
                 known.fetch_max(told, Ordering::Relaxed);
+                self.elected[group.0 as usize].notify_waiters();
             }
         }
     }
@@ -131,7 +137,10 @@ impl Cluster {
     pub async fn start(dir: &Path, plan: &Plan) -> Result<(Self, Setup), BenchError> {
         let begin = Instant::now();
         let known = (0..=plan.groups).map(|_| AtomicU64::new(0)).collect();
-        let leaders = Arc::new(Leaders(known));
+        let leaders = Arc::new(Leaders {
+            known,
+            elected: (0..=plan.groups).map(|_| Notify::new()).collect(),
+        });
         let shards = plan.shards;
         let configure = move |config: &mut Config| {
             config.snapshot_entries = u64::MAX; // as the others that are measured
@@ -166,13 +175,11 @@ impl Cluster {
         let members: Arc<Vec<(u32, String)>> = Arc::new((1..).zip(addresses).collect());
         let mut starting = JoinSet::new();
         for node in &nodes {
-            for group in 1..=plan.groups {
-                let (node, members) = (Arc::clone(node), Arc::clone(&members));
-                starting.spawn(async move {
-                    let members = members.iter().map(|(id, address)| (*id, address));
-                    node.create(group, members).await
-                });
-            }
+            let (node, members, groups) = (Arc::clone(node), Arc::clone(&members), 1..=plan.groups);
+            starting.spawn(async move {
+                let members = members.iter().map(|(id, address)| (*id, address));
+                node.create_all(groups, members).await
+            });
         }
         while let Some(started) = starting.join_next().await {
             let started = started.map_err(|error| BenchError::Node(error.to_string()))?;
@@ -205,6 +212,15 @@ impl Cluster {
     pub fn leader(&self, group: u32) -> Option<usize> {
         let leader = self.leaders.get(group);
         leader.filter(|&leader| leader != self.dead.load(Ordering::Relaxed))
+    }
+
+    /// Waits until the group has a leader, for a second at most. Thousands of clients that look each millisecond would
+    /// take the processor from the elections.
+    pub async fn wait_for_leader(&self, group: u32) {
+        let elected = self.leaders.elected[group as usize].notified();
+        if self.leader(group).is_none() {
+            timeout(Duration::from_secs(1), elected).await.ok();
+        }
     }
 
     /// How many groups each node leads.

@@ -27,7 +27,7 @@ use super::tracks::Tracks;
 const PARTS: usize = 16;
 /// Operations that one client has in flight, as in the programs that measure other libraries.
 const WINDOW: u32 = 64;
-/// After a failure, and while a group has no leader.
+/// After a failure.
 const PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy)]
@@ -220,8 +220,9 @@ impl Client {
                 return;
             }
             poll_fn(|context| self.poll_collect(context)).await;
-            if !self.again.is_empty() {
+            if let Some(&(group, _)) = self.again.last() {
                 sleep(PAUSE).await;
+                self.shared.cluster.wait_for_leader(group).await;
             }
         }
     }
