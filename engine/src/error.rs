@@ -163,6 +163,9 @@ pub enum JoinError {
     /// It was taken out again meanwhile.
     #[error("this node was removed from group {0} while it joined")]
     Removed(GroupId),
+    /// The time of a batch is over. A replica that a leader has reached goes on catching up.
+    #[error("the time is over: check that the listed members run the group, and call again")]
+    TimedOut,
     /// The log's disk has no room.
     #[error("the log's disk is full")]
     DiskFull,

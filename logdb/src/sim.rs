@@ -7,6 +7,8 @@
     reason = "a wrong use of it is a broken test"
 )]
 
+mod marks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -16,6 +18,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+pub use self::marks::Marks;
 use crate::disk::{Disk, DiskFile, Writes};
 
 const SECTOR: usize = 512;

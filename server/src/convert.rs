@@ -210,6 +210,7 @@ pub fn join_status(error: &JoinError) -> Status {
         )),
         JoinError::NobodyToAsk => invalid(format!("{text}: list at least one that runs")),
         JoinError::Refused(_) => Status::failed_precondition(text),
+        JoinError::TimedOut => Status::deadline_exceeded(text),
         JoinError::Removed(_) => Status::aborted(text),
         JoinError::DiskFull => {
             Status::resource_exhausted(format!("{text}: free space, the node resumes by itself"))

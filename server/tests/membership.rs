@@ -9,7 +9,10 @@ mod support;
 
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::group_status::Role as Shown;
-use multiraft_proto::admin::{GroupStatus, MakeSnapshotRequest, TransferLeadershipRequest};
+use multiraft_proto::admin::{
+    BootstrapGroupsRequest, GroupStatus, JoinGroupsRequest, MakeSnapshotRequest,
+    TransferLeadershipRequest,
+};
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{GroupConfig, JoinRequest, LeaveRequest, MemberConfig};
@@ -330,4 +333,35 @@ async fn who_cannot_join_or_leave_is_told_why_and_nothing_is_left() {
     leave(&nodes[0], GROUP)
         .await
         .expect("the last one ends the group");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_call_joins_many_groups_and_names_the_refused_ones() {
+    const GROUPS: u32 = 50;
+    let cluster = Cluster::start(2);
+    let (old, new, members) = (&cluster.nodes[0], &cluster.nodes[1], cluster.members());
+    let group = |group_id, size: usize| GroupConfig {
+        group_id,
+        members: members[..size].to_vec(),
+    };
+    let groups = (1..=GROUPS).map(|id| group(id, 1)).collect();
+    let mut admin = AdminClient::new(old.channel().await);
+    let begun = admin.bootstrap_groups(BootstrapGroupsRequest { groups });
+    assert_eq!(begun.await.unwrap().into_inner().refused, []);
+    write(old, "before").await;
+
+    let mut groups = vec![group(GROUPS + 1, 1)]; // the new node is not listed
+    groups.extend((1..=GROUPS).map(|id| group(id, 2)));
+    let mut admin = AdminClient::new(new.channel().await);
+    for _ in 0..2 {
+        let groups = groups.clone();
+        let answer = admin.join_groups(JoinGroupsRequest { groups }).await;
+        let refused = answer.unwrap().into_inner().refused;
+        let refused: Vec<_> = refused.iter().map(|r| (r.group_id, r.code)).collect();
+        assert_eq!(refused, [(GROUPS + 1, Code::InvalidArgument as i32)]);
+    }
+    for id in 1..=GROUPS {
+        assert_eq!(group_status(new, id).await.unwrap().members.len(), 2);
+    }
+    assert_eq!(keys(new).await, ["before"]);
 }

@@ -53,9 +53,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         "node 3 takes 1 away: {}",
         nodes[1].call(COUNTER, "-1").await?
     );
-    println!(
-        "node 2 reads {}",
-        nodes[0].read(COUNTER, |counter| counter.0).await?
-    );
+    let count = nodes[0].read(COUNTER, |counter| counter.0).await?;
+    println!("node 2 reads {count}");
+    assert_eq!(count, 10);
     Ok(())
+}
+
+#[test]
+fn runs() -> Result<(), Box<dyn std::error::Error>> {
+    main()
 }

@@ -37,7 +37,7 @@
 //! sends it. A session ends with its process: who starts anew has to look first what the last command has done.
 //!
 //! [`State`] is the short way: the state of a group is in memory, and saved as a whole. A machine that has a store of its own
-//! implements [`StateMachine`], and [`testkit`] tries whether it keeps what that trait demands. All else that the engine can is at
+//! implements [`StateMachine`] with the types in [`machine`]. The [`testkit`] tests both kinds. The rest of the engine is at
 //! [`Node::host`]: [`multiraft_engine`] has the details.
 #![forbid(unsafe_code)]
 
@@ -51,4 +51,18 @@ pub use multiraft_engine as engine;
 pub use multiraft_engine::state_machine::StateMachine;
 pub use multiraft_transport::{Authentication, CertificateFiles, Secret};
 pub use node::{Builder, CallError, GroupError, Node, StartError};
-pub use once::{Once, Session, SessionError, Told};
+pub use once::{MOST_SESSIONS, Once, Session, SessionError, Told};
+
+/// The types that an implementation of [`StateMachine`] needs.
+pub mod machine {
+    pub use multiraft_engine::block::{Entry, EntryKind};
+    pub use multiraft_engine::leading::Leading;
+    pub use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
+    pub use multiraft_engine::state_machine::{GroupError, Outputs, RestoreError, StateError};
+    pub use multiraft_engine::types::{GroupId, Index, Term};
+}
+
+/// The Rust code of the README is compiled.
+#[cfg(doctest)]
+#[doc = include_str!("../../../README.md")]
+struct Readme;

@@ -13,7 +13,7 @@ use multiraft_engine::host::{ConnectionSink, Host, Parts};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress};
-use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_logdb::{Identity, LogDb, Options, SnapshotDir};
 use multiraft_transport::{Authentication, TcpTransport};
 use tokio::runtime::Handle;
@@ -81,6 +81,21 @@ pub enum GroupError {
     /// See there.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// These groups of a batch were not created. The others were.
+    #[error("not created: {}", summary(.0))]
+    NotCreated(Vec<(GroupId, BootstrapError)>),
+    /// These groups of a batch were not joined. The others were.
+    #[error("not joined: {}", summary(.0))]
+    NotJoined(Vec<(GroupId, JoinError)>),
+}
+
+/// The first failure of a batch, and the number of the others.
+fn summary(failures: &[(GroupId, impl std::fmt::Display)]) -> String {
+    match failures {
+        [] => "no group".to_owned(),
+        [(group, error)] => format!("group {group} ({error})"),
+        [(group, error), rest @ ..] => format!("group {group} ({error}) and {} more", rest.len()),
+    }
 }
 
 /// Why a command has no output.
@@ -295,6 +310,25 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
+    /// As [`Self::create`] for many groups with the same members, in one batch.
+    ///
+    /// # Errors
+    /// [`GroupError::NotCreated`] lists the groups that failed.
+    pub async fn create_all<A: AsRef<str>>(
+        &self,
+        groups: impl IntoIterator<Item = u32>,
+        members: impl IntoIterator<Item = (u32, A)>,
+    ) -> Result<(), GroupError> {
+        let batch = batch(groups, &membership(members)?);
+        let mut failed = self.host.bootstrap_all(batch).await;
+        failed.retain(|(_, error)| !matches!(error, BootstrapError::Exists(_)));
+        if failed.is_empty() {
+            Ok(())
+        } else {
+            Err(GroupError::NotCreated(failed))
+        }
+    }
+
     /// Makes this node a member of a group that runs. These are its members, as far as the caller knows them, and this node.
     /// Returns when it has its vote.
     ///
@@ -307,6 +341,25 @@ impl<M: StateMachine> Node<M> {
     ) -> Result<(), GroupError> {
         let members = membership(members)?;
         Ok(self.host.join(GroupId(group), members).await?)
+    }
+
+    /// As [`Self::join`] for many groups with the same members, in one batch. Waits for at most `patience`.
+    ///
+    /// # Errors
+    /// [`GroupError::NotJoined`] lists the groups that failed or need more time. Calling again is safe.
+    pub async fn join_all<A: AsRef<str>>(
+        &self,
+        groups: impl IntoIterator<Item = u32>,
+        members: impl IntoIterator<Item = (u32, A)>,
+        patience: Duration,
+    ) -> Result<(), GroupError> {
+        let batch = batch(groups, &membership(members)?);
+        let failed = self.host.join_all(batch, patience).await;
+        if failed.is_empty() {
+            Ok(())
+        } else {
+            Err(GroupError::NotJoined(failed))
+        }
     }
 
     /// Takes this node out of a group, and deletes what it has of it. Returns when nothing is left here.
@@ -333,6 +386,21 @@ impl<M: StateMachine> Node<M> {
             .host
             .propose_within(group, command.into(), self.patience);
         proposal.await
+    }
+
+    /// Waits until the [machine](Self::machine) has every command of the group that was acknowledged anywhere before. A read
+    /// of a state that has applied the returned index is linearizable.
+    ///
+    /// # Errors
+    /// See [`ReadError`]. Trying again is safe.
+    pub async fn read_index(&self, group: u32) -> Result<Index, ReadError> {
+        let group = GroupId(group);
+        self.host.read_index_within(group, self.patience).await
+    }
+
+    /// The state machine of this node. It may lag: see [`Self::read_index`].
+    pub fn machine(&self) -> &M {
+        self.host.machine()
     }
 
     /// How long a request waits for a leader, and for its result.
@@ -390,14 +458,14 @@ impl<S: State> Node<InMemory<S>> {
     /// # Errors
     /// Each says what to do.
     pub async fn read<T>(&self, group: u32, look: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
+        let needed = self.read_index(group).await?;
         let group = GroupId(group);
-        let needed = self.host.read_index_within(group, self.patience).await?;
         let found = self.host.machine().look(group, needed, look);
         found.ok_or(ReadError::UnknownGroup(group)) // taken off this node meanwhile
     }
 }
 
-fn membership<A: AsRef<str>>(
+pub(crate) fn membership<A: AsRef<str>>(
     members: impl IntoIterator<Item = (u32, A)>,
 ) -> Result<Membership, StartError> {
     let member = |(id, text): (u32, A)| {
@@ -409,4 +477,12 @@ fn membership<A: AsRef<str>>(
     };
     let members: Result<_, StartError> = members.into_iter().map(member).collect();
     Ok(Membership::new(members?))
+}
+
+fn batch(
+    groups: impl IntoIterator<Item = u32>,
+    members: &Membership,
+) -> Vec<(GroupId, Membership)> {
+    let with_members = |group| (GroupId(group), members.clone());
+    groups.into_iter().map(with_members).collect()
 }

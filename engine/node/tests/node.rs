@@ -9,9 +9,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use multiraft::engine::error::JoinError;
+use multiraft::engine::raft::membership::MemberRole;
+use multiraft::engine::shard::GroupStatus;
 use multiraft::engine::types::{GroupId, NodeId};
-use multiraft::testkit::check_state_machine;
-use multiraft::{InMemory, Node, StartError, State};
+use multiraft::testkit::{Simulation, check_state_machine, simulate};
+use multiraft::{GroupError, InMemory, Node, StartError, State};
 
 const GROUP: u32 = 7;
 
@@ -116,6 +119,38 @@ async fn a_node_hands_over_what_it_leads() {
     assert_eq!(led_by_first(&nodes[0]).await, 0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_call_joins_thousands_of_groups() {
+    const GROUPS: u32 = 2_000;
+    let dir = tempfile::tempdir().unwrap();
+    let old = start(1, dir.path(), "127.0.0.1:0").await.unwrap();
+    let new = start(2, dir.path(), "127.0.0.1:0").await.unwrap();
+    let members = [(1, old.address()), (2, new.address())];
+    old.create_all(1..=GROUPS, [members[0]]).await.unwrap();
+    old.call(GROUPS, "before").await.unwrap();
+
+    let joined = new.join_all(1..=GROUPS, members, Duration::from_secs(300));
+    joined.await.unwrap();
+    let groups = new.host().status(&[]).await;
+    let is_voter =
+        |group: &&GroupStatus| !group.is_joining && group.member_role == Some(MemberRole::Voter);
+    assert_eq!(groups.iter().filter(is_voter).count(), GROUPS as usize);
+    assert_eq!(new.read(GROUPS, Words::clone_all).await.unwrap(), "before");
+    old.create_all(1..=GROUPS, [members[0]]).await.unwrap(); // as at each start
+
+    let unknown = [GROUPS + 1, GROUPS + 2];
+    let late = new.join_all(unknown, members, Duration::ZERO).await;
+    let Err(GroupError::NotJoined(late)) = late else {
+        panic!("{late:?}");
+    };
+    assert!(matches!(
+        late[..],
+        [(_, JoinError::TimedOut), (_, JoinError::TimedOut)]
+    ));
+    let foreign = old.create_all(unknown, [members[1]]).await.unwrap_err();
+    assert!(foreign.to_string().ends_with("and 1 more"), "{foreign}");
+}
+
 #[tokio::test]
 async fn what_cannot_be_is_refused_with_what_to_do() {
     let dir = tempfile::tempdir().unwrap();
@@ -155,6 +190,14 @@ fn a_machine_in_memory_keeps_the_rules() {
         see,
         &["a", "bc", "d", "efg", "h"],
     );
+}
+
+#[test]
+fn machines_in_memory_agree_through_faults() {
+    for seed in 0..10 {
+        let word = |_, random: u64| (random % 100).to_string();
+        simulate(Simulation::new(seed), |_| InMemory::default(), see, word).unwrap();
+    }
 }
 
 /// It panics at one command.

@@ -1,10 +1,13 @@
 //! Joining groups, leaving them, and going on with what is left of one.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 
-use super::{Host, Inner, ShardBox};
+use super::patience::after;
+use super::{Host, Inner, Proposal, Read, ShardBox};
 use crate::error::{BootstrapError, JoinError, LeaveError, RecoverError};
 use crate::raft::membership::Membership;
 use crate::raft::recovery::Seen;
@@ -45,6 +48,9 @@ impl<M: StateMachine> Drop for Waiting<'_, M> {
     }
 }
 
+/// Answers a request about one group.
+type Reply<T> = Box<dyn FnOnce(T) + Send>;
+
 impl<M: StateMachine> Host<M> {
     /// Starts a new group here. Every member's node gets the same call; calling again is the same
     /// as calling once. Returns when this node would remember it after a crash.
@@ -65,18 +71,7 @@ impl<M: StateMachine> Host<M> {
         &self,
         groups: Vec<(GroupId, Membership)>,
     ) -> Vec<(GroupId, BootstrapError)> {
-        let mut inputs: Vec<_> = self.inner.shards.iter().map(|_| Vec::new()).collect();
-        let mut answers = Vec::with_capacity(groups.len());
-        for (group, membership) in groups {
-            let (sender, receiver) = oneshot::channel();
-            let reply = Box::new(move |result| drop(sender.send(result)));
-            let input = ShardInput::Bootstrap(group, membership, reply);
-            inputs[self.inner.shard_of(group)].push(input);
-            answers.push((group, receiver));
-        }
-        for (shard, inputs) in self.inner.shards.iter().zip(inputs) {
-            drop(shard.push_all(inputs)); // of one that stops nobody answers
-        }
+        let answers = self.ask_all(groups, ShardInput::Bootstrap);
         let mut refused = Vec::new();
         for (group, answer) in answers {
             if let Err(error) = answer.await.unwrap_or(Err(BootstrapError::Stopped)) {
@@ -103,6 +98,48 @@ impl<M: StateMachine> Host<M> {
         let shard = waiting.shard();
         shard.push(input).map_err(|_| JoinError::Stopped)?;
         receiver.await.unwrap_or(Err(JoinError::Stopped))
+    }
+
+    /// The same for many groups at once, which share their syncs of the log. Waits for at most `patience`, so that one group
+    /// without a leader does not hide the outcome of the others. Gives the groups that were not joined.
+    pub async fn join_all(
+        &self,
+        groups: Vec<(GroupId, Membership)>,
+        patience: Duration,
+    ) -> Vec<(GroupId, JoinError)> {
+        let deadline = after(patience);
+        let wait = |(group, _): &(GroupId, Membership)| Waiting::new(&self.inner, *group);
+        let _waiting: Vec<_> = groups.iter().map(wait).collect();
+        let mut refused = Vec::new();
+        for (group, answer) in self.ask_all(groups, ShardInput::Join) {
+            let joined = match timeout_at(deadline, answer).await {
+                Ok(answer) => answer.unwrap_or(Err(JoinError::Stopped)),
+                Err(_) => Err(JoinError::TimedOut),
+            };
+            refused.extend(joined.err().map(|error| (group, error)));
+        }
+        refused
+    }
+
+    /// Gives each shard the requests for all its groups at once: one turn takes them, and writes one batch.
+    fn ask_all<T: Send + 'static>(
+        &self,
+        groups: Vec<(GroupId, Membership)>,
+        request: impl Fn(GroupId, Membership, Reply<T>) -> ShardInput<Proposal<M>, Read>,
+    ) -> Vec<(GroupId, oneshot::Receiver<T>)> {
+        let mut inputs: Vec<_> = self.inner.shards.iter().map(|_| Vec::new()).collect();
+        let mut answers = Vec::with_capacity(groups.len());
+        for (group, membership) in groups {
+            let (sender, receiver) = oneshot::channel();
+            let reply = Box::new(move |result| drop(sender.send(result)));
+            let input = request(group, membership, reply);
+            inputs[self.inner.shard_of(group)].push(input);
+            answers.push((group, receiver));
+        }
+        for (shard, inputs) in self.inner.shards.iter().zip(inputs) {
+            drop(shard.push_all(inputs)); // of one that stops nobody answers
+        }
+        answers
     }
 
     /// Takes this node out of a group: leadership is handed over first, then the removal is committed,

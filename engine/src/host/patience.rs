@@ -17,7 +17,7 @@ const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_millis(320);
 
 /// The end of a time, however long it is.
-fn after(patience: Duration) -> Instant {
+pub(super) fn after(patience: Duration) -> Instant {
     const LONGEST: Duration = Duration::from_secs(1 << 30);
     Instant::now() + patience.min(LONGEST)
 }

@@ -19,14 +19,13 @@ use std::sync::Arc;
 
 use arbitrary::Unstructured;
 use multiraft_engine::traits::{GroupWrite, Log, WriteBatch};
-use multiraft_logdb::sim::SimDisk;
+use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{LogDb, Turn, Writer};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
 use crate::caught::caught;
 use crate::log_model::{Model, contents, draw_write, open};
-use crate::sim::node::Marks;
 
 /// Crashes that are drawn for each cut.
 pub const DRAWS: u64 = 2;

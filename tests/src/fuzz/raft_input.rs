@@ -18,10 +18,8 @@ use multiraft_engine::shard::{ApplyTask, Fetch, Loaded, Shard, ShardInput, TurnE
 use multiraft_engine::snapshot::SnapshotDone;
 use multiraft_engine::traits::{GroupWrite, Log, PeerAddress};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
-use multiraft_logdb::sim::SimDisk;
+use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{Identity, LogDb, Options, Writer};
-
-use multiraft_judges::sim::node::Marks;
 
 const GROUP: GroupId = GroupId(1);
 const NODES: u32 = 5;

@@ -7,11 +7,10 @@ use bytes::Bytes;
 use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::traits::{GroupWrite, Log, WriteBatch};
 use multiraft_engine::types::{GroupId, Index, Term};
-use multiraft_logdb::sim::SimDisk;
+use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{Error, LogDb, Turn, Writer};
 
 use multiraft_judges::log_model::{GROUPS, Model, Stored, contents, open, write};
-use multiraft_judges::sim::node::Marks;
 
 /// Crashes drawn from here on are of the process alone.
 const KILLS_FROM: u16 = 0xc000;

@@ -162,7 +162,7 @@ fn txn() -> impl Strategy<Value = TxnRequest> {
     of(prop_oneof![5 => op, 1 => inner].boxed())
 }
 
-fn request() -> impl Strategy<Value = Request> {
+pub(super) fn request() -> impl Strategy<Value = Request> {
     let id = 1..4_i64;
     let grant = (id.clone(), 50..60_i64);
     prop_oneof![

@@ -37,6 +37,7 @@ mod reach;
 mod reads;
 pub(super) mod restore;
 mod restore_crashes;
+mod testkit;
 mod txns;
 mod writes;
 

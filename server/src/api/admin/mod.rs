@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_engine::host::Host;
-use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogDb;
@@ -25,12 +25,14 @@ use multiraft_proto::admin::admin_server::Admin;
 use multiraft_proto::admin::{
     BootstrapGroupsRequest, BootstrapGroupsResponse, CompactLogRequest, CompactLogResponse,
     DemoteMemberRequest, DemoteMemberResponse, DrainRequest, DrainResponse, ExportRequest,
-    ImportRequest, ImportResponse, MakeSnapshotRequest, MakeSnapshotResponse, NameGroupRequest,
-    NameGroupResponse, PromoteMemberRequest, PromoteMemberResponse, RecoverQuorumRequest,
-    RecoverQuorumResponse, RefusedGroup, RemoveMemberRequest, RemoveMemberResponse, StatusRequest,
-    StatusResponse, TransferLeadershipRequest, TransferLeadershipResponse,
+    ImportRequest, ImportResponse, JoinGroupsRequest, JoinGroupsResponse, MakeSnapshotRequest,
+    MakeSnapshotResponse, NameGroupRequest, NameGroupResponse, PromoteMemberRequest,
+    PromoteMemberResponse, RecoverQuorumRequest, RecoverQuorumResponse, RefusedGroup,
+    RemoveMemberRequest, RemoveMemberResponse, StatusRequest, StatusResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use multiraft_proto::etcdserverpb::SnapshotResponse;
+use multiraft_proto::node::GroupConfig;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
@@ -173,21 +175,21 @@ impl Admin for AdminService {
         &self,
         request: Request<BootstrapGroupsRequest>,
     ) -> Result<Response<BootstrapGroupsResponse>, Status> {
-        let groups = request.into_inner().groups.into_iter();
-        let groups = groups.map(|group| convert::group(Some(group)));
-        let groups = groups.collect::<Result<Vec<_>, Status>>()?;
-        let refused = self.node.host.bootstrap_all(groups).await.into_iter();
-        let refused = refused.map(|(group, error)| {
-            let status = convert::bootstrap_status(&error);
-            RefusedGroup {
-                group_id: group.0,
-                code: status.code().into(),
-                message: status.message().to_owned(),
-            }
-        });
-        Ok(Response::new(BootstrapGroupsResponse {
-            refused: refused.collect(),
-        }))
+        let groups = memberships(request.into_inner().groups)?;
+        let failed = self.node.host.bootstrap_all(groups).await;
+        let refused = refused_groups(&failed, convert::bootstrap_status);
+        Ok(Response::new(BootstrapGroupsResponse { refused }))
+    }
+
+    async fn join_groups(
+        &self,
+        request: Request<JoinGroupsRequest>,
+    ) -> Result<Response<JoinGroupsResponse>, Status> {
+        let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
+        let groups = memberships(request.into_inner().groups)?;
+        let failed = self.node.host.join_all(groups, patience).await;
+        let refused = refused_groups(&failed, convert::join_status);
+        Ok(Response::new(JoinGroupsResponse { refused }))
     }
 
     async fn transfer_leadership(
@@ -293,4 +295,21 @@ impl Admin for AdminService {
     ) -> Result<Response<ImportResponse>, Status> {
         self.copy_in(request.into_inner()).await.map(Response::new)
     }
+}
+
+/// One malformed group fails the whole batch, before anything is done.
+fn memberships(groups: Vec<GroupConfig>) -> Result<Vec<(GroupId, Membership)>, Status> {
+    groups.into_iter().map(Some).map(convert::group).collect()
+}
+
+fn refused_groups<E>(failed: &[(GroupId, E)], status: fn(&E) -> Status) -> Vec<RefusedGroup> {
+    let refused = |(group, error): &(GroupId, E)| {
+        let status = status(error);
+        RefusedGroup {
+            group_id: group.0,
+            code: status.code().into(),
+            message: status.message().to_owned(),
+        }
+    };
+    failed.iter().map(refused).collect()
 }

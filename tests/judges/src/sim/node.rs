@@ -14,12 +14,11 @@ use multiraft_engine::shard::{ApplyTask, Fetch, Shard, ShardInput};
 use multiraft_engine::snapshot::{SnapshotStore, SnapshotTask};
 use multiraft_engine::start::{forget_left, load};
 use multiraft_engine::state_machine::StateMachine;
-use multiraft_engine::traits::{GroupWrite, Log, LogError, LogObserver, StoredGroup, WriteBatch};
+use multiraft_engine::traits::{GroupWrite, Log, StoredGroup, WriteBatch};
 use multiraft_engine::types::{GroupId, HardState, Index, Moment, NodeId};
-use multiraft_logdb::sim::SimDisk;
+use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{Error, Identity, LogDb, Options, SnapshotDir, Turn, Writer};
 use multiraft_transport::snapshot::Receiver;
-use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -40,55 +39,6 @@ const LIFE: u64 = 1 << 32;
 const IDLE_TURNS: u32 = 10;
 /// Peers' messages that wait at most; more are dropped.
 const INBOX_MESSAGES: usize = 5_000;
-
-/// What the log tells, until the next round takes it.
-#[derive(Default)]
-pub struct Marks {
-    durable: Mutex<Vec<(u32, u64)>>,
-    fenced: Mutex<Option<LogError>>,
-    reclaimed: Mutex<Vec<(GroupId, Index)>>,
-    unreadable: Mutex<Vec<(GroupId, Index)>>,
-}
-
-impl LogObserver for Marks {
-    fn on_durable(&self, shard: u32, ticket: u64) {
-        self.durable.lock().push((shard, ticket));
-    }
-
-    fn on_fenced(&self, error: &LogError) {
-        *self.fenced.lock() = Some(error.clone());
-    }
-
-    fn on_reclaimed(&self, group: GroupId, index: Index) {
-        self.reclaimed.lock().push((group, index));
-    }
-
-    fn on_unreadable(&self, group: GroupId, index: Index) {
-        self.unreadable.lock().push((group, index));
-    }
-}
-
-impl Marks {
-    /// Durable batches since the last time.
-    pub fn take_durable(&self) -> Vec<(u32, u64)> {
-        std::mem::take(&mut self.durable.lock())
-    }
-
-    /// Entries whose space was given back since the last time.
-    pub fn take_reclaimed(&self) -> Vec<(GroupId, Index)> {
-        std::mem::take(&mut self.reclaimed.lock())
-    }
-
-    /// Entries that the log could not read since the last time.
-    pub fn take_unreadable(&self) -> Vec<(GroupId, Index)> {
-        std::mem::take(&mut self.unreadable.lock())
-    }
-
-    /// Whether the log was fenced since the last time.
-    pub fn take_fenced(&self) -> Option<LogError> {
-        self.fenced.lock().take()
-    }
-}
 
 /// A process that runs.
 pub struct Process {

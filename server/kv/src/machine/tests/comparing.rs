@@ -222,7 +222,7 @@ fn equal_members_are_never_suspected() {
                 let members = group.members.iter_mut();
                 members.for_each(|member| member.comparisons = comparisons(member.id));
             }
-            assert_eq!(group.alarms(), []);
+            assert_eq!(group.alarms(), [0_u64; 0]);
         }
     }
     assert!(parts > 100 && passes > 5, "{parts} parts, {passes} passes");
@@ -252,10 +252,10 @@ fn a_member_with_a_rotten_value_is_found_and_refused_until_it_joins_anew() {
         group.replace(rotten);
         // It is believed when they agree.
         assert!(group.compare_next(leader));
-        assert_eq!(group.alarms(), []);
+        assert_eq!(group.alarms(), [0_u64; 0]);
         assert!(!group.is_refused(rotten));
         while group.compare_next(leader) {}
-        assert_eq!(group.alarms(), []);
+        assert_eq!(group.alarms(), [0_u64; 0]);
     }
 }
 
@@ -296,7 +296,7 @@ fn where_nobody_knows_who_is_right_all_are_refused_until_they_agree() {
     // An operator has the second one join anew.
     group.replace(1);
     assert!(group.compare_next(0));
-    assert_eq!(group.alarms(), []);
+    assert_eq!(group.alarms(), [0_u64; 0]);
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn a_member_that_comes_back_decides_who_is_right() {
     assert_eq!(group.alarms(), [2]);
     group.replace(1);
     assert!(group.compare_next(0));
-    assert_eq!(group.alarms(), []);
+    assert_eq!(group.alarms(), [0_u64; 0]);
 }
 
 /// It may have its data from the very member that is rotten.

@@ -1,0 +1,334 @@
+//! Tries each rule of [`StateMachine`] on one machine.
+
+use std::fmt::Debug;
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use bytes::Bytes;
+use multiraft_engine::block::{Entry, EntryKind};
+use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
+use multiraft_engine::state_machine::StateMachine;
+use multiraft_engine::types::{GroupId, Index, Term};
+
+const GROUP: GroupId = GroupId(1);
+const OTHER: GroupId = GroupId(2);
+const TERM: Term = Term(1);
+
+/// Checks a machine. `open` opens it in a directory, which may have what an earlier one has left; `look` tells what clients can
+/// see of a group; the commands are sent to groups in this order.
+///
+/// ```
+/// # use multiraft::{InMemory, State};
+/// # #[derive(Default)]
+/// # struct Length(usize);
+/// # impl State for Length {
+/// #     type Output = usize;
+/// #     fn apply(&mut self, command: &[u8]) -> usize { self.0 += command.len(); self.0 }
+/// #     fn save(&self) -> Vec<u8> { self.0.to_string().into_bytes() }
+/// #     fn load(saved: &[u8]) -> Option<Self> { std::str::from_utf8(saved).ok()?.parse().map(Self).ok() }
+/// # }
+/// multiraft::testkit::check_state_machine(
+///     |_dir| InMemory::<Length>::default(),
+///     |machine, group| machine.peek(group, |length| length.0).unwrap_or_default(),
+///     &["a", "bc", "def"],
+/// );
+/// ```
+///
+/// # Panics
+/// With the rule that the machine breaks.
+pub fn check_state_machine<M, V, C>(
+    open: impl Fn(&Path) -> M,
+    look: impl Fn(&M, GroupId) -> V,
+    commands: &[C],
+) where
+    M: StateMachine,
+    M::Output: PartialEq + Debug,
+    V: PartialEq + Debug,
+    C: AsRef<[u8]>,
+{
+    assert!(!commands.is_empty(), "there has to be a command");
+    let entries = entries(commands);
+    let dir = || tempfile::tempdir().expect("there is a directory for tests");
+    let check = Check { open, look };
+
+    let (alone, together) = (dir(), dir());
+    let machine = (check.open)(alone.path());
+    let empty = (check.look)(&machine, GROUP);
+    assert_eq!(
+        applied(&machine, GROUP),
+        Index::ZERO,
+        "an unknown group has applied something"
+    );
+    let outputs = apply(&machine, GROUP, &entries, 1);
+    let state = (check.look)(&machine, GROUP);
+    check.batches(together.path(), &entries, (&outputs, &state));
+    check.snapshots(&dir, &entries, (&outputs, &state));
+    check.restarts(alone.path(), machine, &entries, &state);
+    check.removal(together.path(), &entries, (&empty, &state));
+}
+
+struct Check<O, L> {
+    open: O,
+    look: L,
+}
+
+impl<M, V, O, L> Check<O, L>
+where
+    M: StateMachine,
+    M::Output: PartialEq + Debug,
+    V: PartialEq + Debug,
+    O: Fn(&Path) -> M,
+    L: Fn(&M, GroupId) -> V,
+{
+    /// Entries come in batches of any size, with those of other groups between them.
+    fn batches(&self, dir: &Path, entries: &[Entry], (outputs, state): (&Vec<M::Output>, &V)) {
+        let machine = (self.open)(dir);
+        let both = entries
+            .iter()
+            .flat_map(|entry| [(GROUP, entry.clone()), (OTHER, entry.clone())]);
+        let both: Vec<(GroupId, Entry)> = both.collect();
+        let (mut own, mut others) = (Vec::new(), Vec::new());
+        for part in both.chunks(3) {
+            let told = machine.apply(part).expect("it applies");
+            for ((group, _), output) in part.iter().zip(told) {
+                let output = output.expect("it applies");
+                let told = if *group == GROUP {
+                    &mut own
+                } else {
+                    &mut others
+                };
+                told.push(output);
+            }
+        }
+        assert_eq!(&own, outputs, "another order of batches, other outputs");
+        assert_eq!(&others, outputs, "groups share something: other outputs");
+        for group in [GROUP, OTHER] {
+            assert_eq!(
+                &(self.look)(&machine, group),
+                state,
+                "other batches, another state"
+            );
+        }
+    }
+
+    /// A snapshot is the state of its moment, and a replica that begins with it goes on as the others.
+    fn snapshots(
+        &self,
+        dir: &impl Fn() -> tempfile::TempDir,
+        entries: &[Entry],
+        (outputs, state): (&Vec<M::Output>, &V),
+    ) {
+        for split in [1, entries.len().div_ceil(2), entries.len()] {
+            let (from, to) = (dir(), dir());
+            let machine = (self.open)(from.path());
+            apply(&machine, GROUP, &entries[..split], split);
+            let then = (self.look)(&machine, GROUP);
+            let view = machine.snapshot(GROUP).expect("it gives a snapshot");
+            apply(&machine, GROUP, &entries[split..], 2); // while the snapshot is written
+            let mut snapshot = Snapshot::of(view);
+
+            let fresh = (self.open)(to.path());
+            apply(&fresh, GROUP, &entries[..split.div_ceil(2)], 1); // it replaces whatever is there
+            let index = entries[split - 1].index;
+            let restored = fresh.restore(GROUP, index, TERM, &mut snapshot);
+            restored.expect("it takes its own snapshot");
+            assert_eq!(
+                applied(&fresh, GROUP),
+                index,
+                "what is applied after a snapshot was taken over"
+            );
+            assert_eq!(
+                (self.look)(&fresh, GROUP),
+                then,
+                "a snapshot has another state than that of its moment"
+            );
+            let rest = apply(&fresh, GROUP, &entries[split..], 2);
+            assert_eq!(rest, outputs[split..], "other outputs after a snapshot");
+            assert_eq!(
+                &(self.look)(&fresh, GROUP),
+                state,
+                "another state after a snapshot"
+            );
+        }
+    }
+
+    /// A crash loses at most the end, and the machine knows what it has.
+    fn restarts(&self, dir: &Path, machine: M, entries: &[Entry], state: &V) {
+        let last = applied(&machine, GROUP);
+        drop(machine); // nothing was flushed
+        let machine = (self.open)(dir);
+        let kept = applied(&machine, GROUP);
+        assert!(kept <= last, "after a restart more is applied than before");
+        let rest = entries.iter().filter(|entry| entry.index > kept);
+        apply(&machine, GROUP, &rest.cloned().collect::<Vec<_>>(), 2);
+        assert_eq!(
+            &(self.look)(&machine, GROUP),
+            state,
+            "another state after a restart"
+        );
+        machine.flush().expect("it flushes");
+        let keeps_state = machine.keeps_state();
+        drop(machine);
+        if keeps_state {
+            let machine = (self.open)(dir);
+            assert_eq!(
+                applied(&machine, GROUP),
+                last,
+                "what was flushed is not here after a restart"
+            );
+            assert_eq!(
+                &(self.look)(&machine, GROUP),
+                state,
+                "what was flushed is another state after a restart"
+            );
+        }
+    }
+
+    /// A group that is removed leaves nothing, and takes nothing from others.
+    fn removal(&self, dir: &Path, entries: &[Entry], (empty, state): (&V, &V)) {
+        let machine = (self.open)(dir);
+        for group in [GROUP, OTHER] {
+            let kept = applied(&machine, group);
+            let rest = entries.iter().filter(|entry| entry.index > kept);
+            apply(&machine, group, &rest.cloned().collect::<Vec<_>>(), 2);
+        }
+        machine.flush().expect("it flushes");
+        machine.remove(GROUP).expect("it removes a group");
+        assert_eq!(
+            applied(&machine, GROUP),
+            Index::ZERO,
+            "a group that was removed has applied something"
+        );
+        assert_eq!(
+            &(self.look)(&machine, GROUP),
+            empty,
+            "a group that was removed has left something"
+        );
+        assert_eq!(
+            &(self.look)(&machine, OTHER),
+            state,
+            "another group has lost something"
+        );
+        apply(&machine, GROUP, entries, 1);
+        assert_eq!(
+            &(self.look)(&machine, GROUP),
+            state,
+            "a group that comes back has another state"
+        );
+        machine.remove(OTHER).expect("it removes a group");
+        drop(machine);
+        let machine = (self.open)(dir);
+        assert_eq!(
+            (applied(&machine, OTHER), &(self.look)(&machine, OTHER)),
+            (Index::ZERO, empty),
+            "a removed group is back after a restart"
+        );
+    }
+}
+
+/// As a log has them: the first entry of a term is no command.
+fn entries<C: AsRef<[u8]>>(commands: &[C]) -> Vec<Entry> {
+    let commands = commands.iter().map(|command| {
+        let payload = Bytes::copy_from_slice(command.as_ref());
+        (EntryKind::Normal, payload)
+    });
+    let all = [(EntryKind::Noop, Bytes::new())]
+        .into_iter()
+        .chain(commands);
+    let entry = |(index, (kind, payload))| Entry {
+        index: Index(index),
+        term: TERM,
+        kind,
+        payload,
+    };
+    (1..).zip(all).map(entry).collect()
+}
+
+fn applied<M: StateMachine>(machine: &M, group: GroupId) -> Index {
+    let applied = machine.applied(group);
+    applied.expect("it knows what it has applied")
+}
+
+fn apply<M: StateMachine>(
+    machine: &M,
+    group: GroupId,
+    entries: &[Entry],
+    batch: usize,
+) -> Vec<M::Output> {
+    let mut outputs = Vec::new();
+    for part in entries.chunks(batch.max(1)) {
+        let part: Vec<_> = part.iter().map(|entry| (group, entry.clone())).collect();
+        let told = machine.apply(&part).expect("it applies");
+        assert_eq!(told.len(), part.len(), "one output for each entry");
+        let last = part.last().expect("a part has something").1.index;
+        assert_eq!(
+            applied(machine, group),
+            last,
+            "what is applied after a batch"
+        );
+        outputs.extend(told.into_iter().map(|output| output.expect("it applies")));
+    }
+    outputs
+}
+
+/// What a machine wrote: its state, and the files beside it.
+struct Snapshot {
+    parts: std::vec::IntoIter<(String, Vec<u8>)>,
+    present: io::Cursor<Vec<u8>>,
+}
+
+#[derive(Default)]
+struct Written(Vec<(String, Vec<u8>)>);
+
+impl Write for Written {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.is_empty() {
+            self.0.push((String::new(), Vec::new()));
+        }
+        let part = self.0.last_mut().expect("pushed");
+        part.1.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl SnapshotOut for Written {
+    fn begin_file(&mut self, name: &str) -> io::Result<()> {
+        if self.0.is_empty() {
+            self.0.push((String::new(), Vec::new()));
+        }
+        self.0.push((name.to_owned(), Vec::new()));
+        Ok(())
+    }
+}
+
+impl Snapshot {
+    fn of(mut view: Box<dyn SnapshotView>) -> Self {
+        let mut written = Written::default();
+        view.write_to(&mut written).expect("it writes its snapshot");
+        let mut parts = written.0.into_iter();
+        let state = parts.next().unwrap_or_default().1;
+        Self {
+            parts,
+            present: io::Cursor::new(state),
+        }
+    }
+}
+
+impl Read for Snapshot {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.present.read(into)
+    }
+}
+
+impl SnapshotIn for Snapshot {
+    fn next_file(&mut self) -> io::Result<Option<String>> {
+        let next = self.parts.next();
+        Ok(next.map(|(name, bytes)| {
+            self.present = io::Cursor::new(bytes);
+            name
+        }))
+    }
+}

@@ -1,0 +1,372 @@
+//! A simulated cluster: the network, the faults, the clients, and the order in which processes run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{Debug, Display};
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use multiraft_engine::events::{GroupEvent, SnapshotEvent};
+use multiraft_engine::raft::message::{Envelope, Message};
+use multiraft_engine::shard::ShardInput;
+use multiraft_engine::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling};
+use multiraft_engine::state_machine::StateMachine;
+use multiraft_engine::types::{GroupId, NodeId};
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use super::oracle::{Oracle, Replica};
+use super::process::{Client, Disks, INCARNATION, Process};
+use super::simulation::{Report, Rule, Simulation, Violation};
+use crate::node::membership;
+
+const TICK: Duration = Duration::from_millis(100);
+/// Turns of each process in a tick.
+const TURNS: u32 = 4;
+/// Ticks between two calls of [`StateMachine::on_time`].
+const ON_TIME_TICKS: u32 = 5;
+/// Ticks before the first fault, for the first elections.
+const CALM_TICKS: u32 = 40;
+/// Ticks in which all replicas must catch up after the last fault.
+const RECOVERY_TICKS: u32 = 3_000;
+
+/// The user's machine and workload.
+pub(super) struct Subject<'a, M, V> {
+    pub dir: &'a Path,
+    pub open: &'a dyn Fn(&Path) -> M,
+    pub look: &'a dyn Fn(&M, GroupId) -> V,
+    pub workload: &'a mut dyn FnMut(GroupId, u64) -> Bytes,
+}
+
+impl<M, V> Subject<'_, M, V> {
+    fn open_in(&self, name: &str) -> M {
+        let dir = self.dir.join(name);
+        std::fs::create_dir_all(&dir).expect("there is a directory for tests");
+        (self.open)(&dir)
+    }
+}
+
+pub(super) struct Cluster<'a, M: StateMachine, V> {
+    subject: Subject<'a, M, V>,
+    oracle: Oracle<'a, M, V>,
+    report: &'a mut Report,
+    /// Draws faults and commands. They stay the same even if a machine's own threads change the rest of the run.
+    plan: SmallRng,
+    /// Draws delays and losses.
+    rng: SmallRng,
+    tick: u32,
+    /// The tick at which workload and faults end.
+    end: u32,
+    nodes: Vec<NodeId>,
+    groups: Vec<GroupId>,
+    disks: BTreeMap<NodeId, Disks>,
+    running: BTreeMap<NodeId, Process<M>>,
+    /// The other nodes, and the ticks at which they start.
+    starts: BTreeMap<NodeId, u32>,
+    /// Messages in flight, and the ticks at which they arrive.
+    network: Vec<(u32, Envelope)>,
+    /// The nodes on one side of a partition, and the tick at which it heals.
+    partition: (BTreeSet<NodeId>, u32),
+}
+
+impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Cluster<'a, M, V> {
+    pub fn new(settings: Simulation, subject: Subject<'a, M, V>, report: &'a mut Report) -> Self {
+        let nodes: Vec<_> = (1..=settings.nodes).filter_map(NodeId::new).collect();
+        let groups: Vec<_> = (1..=settings.groups).map(GroupId).collect();
+        let mut plan = SmallRng::seed_from_u64(settings.seed);
+        Self {
+            oracle: Oracle::new(subject.open_in("reference"), subject.look, &groups),
+            rng: SmallRng::from_rng(&mut plan),
+            tick: 0,
+            end: settings.ticks,
+            disks: nodes.iter().map(|&node| (node, Disks::new())).collect(),
+            running: BTreeMap::new(),
+            starts: nodes.iter().map(|&node| (node, 0)).collect(),
+            network: Vec::new(),
+            partition: (BTreeSet::new(), 0),
+            subject,
+            report,
+            plan,
+            nodes,
+            groups,
+        }
+    }
+
+    pub fn run(mut self) -> Result<(), Violation> {
+        if self.nodes.is_empty() || self.groups.is_empty() {
+            return Err((Rule::Settings, "the cluster is empty".to_owned()));
+        }
+        while self.tick < self.end {
+            if self.has_faults() {
+                self.inject_fault();
+            }
+            self.propose();
+            self.pass_tick()?;
+        }
+        if self.report.acknowledged == 0 {
+            return Err((Rule::Settings, "no command was acknowledged".to_owned()));
+        }
+        self.recover_from_blackout()
+    }
+
+    /// All nodes crash. Each replica must then apply all that was committed, and the first entry of a new leader.
+    fn recover_from_blackout(&mut self) -> Result<(), Violation> {
+        let committed = self.oracle.committed();
+        self.partition.1 = self.tick;
+        for node in self.nodes.clone() {
+            self.crash(node, self.tick);
+        }
+        loop {
+            self.pass_tick()?;
+            let progress = self.oracle.check_progress(&committed);
+            if progress.is_ok() || self.tick - self.end > RECOVERY_TICKS {
+                return progress;
+            }
+        }
+    }
+
+    fn has_faults(&self) -> bool {
+        (CALM_TICKS..self.end).contains(&self.tick)
+    }
+
+    fn trace(&mut self, node: NodeId, what: impl Display) {
+        let line = format!("tick {}: node {node} {what}", self.tick);
+        self.report.trace.push(line);
+    }
+
+    fn push(&mut self, node: NodeId, input: ShardInput<Client, ()>) {
+        if let Some(process) = self.running.get_mut(&node) {
+            process.inbox.push(input);
+        }
+    }
+
+    fn draw_replica(&mut self) -> Replica {
+        let node = self.nodes.choose(&mut self.plan).expect("not empty");
+        let group = self.groups.choose(&mut self.plan).expect("not empty");
+        Replica(*node, *group)
+    }
+
+    fn propose(&mut self) {
+        for _ in 0..self.plan.random_range(0..=2) {
+            let Replica(node, group) = self.draw_replica();
+            let command = (self.subject.workload)(group, self.plan.random());
+            self.push(node, proposal((group, command)));
+        }
+        if !self.tick.is_multiple_of(ON_TIME_TICKS) {
+            return;
+        }
+        for process in self.running.values_mut() {
+            let led = process.leading.iter();
+            let led = led.map(|(&group, since)| (group, TICK * (self.tick - since)));
+            let commands = process.recorder.machine.on_time(&led.collect());
+            process.inbox.extend(commands.into_iter().map(proposal));
+        }
+    }
+
+    fn inject_fault(&mut self) {
+        let Replica(node, group) = self.draw_replica();
+        let until = self.tick + self.plan.random_range(1..80);
+        match self.plan.random_range(0..100) {
+            0 => self.crash(node, until),
+            1 if self.partition.1 <= self.tick => {
+                let count = self.plan.random_range(1..=(self.nodes.len() / 2).max(1));
+                let side = self.nodes.choose_multiple(&mut self.plan, count);
+                self.partition = (side.copied().collect(), until);
+                self.report.partitions += 1;
+                for node in self.partition.0.clone() {
+                    self.trace(node, format!("is cut off until tick {until}"));
+                }
+            }
+            2 => self.push(node, ShardInput::TransferLeadership(group, node)),
+            3 | 4 => self.push(node, ShardInput::MakeSnapshot(group)),
+            _ => {}
+        }
+    }
+
+    fn crash(&mut self, node: NodeId, until: u32) {
+        self.starts.insert(node, until);
+        let Some(process) = self.running.remove(&node) else {
+            return;
+        };
+        self.trace(node, "crashes");
+        self.report.crashes += 1;
+        process.crash(&self.disks[&node], &mut self.rng);
+        self.network.retain(|(_, envelope)| envelope.from != node);
+        for peer in self.running.values_mut() {
+            peer.inbox.push(ShardInput::PeerDown(node));
+        }
+    }
+
+    fn start(&mut self, node: NodeId) -> Result<(), Violation> {
+        self.trace(node, "starts");
+        let machine = self.subject.open_in(&format!("node-{node}"));
+        self.oracle.check_opened(node, &machine)?;
+        let process = Process::start(node, &self.disks[&node], machine, &mut self.rng);
+        let mut process = process.map_err(broken(Rule::NoFailure, node))?;
+        self.oracle.check_calls(node, &process.recorder)?;
+        let member = |id: &NodeId| (id.get(), format!("node-{id}:1"));
+        let members = membership(self.nodes.iter().map(member)).expect("valid addresses");
+        let create = |&group| ShardInput::Bootstrap(group, members.clone(), Box::new(drop));
+        process.inbox.extend(self.groups.iter().map(create));
+        self.starts.remove(&node);
+        self.running.insert(node, process);
+        Ok(())
+    }
+
+    fn pass_tick(&mut self) -> Result<(), Violation> {
+        let (nodes, tick) = (self.nodes.clone(), self.tick);
+        for &node in &nodes {
+            if self.starts.get(&node).is_some_and(|&at| at <= tick) {
+                self.start(node)?;
+            }
+            self.push(node, ShardInput::Tick);
+        }
+        for _ in 0..TURNS {
+            let due: Vec<_> = self.network.extract_if(.., |sent| sent.0 <= tick).collect();
+            for (_, envelope) in due {
+                self.deliver(envelope);
+            }
+            for &node in &nodes {
+                if let Some(mut process) = self.running.remove(&node) {
+                    self.turn(node, &mut process)?;
+                    self.running.insert(node, process);
+                }
+            }
+        }
+        self.tick += 1;
+        Ok(())
+    }
+
+    fn deliver(&mut self, envelope: Envelope) {
+        let (group, from, to) = (envelope.group, envelope.from, envelope.to);
+        let (side, heals) = &self.partition;
+        let is_cut = self.tick < *heals && side.contains(&from) != side.contains(&to);
+        let is_lost = is_cut || (self.has_faults() && self.rng.random_bool(0.02));
+        if let Message::InstallSnapshot { snapshot } = &envelope.message {
+            let index = snapshot.index;
+            let ends = self.running.get(&from).zip(self.running.get(&to));
+            let ends = ends.filter(|_| !is_lost);
+            let outcome = match ends.map(|(from, to)| to.copy_snapshot(from, group, snapshot)) {
+                None => SnapshotSending::Aborted,
+                Some(Err(_)) => SnapshotSending::Suspect, // a newer one has replaced the file
+                Some(Ok(())) => {
+                    self.push(to, ShardInput::SnapshotReceived(envelope));
+                    SnapshotSending::Completed
+                }
+            };
+            let sent = Travelling { group, to, index };
+            self.push(from, ShardInput::SnapshotSending(sent, outcome));
+        } else if !is_lost {
+            self.push(to, ShardInput::Messages(vec![envelope]));
+        }
+    }
+
+    /// The stages of a process lag at random. So batches vary, and entries are applied before a view is written.
+    fn turn(&mut self, node: NodeId, process: &mut Process<M>) -> Result<(), Violation> {
+        let turn = process.turn_shard(self.tick);
+        let (messages, events) = turn.map_err(broken(Rule::Replication, node))?;
+        for mut envelope in messages {
+            envelope.incarnation = INCARNATION;
+            let is_late = self.has_faults() && self.rng.random_bool(0.05);
+            let delay = u32::from(is_late) * self.rng.random_range(1..8);
+            self.network.push((self.tick + delay, envelope));
+        }
+        for event in events {
+            self.on_event(node, process, &event)?;
+        }
+        if self.rng.random_bool(0.7) {
+            (process.turn_writer()).map_err(broken(Rule::Replication, node))?;
+        }
+        if self.rng.random_bool(0.4) {
+            self.apply(node, process)?;
+        }
+        if self.rng.random_bool(0.1) {
+            for task in std::mem::take(&mut process.snapshot_tasks) {
+                self.run_snapshot_task(node, process, task)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn on_event(
+        &mut self,
+        node: NodeId,
+        process: &mut Process<M>,
+        event: &GroupEvent,
+    ) -> Result<(), Violation> {
+        match *event {
+            GroupEvent::LeaderUpdated { group, leader, .. } if leader == Some(node) => {
+                self.trace(node, format!("leads group {group}"));
+                process.leading.insert(group, self.tick);
+            }
+            GroupEvent::LeaderUpdated { group, .. } => drop(process.leading.remove(&group)),
+            GroupEvent::Halted { group, ref error } => {
+                return Err(Replica(node, group).breaks(Rule::NoFailure, error));
+            }
+            GroupEvent::Snapshot {
+                group,
+                index,
+                event: SnapshotEvent::Received(from),
+            } => {
+                let what = format!("gets group {group} at entry {index} from node {from}");
+                self.trace(node, what);
+            }
+            GroupEvent::Snapshot { .. }
+            | GroupEvent::MemberReady { .. }
+            | GroupEvent::MembershipChanged { .. }
+            | GroupEvent::Left { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, node: NodeId, process: &mut Process<M>) -> Result<(), Violation> {
+        let tasks = std::mem::take(&mut process.apply_tasks);
+        let round = process.applier.run(tasks);
+        let round = round.map_err(broken(Rule::NoFailure, node))?;
+        self.oracle.check_calls(node, &process.recorder)?;
+        for ((group, command), result) in round.completions {
+            let Ok(entry) = result else { continue };
+            if entry.payload != command {
+                let what = format!("the client of {command:?} gets the output of {entry:?}");
+                return Err(Replica(node, group).breaks(Rule::Replication, what));
+            }
+            self.report.acknowledged += 1;
+        }
+        process.inbox.push(ShardInput::Applied(round.marks));
+        process.inbox.push(ShardInput::Halted(round.halted));
+        process.snapshot_tasks.extend(round.snapshots);
+        Ok(())
+    }
+
+    fn run_snapshot_task(
+        &mut self,
+        node: NodeId,
+        process: &mut Process<M>,
+        task: SnapshotTask,
+    ) -> Result<(), Violation> {
+        let (group, is_save) = (task.group(), matches!(task, SnapshotTask::Save(..)));
+        let done = task.run(&*process.recorder, &*process.store);
+        let done = done.map_err(broken(Rule::NoFailure, node))?;
+        self.oracle.check_calls(node, &process.recorder)?;
+        if let SnapshotDone::Saved { snapshot, .. } = &done {
+            let index = snapshot.index;
+            self.trace(node, format!("saves group {group} at entry {index}"));
+            self.report.snapshots += 1;
+        } else if is_save {
+            let what = format!("`SnapshotView::write_to` fails: {done:?}");
+            return Err(Replica(node, group).breaks(Rule::NoFailure, what));
+        }
+        self.report.installs += u64::from(matches!(done, SnapshotDone::Restored { .. }));
+        process.inbox.push(ShardInput::SnapshotDone(group, done));
+        Ok(())
+    }
+}
+
+fn proposal((group, command): Client) -> ShardInput<Client, ()> {
+    ShardInput::Propose(group, command.clone(), (group, command))
+}
+
+fn broken<E: Display>(rule: Rule, node: NodeId) -> impl Fn(E) -> Violation {
+    move |error| (rule, format!("node {node}: {error}"))
+}

@@ -1,0 +1,201 @@
+//! The oracle compares each replica with a reference machine, which applies the same entries one by one without faults.
+
+use std::collections::BTreeMap;
+use std::fmt::{Debug, Display};
+
+use multiraft_engine::block::Entry;
+use multiraft_engine::state_machine::StateMachine;
+use multiraft_engine::types::{GroupId, Index, NodeId};
+
+use super::recorder::{Call, Recorder};
+use super::simulation::{Rule, Violation};
+
+/// A replica of a group on a node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Replica(pub NodeId, pub GroupId);
+
+impl Replica {
+    pub fn breaks(self, rule: Rule, what: impl Display) -> Violation {
+        (rule, format!("node {}, group {}: {what}", self.0, self.1))
+    }
+}
+
+/// How far a replica has come, according to the calls of its machine.
+#[derive(Default)]
+struct Position {
+    applied: Index,
+    flushed: Index,
+}
+
+pub(super) struct Oracle<'a, M: StateMachine, V> {
+    reference: M,
+    look: &'a dyn Fn(&M, GroupId) -> V,
+    /// The last committed entry of each group.
+    last: BTreeMap<GroupId, Index>,
+    entries: BTreeMap<(GroupId, Index), (Entry, M::Output)>,
+    states: BTreeMap<(GroupId, Index), V>,
+    positions: BTreeMap<Replica, Position>,
+}
+
+impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracle<'a, M, V> {
+    pub fn new(reference: M, look: &'a dyn Fn(&M, GroupId) -> V, groups: &[GroupId]) -> Self {
+        let starts = groups.iter().map(|&group| (group, Index::ZERO));
+        Self {
+            last: starts.clone().collect(),
+            states: starts.map(|at| (at, look(&reference, at.0))).collect(),
+            entries: BTreeMap::new(),
+            positions: BTreeMap::new(),
+            reference,
+            look,
+        }
+    }
+
+    pub fn committed(&self) -> BTreeMap<GroupId, Index> {
+        self.last.clone()
+    }
+
+    /// Checks that each replica has applied all committed entries, and more than those of `before`.
+    pub fn check_progress(&self, before: &BTreeMap<GroupId, Index>) -> Result<(), Violation> {
+        for (replica, Position { applied, .. }) in &self.positions {
+            let needed = self.last[&replica.1].max(before[&replica.1].next());
+            if *applied < needed {
+                let what = format!("the replica stays at entry {applied} of {needed}");
+                return Err(replica.breaks(Rule::Replication, what));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a machine that was just opened: it may have lost a suffix of what was not flushed.
+    pub fn check_opened(&mut self, node: NodeId, machine: &M) -> Result<(), Violation> {
+        for group in self.committed().into_keys() {
+            let replica = Replica(node, group);
+            let kept = applied(replica, machine)?;
+            let Position { applied, flushed } = self.positions.entry(replica).or_default();
+            if kept > *applied {
+                let what = format!("`applied` is {kept} at a start, but was only {applied}");
+                return Err(replica.breaks(Rule::Applied, what));
+            }
+            if machine.keeps_state() && kept < *flushed {
+                let what = format!("`applied` is {kept} at a start, but {flushed} was durable");
+                return Err(replica.breaks(Rule::Durability, what));
+            }
+            *applied = kept;
+            self.check_state(replica, machine, (Rule::Applied, "a start"))?;
+        }
+        Ok(())
+    }
+
+    /// Checks the calls since the last check, and the states that they have left.
+    pub fn check_calls(&mut self, node: NodeId, recorder: &Recorder<M>) -> Result<(), Violation> {
+        let mut changed = BTreeMap::new();
+        for call in recorder.take_calls() {
+            match call {
+                Call::Apply(group, entry, output) => {
+                    let replica = Replica(node, group);
+                    let output = output.map_err(|error| failed(replica, &entry, error))?;
+                    self.check_entry(replica, &entry, &output)?;
+                    changed.insert(replica, (Rule::Determinism, "`apply`"));
+                }
+                Call::Restore(group, index, result) => {
+                    let replica = Replica(node, group);
+                    result.map_err(|error| {
+                        replica.breaks(Rule::Snapshot, format!("`restore` at {index}: {error}"))
+                    })?;
+                    let position = self.positions.entry(replica).or_default();
+                    (position.applied, position.flushed) = (index, index);
+                    changed.insert(replica, (Rule::Snapshot, "`restore`"));
+                }
+                Call::Flush => {
+                    for (_, position) in self.positions.iter_mut().filter(|(r, _)| r.0 == node) {
+                        position.flushed = position.applied;
+                    }
+                }
+            }
+        }
+        let check = |(replica, cause)| self.check_state(replica, &recorder.machine, cause);
+        changed.into_iter().try_for_each(check)
+    }
+
+    fn check_entry(
+        &mut self,
+        replica: Replica,
+        entry: &Entry,
+        output: &M::Output,
+    ) -> Result<(), Violation> {
+        let (group, index) = (replica.1, entry.index);
+        let position = self.positions.entry(replica).or_default();
+        let previous = std::mem::replace(&mut position.applied, index);
+        if index != previous.next() {
+            let what = format!("entry {index} is applied after entry {previous}");
+            return Err(replica.breaks(Rule::Replication, what));
+        }
+        if index > self.last[&group] {
+            self.commit(replica, entry)?;
+        }
+        let (committed, expected) = &self.entries[&(group, index)];
+        if entry != committed {
+            let what = format!("{entry:?} is applied in the place of {committed:?}");
+            return Err(replica.breaks(Rule::Replication, what));
+        }
+        if output != expected {
+            let what = format!(
+                "the output of entry {index}, {:?}, differs{}",
+                entry.payload,
+                both(output, expected)
+            );
+            return Err(replica.breaks(Rule::Determinism, what));
+        }
+        Ok(())
+    }
+
+    /// The reference applies an entry that `replica` was the first to apply.
+    fn commit(&mut self, replica: Replica, entry: &Entry) -> Result<(), Violation> {
+        let (group, index) = (replica.1, entry.index);
+        let outputs = self.reference.apply(&[(group, entry.clone())]);
+        let mut outputs = outputs.map_err(|error| failed(replica, entry, error))?;
+        let output = outputs.pop().expect("one output for each entry");
+        let output = output.map_err(|error| failed(replica, entry, error))?;
+        self.entries.insert((group, index), (entry.clone(), output));
+        let state = (self.look)(&self.reference, group);
+        self.states.insert((group, index), state);
+        self.last.insert(group, index);
+        Ok(())
+    }
+
+    fn check_state(
+        &self,
+        replica: Replica,
+        machine: &M,
+        (rule, cause): (Rule, &str),
+    ) -> Result<(), Violation> {
+        let index = self.positions[&replica].applied;
+        let state = (self.look)(machine, replica.1);
+        let claimed = applied(replica, machine)?;
+        if claimed != index {
+            let what = format!("`applied` is {claimed} after {cause} up to entry {index}");
+            return Err(replica.breaks(Rule::Applied, what));
+        }
+        let expected = &self.states[&(replica.1, index)];
+        if state != *expected {
+            let both = both(&state, expected);
+            let what = format!("the state at entry {index} differs after {cause}{both}");
+            return Err(replica.breaks(rule, what));
+        }
+        Ok(())
+    }
+}
+
+fn applied(replica: Replica, machine: &impl StateMachine) -> Result<Index, Violation> {
+    let applied = machine.applied(replica.1);
+    applied.map_err(|error| replica.breaks(Rule::NoFailure, format!("`applied`: {error}")))
+}
+
+fn failed(replica: Replica, entry: &Entry, error: impl Display) -> Violation {
+    let what = format!("entry {}, {:?}: {error}", entry.index, entry.payload);
+    replica.breaks(Rule::NoFailure, what)
+}
+
+fn both<T: Debug>(found: &T, expected: &T) -> String {
+    format!("\n    replica: {found:?}\n  reference: {expected:?}")
+}

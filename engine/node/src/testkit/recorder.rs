@@ -1,0 +1,86 @@
+//! A wrapper that records the engine's calls of a machine, for the oracle.
+
+use multiraft_engine::block::Entry;
+use multiraft_engine::snapshot::{SnapshotIn, SnapshotView};
+use multiraft_engine::state_machine::{
+    GroupError, Outputs, RestoreError, StateError, StateMachine,
+};
+use multiraft_engine::types::{GroupId, Index, Term};
+use parking_lot::Mutex;
+
+/// One call of the machine, and its result.
+pub(super) enum Call<O> {
+    Apply(GroupId, Entry, Result<O, GroupError>),
+    Restore(GroupId, Index, Result<(), String>),
+    Flush,
+}
+
+pub(super) struct Recorder<M: StateMachine> {
+    pub machine: M,
+    calls: Mutex<Vec<Call<M::Output>>>,
+}
+
+impl<M: StateMachine> Recorder<M> {
+    pub fn new(machine: M) -> Self {
+        let calls = Mutex::default();
+        Self { machine, calls }
+    }
+
+    pub fn take_calls(&self) -> Vec<Call<M::Output>> {
+        std::mem::take(&mut self.calls.lock())
+    }
+}
+
+impl<M: StateMachine> StateMachine for Recorder<M> {
+    /// The oracle gets the real output. The client gets the entry that caused it.
+    type Output = Entry;
+    type Error = M::Error;
+
+    fn applied(&self, group: GroupId) -> Result<Index, StateError<M::Error>> {
+        self.machine.applied(group)
+    }
+
+    fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Entry>, M::Error> {
+        let outputs = self.machine.apply(entries)?;
+        assert_eq!(outputs.len(), entries.len(), "one output for each entry");
+        let record = |((group, entry), output): (&(GroupId, Entry), _)| {
+            let call = Call::Apply(*group, entry.clone(), output);
+            self.calls.lock().push(call);
+            Ok(entry.clone())
+        };
+        Ok(entries.iter().zip(outputs).map(record).collect())
+    }
+
+    fn flush(&self) -> Result<(), M::Error> {
+        self.calls.lock().push(Call::Flush);
+        self.machine.flush()
+    }
+
+    fn keeps_state(&self) -> bool {
+        self.machine.keeps_state()
+    }
+
+    fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<M::Error>> {
+        self.machine.prepare_snapshot(group); // a host calls it on another thread
+        self.machine.snapshot(group)
+    }
+
+    fn restore(
+        &self,
+        group: GroupId,
+        index: Index,
+        term: Term,
+        from: &mut dyn SnapshotIn,
+    ) -> Result<(), RestoreError<M::Error>> {
+        let result = self.machine.restore(group, index, term, from);
+        let copy = result.as_ref().copied().map_err(ToString::to_string);
+        self.calls.lock().push(Call::Restore(group, index, copy));
+        result
+    }
+
+    fn remove(&self, group: GroupId) -> Result<(), StateError<M::Error>> {
+        let empty = Call::Restore(group, Index::ZERO, Ok(()));
+        self.calls.lock().push(empty);
+        self.machine.remove(group)
+    }
+}
