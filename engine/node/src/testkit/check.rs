@@ -61,10 +61,16 @@ pub fn check_state_machine<M, V, C>(
     );
     let outputs = apply(&machine, GROUP, &entries, 1);
     let state = (check.look)(&machine, GROUP);
-    check.batches(together.path(), &entries, (&outputs, &state));
+    // Outputs and states may name their group, so the other group has a run of its own.
+    let apart = dir();
+    let second = (check.open)(apart.path());
+    let other_outputs = apply(&second, OTHER, &entries, 1);
+    let other_state = (check.look)(&second, OTHER);
+    let expected = [(&outputs, &state), (&other_outputs, &other_state)];
+    check.batches(together.path(), &entries, expected);
     check.snapshots(&dir, &entries, (&outputs, &state));
     check.restarts(alone.path(), machine, &entries, &state);
-    check.removal(together.path(), &entries, (&empty, &state));
+    check.removal(together.path(), &entries, [&empty, &state, &other_state]);
 }
 
 struct Check<O, L> {
@@ -81,7 +87,8 @@ where
     L: Fn(&M, GroupId) -> V,
 {
     /// Entries come in batches of any size, with those of other groups between them.
-    fn batches(&self, dir: &Path, entries: &[Entry], (outputs, state): (&Vec<M::Output>, &V)) {
+    fn batches(&self, dir: &Path, entries: &[Entry], expected: [(&Vec<M::Output>, &V); 2]) {
+        let [(outputs, state), (other_outputs, other_state)] = expected;
         let machine = (self.open)(dir);
         let both = entries
             .iter()
@@ -101,8 +108,11 @@ where
             }
         }
         assert_eq!(&own, outputs, "another order of batches, other outputs");
-        assert_eq!(&others, outputs, "groups share something: other outputs");
-        for group in [GROUP, OTHER] {
+        assert_eq!(
+            &others, other_outputs,
+            "groups share something: other outputs"
+        );
+        for (group, state) in [(GROUP, state), (OTHER, other_state)] {
             assert_eq!(
                 &(self.look)(&machine, group),
                 state,
@@ -185,7 +195,7 @@ where
     }
 
     /// A group that is removed leaves nothing, and takes nothing from others.
-    fn removal(&self, dir: &Path, entries: &[Entry], (empty, state): (&V, &V)) {
+    fn removal(&self, dir: &Path, entries: &[Entry], [empty, state, other_state]: [&V; 3]) {
         let machine = (self.open)(dir);
         for group in [GROUP, OTHER] {
             let kept = applied(&machine, group);
@@ -206,7 +216,7 @@ where
         );
         assert_eq!(
             &(self.look)(&machine, OTHER),
-            state,
+            other_state,
             "another group has lost something"
         );
         apply(&machine, GROUP, entries, 1);
@@ -215,11 +225,12 @@ where
             state,
             "a group that comes back has another state"
         );
-        machine.remove(OTHER).expect("it removes a group");
+        machine.flush().expect("it flushes");
+        machine.remove(GROUP).expect("it removes a group");
         drop(machine);
         let machine = (self.open)(dir);
         assert_eq!(
-            (applied(&machine, OTHER), &(self.look)(&machine, OTHER)),
+            (applied(&machine, GROUP), &(self.look)(&machine, GROUP)),
             (Index::ZERO, empty),
             "a removed group is back after a restart"
         );
