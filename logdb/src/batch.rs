@@ -4,7 +4,7 @@ use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 
 use crate::buffer::PageBuffer;
-use crate::format::{self, Generation, HEADER_BYTES, Header, Item, PAGE_BYTES};
+use crate::format::{self, Generation, HEADER_BYTES, Header, Item};
 use crate::index::Position;
 use crate::segment::SegmentId;
 
@@ -68,8 +68,7 @@ impl PendingBatch {
         }
         item.encode(group, &mut self.items);
         // The items join the bodies when the writer is waited for: no copy of everything then.
-        let padding = usize::try_from(PAGE_BYTES).expect("4096");
-        self.buffer.reserve(self.items.len() + padding);
+        self.buffer.reserve(self.items.len());
         self.item_count += 1;
         offset
     }

@@ -20,14 +20,20 @@ pub(crate) struct PageBuffer {
 }
 
 impl PageBuffer {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
+        let mut buffer = Self::default();
+        buffer.reserve(bytes);
+        buffer
+    }
+
     /// Forgets the content, keeps the memory.
     pub(crate) fn clear(&mut self) {
         self.memory.truncate(self.start);
     }
 
-    /// Bytes that fit without new memory.
+    /// Bytes that fit without new memory: whole pages, so that padding always fits.
     pub(crate) fn capacity(&self) -> usize {
-        self.memory.capacity() - self.start
+        self.memory.capacity().saturating_sub(ALIGN)
     }
 
     pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {

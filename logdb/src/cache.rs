@@ -2,6 +2,9 @@
 //!
 //! A batch is here from before its write on, so that its blocks can be read all the time, and at least until it is
 //! durable. Blocks of batches that still grow are in [`crate::batch::PendingBatch`].
+//!
+//! The cache counts the bytes in use, and no batch keeps a buffer of more than [`MAX_SLACK`] times its length. So the large
+//! buffers of a burst neither displace later batches nor stay in memory.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,6 +15,11 @@ use bytes::Bytes;
 use crate::buffer::PageBuffer;
 use crate::index::Position;
 
+/// The most capacity of a cached buffer, as a multiple of its length.
+const MAX_SLACK: usize = 4;
+/// What an idle log keeps, bytes.
+const IDLE_BYTES: u64 = 128 << 10;
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(crate) struct BatchCache {
@@ -19,8 +27,12 @@ pub(crate) struct BatchCache {
     batches: VecDeque<Arc<PageBuffer>>,
     /// Sequence of the first of them.
     first: u64,
-    /// Memory that they take.
+    /// The sum of their lengths.
     bytes: u64,
+    /// The length of the newest batch, as an estimate for the next one.
+    newest_bytes: usize,
+    /// The buffer of an evicted batch.
+    spare: PageBuffer,
 }
 
 /// A part of a batch, and what keeps it there.
@@ -36,15 +48,30 @@ impl AsRef<[u8]> for Part {
 }
 
 impl BatchCache {
-    /// Adds the next batch.
-    pub(crate) fn push(&mut self, sequence: u64, batch: Arc<PageBuffer>) {
+    /// A buffer for a new batch. It has room for a batch like the newest, since growing would copy its content.
+    pub(crate) fn take_buffer(&mut self) -> PageBuffer {
+        if suits(&self.spare, self.newest_bytes) {
+            return std::mem::take(&mut self.spare);
+        }
+        PageBuffer::with_capacity(self.newest_bytes)
+    }
+
+    /// Adds the next batch, and returns it for the write.
+    pub(crate) fn push(&mut self, sequence: u64, mut batch: PageBuffer) -> Arc<PageBuffer> {
         if self.batches.is_empty() {
             self.first = sequence;
         }
         let next = self.first + self.batches.len() as u64;
         assert!(sequence == next, "batch {sequence} does not follow {next}");
-        self.bytes += batch.capacity() as u64;
-        self.batches.push_back(batch);
+        if !suits(&batch, batch.len()) {
+            let oversized = std::mem::take(&mut batch);
+            batch.extend_from_slice(&oversized);
+        }
+        self.newest_bytes = batch.len();
+        self.bytes += batch.len() as u64;
+        let batch = Arc::new(batch);
+        self.batches.push_back(Arc::clone(&batch));
+        batch
     }
 
     /// The bytes of a block, without a copy; `None` if its batch is not here.
@@ -56,30 +83,42 @@ impl BatchCache {
         Some(Bytes::from_owner(Part { batch, range }))
     }
 
-    /// Forgets the oldest batches, but none after `durable`, until the rest fits into `max_bytes`. Returns the memory
-    /// of one that nobody reads, for the next batch.
-    pub(crate) fn shrink(&mut self, max_bytes: u64, durable: u64) -> Option<PageBuffer> {
-        let mut free = None;
+    /// Forgets the oldest batches, but none after `durable`, until the rest fits into `max_bytes`.
+    pub(crate) fn shrink(&mut self, max_bytes: u64, durable: u64) {
         while self.bytes > max_bytes && self.first <= durable {
             let Some(batch) = self.batches.pop_front() else {
                 break;
             };
             self.first += 1;
-            self.bytes -= batch.capacity() as u64;
-            free = Arc::into_inner(batch).or(free);
+            self.bytes -= batch.len() as u64;
+            if let Some(free) = Arc::into_inner(batch).filter(|b| suits(b, self.newest_bytes)) {
+                self.spare = free;
+            }
         }
-        free
     }
+
+    /// Shrinks the cache of an idle log, and frees the spare buffer.
+    pub(crate) fn release(&mut self, durable: u64) {
+        self.shrink(IDLE_BYTES, durable);
+        self.spare = PageBuffer::default();
+    }
+}
+
+/// Whether a buffer has room for `bytes`, and not much more.
+fn suits(buffer: &PageBuffer, bytes: usize) -> bool {
+    (bytes..=MAX_SLACK * bytes).contains(&buffer.capacity())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn batch(byte: u8) -> Arc<PageBuffer> {
+    const PAGE: usize = 4096;
+
+    fn batch(byte: u8) -> PageBuffer {
         let mut buffer = PageBuffer::default();
-        buffer.extend_from_slice(&[byte; 100]);
-        Arc::new(buffer)
+        buffer.extend_from_slice(&[byte; PAGE]);
+        buffer
     }
 
     fn at(sequence: u64) -> Position {
@@ -93,20 +132,41 @@ mod tests {
     }
 
     #[test]
+    fn it_holds_as_many_batches_after_a_burst_as_before_and_few_when_idle() {
+        const MAX_BYTES: usize = 256 * PAGE;
+        let (mut cache, mut sequence) = (BatchCache::default(), 0);
+        for bytes in [PAGE, 100 * PAGE, PAGE] {
+            for _ in 0..256 {
+                sequence += 1;
+                let mut buffer = cache.take_buffer();
+                buffer.resize(bytes);
+                let cached = cache.push(sequence, buffer);
+                assert!(cached.capacity() <= MAX_SLACK * bytes);
+                cache.shrink(MAX_BYTES as u64, sequence);
+            }
+            assert_eq!(cache.batches.len(), MAX_BYTES / bytes);
+        }
+        cache.release(sequence);
+        assert_eq!((cache.bytes, cache.spare.capacity()), (IDLE_BYTES, 0));
+    }
+
+    #[test]
     fn it_forgets_the_oldest_and_nothing_that_is_on_its_way() {
         let mut cache = BatchCache::default();
         for sequence in 5..=8 {
             cache.push(sequence, batch(u8::try_from(sequence).expect("small")));
         }
         let read = cache.get(at(5)).expect("it is here");
-        assert!(cache.shrink(u64::MAX, 8).is_none());
+        cache.shrink(u64::MAX, 8);
+        assert!(cache.take_buffer().is_empty());
         assert!(cache.get(at(4)).is_none() && cache.get(at(9)).is_none());
-        let free = cache.shrink(0, 6).expect("nobody reads batch 6");
-        assert_eq!(free[..], [6; 100]);
+        cache.shrink(0, 6);
+        assert_eq!(cache.take_buffer()[..], [6; PAGE], "nobody reads batch 6");
         assert_eq!(read, [5; 10][..], "who reads keeps it");
         assert!(cache.get(at(6)).is_none());
         assert_eq!(cache.get(at(7)).expect("not durable yet"), [7; 10][..]);
-        assert!(cache.shrink(0, 8).is_some());
+        cache.shrink(0, 8);
+        assert_eq!(cache.take_buffer()[..], [8; PAGE]);
         cache.push(9, batch(9));
         assert_eq!(cache.get(at(9)).expect("it is here"), [9; 10][..]);
     }

@@ -226,7 +226,7 @@ pub(crate) enum Item {
 /// All of a group but its entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Checkpoint {
-    pub(crate) meta: Bytes,
+    pub(crate) meta: Box<[u8]>,
     pub(crate) hard_state: HardState,
     pub(crate) compacted: (Index, Term),
 }
@@ -308,7 +308,7 @@ impl Item {
             7 => Self::Checkpoint(Checkpoint {
                 hard_state: fields.hard_state()?,
                 compacted: (Index(fields.u64()?), Term(fields.u64()?)),
-                meta: fields.bytes()?,
+                meta: fields.bytes()?[..].into(),
             }),
             8 => Self::Moved(fields.block()?),
             9 => Self::Append(fields.compressed_block()?),

@@ -8,10 +8,12 @@
 //! During recovery spans may have gaps for a while: the segment of older entries may be recycled
 //! already, and the items that moved them come later in the log.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 
 use multiraft_engine::traits::StoredGroup;
 use multiraft_engine::types::{GroupId, Index as LogIndex, Term};
+use rustc_hash::FxHashMap;
 
 use crate::format::{BlockItem, Checkpoint, Item};
 use crate::reclaim::Reclaiming;
@@ -19,6 +21,8 @@ use crate::segment::SegmentTable;
 
 /// What an item is counted with beside its payload, bytes.
 const ITEM_BYTES: u64 = 32;
+/// Up to this many spans a group keeps no spare capacity: most groups are idle and have few.
+const FEW_SPANS: usize = 4;
 
 /// Where a block is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,21 +47,27 @@ pub(crate) struct Span {
     pub(crate) at: Position,
 }
 
-/// A small item that counts.
-#[derive(Debug, Clone, Copy)]
-struct Held {
-    sequence: u64,
-    bytes: u64,
-}
+/// The batch of a small item that counts, if there is one. It stores the sequence plus one, to fit a word.
+#[derive(Debug, Clone, Copy, Default)]
+struct Held(Option<NonZeroU64>);
 
-/// Puts `new` in the place of what a slot held.
-fn hold(slot: &mut Option<Held>, new: Option<Held>, killer: u64, table: &mut SegmentTable) {
-    if let Some(old) = slot.take() {
-        table.remove_live(old.sequence, old.bytes, killer);
+impl Held {
+    fn sequence(self) -> Option<u64> {
+        self.0.map(|stored| stored.get() - 1)
     }
-    if let Some(new) = new {
-        table.add_live(new.sequence, new.bytes);
-        *slot = Some(new);
+
+    /// The item, of `bytes`, no longer counts.
+    fn release(&mut self, bytes: u64, killer: u64, table: &mut SegmentTable) {
+        if let Some(sequence) = std::mem::take(self).sequence() {
+            table.remove_live(sequence, bytes, killer);
+        }
+    }
+
+    /// An item of batch `sequence` replaces the item, which has the same size.
+    fn replace(&mut self, bytes: u64, sequence: u64, table: &mut SegmentTable) {
+        self.release(bytes, sequence, table);
+        table.add_live(sequence, bytes);
+        self.0 = NonZeroU64::new(sequence + 1);
     }
 }
 
@@ -65,9 +75,9 @@ fn hold(slot: &mut Option<Held>, new: Option<Held>, killer: u64, table: &mut Seg
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     pub(crate) state: Checkpoint,
-    meta_at: Option<Held>,
-    hard_state_at: Option<Held>,
-    compacted_at: Option<Held>,
+    meta_at: Held,
+    hard_state_at: Held,
+    compacted_at: Held,
     spans: VecDeque<Span>,
     /// The newest batch in which a block of the group has died.
     died_in: u64,
@@ -102,13 +112,15 @@ impl Group {
     /// Whether its small state lies in a batch up to `sequence`.
     pub(crate) fn has_small_state_through(&self, sequence: u64) -> bool {
         let held = [self.meta_at, self.hard_state_at, self.compacted_at];
-        held.into_iter().flatten().any(|h| h.sequence <= sequence)
+        held.into_iter()
+            .filter_map(Held::sequence)
+            .any(|at| at <= sequence)
     }
 
     /// Whether all that it has was written after batch `sequence`.
     pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
-        let is_newer = |held: Option<Held>| held.is_some_and(|h| h.sequence > sequence);
-        let is_begun_newer = is_newer(self.compacted_at) || self.compacted_at.is_none();
+        let is_newer = |held: Held| held.sequence().is_some_and(|at| at > sequence);
+        let is_begun_newer = is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
         let has_newer_state = is_newer(self.meta_at) && is_newer(self.hard_state_at);
         let mut spans = self.spans.iter();
         has_newer_state && is_begun_newer && spans.all(|s| s.at.sequence > sequence)
@@ -128,8 +140,14 @@ impl Group {
 
     /// Sequence of the batch and bytes of each item that counts.
     pub(crate) fn held(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        let small = [self.meta_at, self.hard_state_at, self.compacted_at];
-        let small = small.into_iter().flatten().map(|h| (h.sequence, h.bytes));
+        let small = [
+            (self.meta_at, self.meta_bytes()),
+            (self.hard_state_at, ITEM_BYTES),
+            (self.compacted_at, ITEM_BYTES),
+        ];
+        let small = small
+            .into_iter()
+            .filter_map(|(held, bytes)| Some((held.sequence()?, bytes)));
         let spans = self.spans.iter().map(|s| (s.at.sequence, span_bytes(s)));
         small.chain(spans)
     }
@@ -142,6 +160,16 @@ impl Group {
         (all, old.map(|(_, bytes)| bytes).sum())
     }
 
+    fn meta_bytes(&self) -> u64 {
+        ITEM_BYTES + self.state.meta.len() as u64
+    }
+
+    fn set_meta(&mut self, meta: &[u8], sequence: u64, table: &mut SegmentTable) {
+        self.meta_at.release(self.meta_bytes(), sequence, table);
+        self.state.meta = meta.into();
+        self.meta_at.replace(self.meta_bytes(), sequence, table);
+    }
+
     fn compact_to(&mut self, index: LogIndex, term: Term, killer: u64, table: &mut SegmentTable) {
         if index > self.state.compacted.0 {
             self.state.compacted = (index, term);
@@ -150,6 +178,9 @@ impl Group {
             let span = self.spans.pop_front().expect("there is a front");
             self.release(&span, killer, table);
             self.dead_to = span.last;
+        }
+        if self.spans.len() < self.spans.capacity() / 4 {
+            self.spans.shrink_to_fit();
         }
         match self.spans.front_mut() {
             // The head of a block that is cut here is still there.
@@ -177,6 +208,9 @@ impl Group {
     fn insert(&mut self, span: Span, killer: u64, table: &mut SegmentTable) {
         if self.last() < span.first {
             table.add_live(span.at.sequence, span_bytes(&span));
+            if self.spans.len() < FEW_SPANS {
+                self.spans.reserve_exact(1);
+            }
             return self.spans.push_back(span); // nearly always
         }
         let start = self.spans.partition_point(|s| s.last < span.first);
@@ -190,13 +224,9 @@ impl Group {
 
     fn release_all(&mut self, killer: u64, table: &mut SegmentTable) {
         self.truncate_from(LogIndex::ZERO, killer, table);
-        for slot in [
-            &mut self.meta_at,
-            &mut self.hard_state_at,
-            &mut self.compacted_at,
-        ] {
-            hold(slot, None, killer, table);
-        }
+        self.meta_at.release(self.meta_bytes(), killer, table);
+        self.hard_state_at.release(ITEM_BYTES, killer, table);
+        self.compacted_at.release(ITEM_BYTES, killer, table);
     }
 }
 
@@ -204,21 +234,24 @@ fn span_bytes(span: &Span) -> u64 {
     ITEM_BYTES + u64::from(span.at.bytes)
 }
 
-/// All groups, in order of their ids.
+/// All groups.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    groups: BTreeMap<GroupId, Group>,
+    /// Groups are boxed, so that an unused slot costs two words. The map is never iterated.
+    groups: FxHashMap<GroupId, Box<Group>>,
+    /// The keys of `groups`, in order.
+    ids: BTreeSet<GroupId>,
     /// Compacted entries that still take space.
     pub(crate) reclaiming: Reclaiming,
 }
 
 impl Index {
     pub(crate) fn group(&self, group: GroupId) -> Option<&Group> {
-        self.groups.get(&group)
+        self.groups.get(&group).map(Box::as_ref)
     }
 
     pub(crate) fn groups_from(&self, first: GroupId) -> impl Iterator<Item = (GroupId, &Group)> {
-        self.groups.range(first..).map(|(id, group)| (*id, group))
+        self.ids.range(first..).map(|id| (*id, &*self.groups[id]))
     }
 
     /// Applies one item of batch `sequence`, at `offset` in it if it has a block.
@@ -229,29 +262,26 @@ impl Index {
         (sequence, offset): (u64, u32),
         table: &mut SegmentTable,
     ) {
-        let held = |payload: usize| {
-            let bytes = ITEM_BYTES + payload as u64;
-            Some(Held { sequence, bytes })
-        };
         if *item == Item::Remove {
             if let Some(mut removed) = self.groups.remove(&group) {
                 removed.release_all(sequence, table);
             }
+            self.ids.remove(&group);
             self.reclaiming.forget(group);
             return;
         }
         let id = group;
-        let group = self.groups.entry(id).or_default();
+        let group = self.groups.entry(id).or_insert_with(|| {
+            self.ids.insert(id);
+            Box::default()
+        });
         let dead_before = group.dead_to;
         match item {
             Item::Remove => unreachable!("handled above"),
-            Item::Meta(meta) => {
-                group.state.meta = meta.clone();
-                hold(&mut group.meta_at, held(meta.len()), sequence, table);
-            }
+            Item::Meta(meta) => group.set_meta(meta, sequence, table),
             Item::CompactTo { index, term } => {
                 group.compact_to(*index, *term, sequence, table);
-                hold(&mut group.compacted_at, held(0), sequence, table);
+                group.compacted_at.replace(ITEM_BYTES, sequence, table);
             }
             Item::TruncateFrom(index) => group.truncate_from(*index, sequence, table),
             Item::Append(stored) => {
@@ -263,20 +293,16 @@ impl Index {
             }
             Item::HardState(state) => {
                 group.state.hard_state = *state;
-                hold(&mut group.hard_state_at, held(0), sequence, table);
+                group.hard_state_at.replace(ITEM_BYTES, sequence, table);
             }
             Item::Checkpoint(checkpoint) => {
                 let (index, term) = checkpoint.compacted;
                 group.compact_to(index, term, sequence, table);
-                group.state = checkpoint.clone();
-                hold(
-                    &mut group.meta_at,
-                    held(checkpoint.meta.len()),
-                    sequence,
-                    table,
-                );
-                hold(&mut group.hard_state_at, held(0), sequence, table);
-                hold(&mut group.compacted_at, held(0), sequence, table);
+                group.state.compacted = checkpoint.compacted;
+                group.state.hard_state = checkpoint.hard_state;
+                group.set_meta(&checkpoint.meta, sequence, table);
+                group.hard_state_at.replace(ITEM_BYTES, sequence, table);
+                group.compacted_at.replace(ITEM_BYTES, sequence, table);
             }
         }
         if group.dead_to > dead_before && group.died_in > 0 {
@@ -287,15 +313,15 @@ impl Index {
 
     /// The first gap, if a recovery left one.
     pub(crate) fn check_gapless(&self) -> Result<(), (GroupId, LogIndex)> {
-        let mut gaps = self.groups.iter();
-        let gap = gaps.find_map(|(id, group)| Some((*id, group.gap()?)));
+        let mut gaps = self.groups_from(GroupId(0));
+        let gap = gaps.find_map(|(id, group)| Some((id, group.gap()?)));
         gap.map_or(Ok(()), Err)
     }
 
     /// All groups as the engine wants them at its start.
     pub(crate) fn stored_groups(&self) -> Vec<StoredGroup> {
-        let groups = self.groups.iter();
-        groups.map(|(id, group)| stored_group(*id, group)).collect()
+        let groups = self.groups_from(GroupId(0));
+        groups.map(|(id, group)| stored_group(id, group)).collect()
     }
 }
 
@@ -329,7 +355,7 @@ fn stored_group(id: GroupId, group: &Group) -> StoredGroup {
     } = group.state.clone();
     StoredGroup {
         group: id,
-        meta,
+        meta: meta.into(),
         hard_state,
         compacted,
         terms,

@@ -43,7 +43,7 @@ pub struct Options {
     /// Largest write in bytes before a new batch is begun; default 4 MiB. A single larger
     /// group write still goes out whole, for it is atomic.
     pub batch_bytes: u64,
-    /// Memory for the batches that were written last, bytes; default 8 MiB. Batches that are not yet
+    /// Bytes of the newest batches that stay in memory; default 4 MiB. Batches that are not yet
     /// durable are always in memory.
     pub cache_bytes: u64,
     /// Free bytes of the file system below which [`has_room`](multiraft_engine::traits::Log::has_room)
@@ -65,7 +65,7 @@ impl Options {
             max_spares: DEFAULT_SPARES,
             preallocated: 0,
             batch_bytes: 4 << 20,
-            cache_bytes: 8 << 20,
+            cache_bytes: 4 << 20,
             min_free_bytes: 256 << 20,
             writes: Writes::default(),
             compression: Compression::default(),

@@ -25,16 +25,11 @@ pub(crate) struct Packed {
 }
 
 impl Packed {
-    /// The block as it is.
-    pub(crate) fn plain(block: &Block) -> Self {
-        Self {
+    pub(crate) fn new(block: &Block, compression: Compression) -> Self {
+        let mut packed = Self {
             item: BlockItem::of(block),
             bytes: block.bytes().clone(),
-        }
-    }
-
-    pub(crate) fn new(block: &Block, compression: Compression) -> Self {
-        let mut packed = Self::plain(block);
+        };
         if compression == Compression::Lz4 {
             let short = lz4_flex::block::compress(block.bytes());
             if short.len() < block.bytes().len() {

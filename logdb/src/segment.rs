@@ -256,6 +256,11 @@ impl SegmentTable {
     }
 
     fn position(&self, sequence: u64) -> Option<usize> {
+        let active = self.segments.back()?;
+        if sequence >= active.first_sequence {
+            // Appends nearly always ask for a recent batch, which needs no search.
+            return (sequence <= active.last_sequence()).then(|| self.segments.len() - 1);
+        }
         let after = self
             .segments
             .partition_point(|s| s.first_sequence <= sequence);

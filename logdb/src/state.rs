@@ -11,12 +11,11 @@ use multiraft_engine::traits::{GroupWrite, LogError, StoredGroup, WriteBatch};
 use multiraft_engine::types::{GroupId, Index as LogIndex};
 
 use crate::batch::PendingBatch;
-use crate::buffer::PageBuffer;
 use crate::cache::BatchCache;
 use crate::disk::DiskFile;
-use crate::format::Item;
+use crate::format::{BlockItem, Item};
 use crate::handoff::Desk;
-use crate::index::{Index, Position, Span};
+use crate::index::{Group, Index, Position, Span};
 use crate::pack::{self, Packed};
 use crate::segment::{self, SegmentId, SegmentTable};
 
@@ -67,8 +66,6 @@ pub(crate) struct State {
     pub(crate) closing: bool,
     /// What the engine takes once.
     pub(crate) stored: Vec<StoredGroup>,
-    /// A written batch's memory, for the next one.
-    pub(crate) free_buffer: PageBuffer,
     /// Batches on their way to the disk, and those written last.
     pub(crate) cache: BatchCache,
 }
@@ -91,7 +88,6 @@ impl State {
             is_watched: false,
             is_compaction_due: false,
             closing: false,
-            free_buffer: PageBuffer::default(),
             cache: BatchCache::default(),
         }
     }
@@ -150,7 +146,7 @@ impl State {
         let is_small = |p: &PendingBatch| !p.has_items() || p.bytes() + more <= batch_bytes;
         let fits = |p: &PendingBatch| !p.is_closed && is_small(p);
         if !self.pending.back().is_some_and(fits) {
-            let buffer = std::mem::take(&mut self.free_buffer);
+            let buffer = self.cache.take_buffer();
             let batch = PendingBatch::new(self.next_sequence, buffer);
             self.pending.push_back(batch);
             self.next_sequence += 1;
@@ -182,8 +178,10 @@ impl State {
             self.push(group, &Item::TruncateFrom(index), None);
         }
         for block in &write.blocks {
-            let packed = packed.next().unwrap_or_else(|| Packed::plain(block));
-            self.push_block(group, &packed);
+            match packed.next() {
+                Some(packed) => self.push_block(group, packed.item, &packed.bytes),
+                None => self.push_block(group, BlockItem::of(block), block.bytes()),
+            }
         }
         if let Some(state) = write.hard_state {
             self.push(group, &Item::HardState(state), None);
@@ -198,16 +196,16 @@ impl State {
         }
     }
 
-    fn push_block(&mut self, group: GroupId, packed: &Packed) {
+    fn push_block(&mut self, group: GroupId, item: BlockItem, bytes: &Bytes) {
         let stored = self.index.group(group);
-        let last = stored.map(super::index::Group::last).unwrap_or_default();
+        let last = stored.map(Group::last).unwrap_or_default();
         let compacted = stored.map(|g| g.state.compacted.0).unwrap_or_default();
-        let first = packed.item.first;
+        let first = item.first;
         assert!(
             compacted < first && first <= last.next(),
             "group {group}: a block from {first} does not join entries {compacted}..={last}"
         );
-        self.push(group, &Item::Append(packed.item), Some(&packed.bytes));
+        self.push(group, &Item::Append(item), Some(bytes));
     }
 
     /// Adds one item to the pending batch and to the index: the same for appends and moves.

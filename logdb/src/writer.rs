@@ -145,8 +145,8 @@ impl Writer {
                 segment: active.id,
             };
             let (file, offset) = (state.table.active_file(), active.end);
-            let bytes = Arc::new(batch.seal(&header, generation));
-            state.cache.push(batch.sequence, Arc::clone(&bytes));
+            let bytes = batch.seal(&header, generation);
+            let bytes = state.cache.push(batch.sequence, bytes);
             (batch, header, bytes, file, offset)
         };
         assert!(
@@ -209,13 +209,9 @@ impl Writer {
             state.agreed = std::mem::replace(&mut state.published, oldest);
             state.is_tail_unproven = batch.has_items();
             self.shared.check_queue(&state);
-            let free = state
+            state
                 .cache
                 .shrink(self.shared.options.cache_bytes, batch.sequence);
-            let max_bytes = 2 * self.shared.options.batch_bytes;
-            if let Some(free) = free.filter(|free| free.capacity() as u64 <= max_bytes) {
-                state.free_buffer = free;
-            }
             let has_news = state.table.take_news(batch.sequence, oldest);
             state.is_compaction_due |= is_checked || has_news;
             state.is_compaction_due
@@ -255,6 +251,8 @@ impl Turns for Writer {
 
     fn prove(&mut self) {
         self.prove_tail();
+        let state = &mut *self.shared.state.lock();
+        state.cache.release(state.durable);
     }
 
     fn finish(&mut self) {

@@ -16,7 +16,7 @@ use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{Identity, LogDb, Options, Turn, Writer};
 
-const MAX_GROUP_BYTES: u64 = 1024;
+const MAX_GROUP_BYTES: u64 = 300 + DESCRIPTION_BYTES as u64;
 const MAX_SPAN_BYTES: u64 = 100;
 /// Of a group's description, which is kept.
 const DESCRIPTION_BYTES: usize = 100;
@@ -67,7 +67,7 @@ fn block(index: u64) -> Block {
 }
 
 #[test]
-fn an_idle_group_takes_less_than_a_kibibyte() {
+fn an_idle_group_takes_at_most_300_bytes_beside_its_description() {
     const GROUPS: u32 = 10_000;
     let group = |id: u32| GroupWrite {
         meta: Some(vec![1; DESCRIPTION_BYTES].into()),

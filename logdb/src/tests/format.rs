@@ -51,7 +51,7 @@ fn any_item() -> impl Strategy<Value = (Item, Option<multiraft_engine::block::Bl
         }),
         any::<(u64, u64)>().prop_map(|(i, t)| Item::Checkpoint(Checkpoint {
             compacted: (Index(i), Term(t)),
-            meta: Bytes::from_static(b"meta"),
+            meta: Box::new(*b"meta"),
             ..Checkpoint::default()
         })),
     ];
