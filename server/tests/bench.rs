@@ -72,6 +72,9 @@ fn groups_are_measured_and_nothing_is_left() {
         "fsyncs_per_op",
         "leaders_before",
         "setup_s",
+        "cpu_user_s",
+        "machine",
+        "loopback_packets_per_op",
     ];
     for (workload, rate) in [("replicate", "proposals_per_s"), ("read", "reads_per_s")] {
         let report = run(workload, &load);
@@ -83,11 +86,54 @@ fn groups_are_measured_and_nothing_is_left() {
         &["cpu_percent", "rss_per_group_kib", "loopback_bytes_per_s"],
     );
     let report = run("failover", &["recovery_ms", "unaffected_commit_gap_ms"]);
+    assert!(number(&report["new_leader_ms"], "max") > 0.0);
     assert_eq!(report["unrecovered_groups"], 0);
     assert!(number(&report, "affected_groups") > 0.0);
     let report = run("restart", &["ready_s", "group_ready_ms", "log_bytes"]);
     assert!(number(&report, "entries_recovered") >= 200.0);
     assert_eq!(names(dir.path()), [""; 0]);
+}
+
+#[test]
+fn a_latency_curve_has_six_loads_a_floor_and_a_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let page = dir.path().join("curve.html");
+    let mut command = Command::new(PROGRAM);
+    command.args(["bench", "replicate", "--allow-tmpfs", "--latency-curve"]);
+    command.args(["--json", "--groups", "3"]).args(SHORT);
+    command.arg("--html").arg(&page);
+    let output = command.arg("--dir").arg(dir.path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let runs = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+    let runs: Vec<Value> = runs.map(Result::unwrap).collect();
+    let loads: Vec<_> = runs.iter().map(|run| &run["config"]["inflight"]).collect();
+    assert_eq!(loads, [1, 8, 64, 512, 4096, 32_768]);
+    for part in ["sync", "round_trip"] {
+        assert!(number(&runs[0]["floor_us"], part) > 0.0);
+    }
+    assert!(std::fs::read_to_string(page).unwrap().contains("<svg"));
+}
+
+#[test]
+fn a_run_beyond_its_limit_reports_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(PROGRAM);
+    command.args(["bench", "idle", "--allow-tmpfs", "--json-pretty"]);
+    command.args(["--seconds", "600", "--limit", "0.5"]);
+    let output = command.arg("--dir").arg(dir.path()).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(report["error"].as_str().unwrap().contains("--limit"));
+}
+
+#[test]
+fn shards_append_asynchronously() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = ["append", "--shards", "3", "--depth", "50", "--no-raw"];
+    let report = figures(dir.path(), &[&flags[..], &SHORT].concat());
+    assert_eq!(report["asynchronous"], true);
+    assert_eq!(report["writers"], 3);
+    assert!(number(&report, "appends_per_s") > 0.0);
 }
 
 #[test]

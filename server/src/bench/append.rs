@@ -23,6 +23,8 @@ const COMPACT_EACH: u64 = 64;
 pub(super) struct Plan {
     pub(super) groups: u32,
     pub(super) writers: u32,
+    /// The writers are shards, which leave the writing to the log's thread.
+    pub(super) is_asynchronous: bool,
     /// Entries of an append.
     pub(super) batch: u64,
     /// Groups that a thread appends to at a time.

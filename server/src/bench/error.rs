@@ -36,6 +36,8 @@ pub enum BenchError {
     /// By a signal.
     #[error("stopped")]
     Stopped,
+    #[error("the run took longer than --limit: raise it, or measure less")]
+    Limit,
     /// What was written is not what is there: a bug, and no figure.
     #[error("{wrong} of {of} {what} are not as they were written")]
     Wrong {

@@ -23,11 +23,11 @@ const LOAD_WINDOW_BYTES: u64 = 16 << 20;
 
 /// An open log in a benchmark's directory.
 pub(super) struct LogStore {
-    log: Arc<LogDb>,
+    pub(super) log: Arc<LogDb>,
     options: Options,
     syncs: SyncCounter,
     payload_bytes: u32,
-    stop: Stop,
+    pub(super) stop: Stop,
 }
 
 impl LogStore {
@@ -149,7 +149,7 @@ impl LogStore {
         self.log.close();
     }
 
-    fn encode(&self, round: &[Append]) -> Vec<GroupWrite> {
+    pub(super) fn encode(&self, round: &[Append]) -> Vec<GroupWrite> {
         let writes = round.iter().map(|append| {
             let entries = (append.first..=append.last()).map(|index| {
                 let payload = payload(append.group, index, self.payload_bytes);

@@ -126,7 +126,7 @@ pub(super) fn sync_file_system(dir: &Path) -> Result<(), BenchError> {
     synced.map_err(BenchError::file("syncing the file system of", dir))
 }
 
-fn for_each_file(dir: &Path, visit: &mut dyn FnMut(&Path)) {
+pub(super) fn for_each_file(dir: &Path, visit: &mut dyn FnMut(&Path)) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => for_each_file(&entry.path(), visit),

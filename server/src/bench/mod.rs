@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! append            threads ─▶ store.rs ─▶ log_store.rs (the log) or raw.rs (a bare file, the ceiling)
+//! --shards          the same through shards.rs: asynchronous appends, as in a node
 //! recover, read,    a child process loads ─▶ stored.rs measures
 //! compact
 //! --sweep           append in many cells ─▶ table and curves (sweep.rs, plot.rs), a page (page.rs)
@@ -22,6 +23,7 @@ mod payload;
 mod plot;
 mod raw;
 mod report;
+mod shards;
 mod stop;
 mod store;
 mod stored;
@@ -36,13 +38,13 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::spawn_blocking;
 
 use crate::cli::{
-    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, Failure, GroupsCommand, LogWorkload,
-    Variant, print_line,
+    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, Failure, GroupsCommand, GroupsWorkload,
+    LogWorkload, Variant, print_line,
 };
 
 pub use error::BenchError;
@@ -58,11 +60,14 @@ use log_store::LogStore;
 use measure::{Spent, disk_usage, max_rss_mib};
 use raw::Raw;
 use report::Process;
+use shards::Shards;
 use store::Store;
 use sync_counter::NEW_LOG_SYNCS;
 use work_dir::{MARGIN_BYTES, WorkDir};
 
 const WHAT: &str = "bench log";
+/// The operations in flight of `--latency-curve`.
+const LATENCY_CURVE: [u32; 6] = [1, 8, 64, 512, 4096, 32_768];
 
 /// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
@@ -89,11 +94,22 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
 /// Groups on three nodes: one run in this process, or many, each in its own.
 async fn run_groups(command: GroupsCommand, terminate: Signal) -> Result<(), Failure> {
     let failed = |error: BenchError| Failure::node("bench", error);
-    let (workload, args) = command.split();
-    let form = if args.json { Form::Json } else { Form::Text };
+    let (workload, mut args) = command.split();
+    let form = match (args.json_pretty, args.json) {
+        (true, _) => Form::PrettyJson,
+        (false, true) => Form::Json,
+        (false, false) => Form::Text,
+    };
+    if args.latency_curve {
+        if !matches!(workload, GroupsWorkload::Replicate | GroupsWorkload::Read) {
+            let message = "use --latency-curve with `replicate` or `read`".to_owned();
+            return Err(Failure::Usage { message });
+        }
+        args.inflight = LATENCY_CURVE.into();
+    }
     let is_one = args.groups.len() * args.inflight.len() == 1;
     if is_one && args.html.is_some() {
-        let message = "--html needs several --groups or several --inflight, as in 1,10,100";
+        let message = "--html needs several --groups or --inflight (1,10,100), or --latency-curve";
         let message = message.to_owned();
         return Err(Failure::Usage { message });
     }
@@ -101,20 +117,27 @@ async fn run_groups(command: GroupsCommand, terminate: Signal) -> Result<(), Fai
         check_new(path)?;
     }
     if is_one {
-        return tokio::select! {
-            done = groups::run(workload, &args) => {
-                let (fields, line) = done.map_err(failed)?;
-                print(form, &fields, &line)
-            }
-            () = told_to_stop(terminate) => Err(failed(BenchError::Stopped)),
+        let limit = args.limit.unwrap_or(Duration::MAX);
+        let done = tokio::select! {
+            done = groups::run(workload, &args) => done,
+            () = tokio::time::sleep(limit) => Err(BenchError::Limit),
+            () = told_to_stop(terminate) => Err(BenchError::Stopped),
         };
+        if let Err(error) = &done
+            && form != Form::Text
+        {
+            let report = json!({ "workload": workload.name(), "error": error.to_string() });
+            print(form, &report, "")?;
+        }
+        let (fields, line) = done.map_err(failed)?;
+        return print(form, &fields, &line);
     }
     let html = args.html.clone();
     let stop = Stop::default();
     let seen = stop.clone();
     let mut work = spawn_blocking(move || {
         let tell = |run: &Value| {
-            if form == Form::Json
+            if form != Form::Text
                 && let Err(error) = print(form, run, "")
             {
                 eprintln!("{error}");
@@ -172,10 +195,11 @@ fn check(workload: &LogWorkload) -> Result<(), Failure> {
             return args.html.as_deref().map_or(Ok(()), check_new);
         }
         LogWorkload::Append(args) => {
-            if u64::from(args.groups) < u64::from(args.writers) * u64::from(args.depth) {
+            let writers = args.shards.unwrap_or(args.writers);
+            if u64::from(args.groups) < u64::from(writers) * u64::from(args.depth) {
                 return refused(
                     "--groups must be at least --writers times --depth: a group always has the \
-                     same writer",
+                     same writer (with --shards, a shard)",
                 );
             }
             return Ok(());
@@ -198,6 +222,8 @@ enum Form {
     Text,
     /// An object with all figures.
     Json,
+    /// The same, indented.
+    PrettyJson,
 }
 
 fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Failure> {
@@ -229,13 +255,12 @@ fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Failure> {
 }
 
 fn print(form: Form, report: &impl Serialize, summary: &str) -> Result<(), Failure> {
-    match form {
-        Form::Text => print_line(summary),
-        Form::Json => {
-            let json = serde_json::to_string(report);
-            print_line(&json.map_err(|source| Failure::Json { what: WHAT, source })?)
-        }
-    }
+    let json = match form {
+        Form::Text => return print_line(summary),
+        Form::Json => serde_json::to_string(report),
+        Form::PrettyJson => serde_json::to_string_pretty(report),
+    };
+    print_line(&json.map_err(|source| Failure::Json { what: WHAT, source })?)
 }
 
 /// Fails if what was read is not what was written.
@@ -252,7 +277,8 @@ fn check_held(is_held: bool) -> Result<(), Failure> {
 fn plan(args: &AppendBenchArgs, warmup: Duration, seconds: Duration) -> Plan {
     Plan {
         groups: args.groups,
-        writers: args.writers,
+        writers: args.shards.unwrap_or(args.writers),
+        is_asynchronous: args.shards.is_some(),
         batch: args.batch,
         depth: args.depth,
         warmup: args.warmup.unwrap_or(warmup),
@@ -292,7 +318,7 @@ fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), F
     let sweep = sweep::run(args, &plan, stop).map_err(failed)?;
     match form {
         Form::Text => print_line(&plot::text(&sweep))?,
-        Form::Json => {
+        Form::Json | Form::PrettyJson => {
             for cell in &sweep.cells {
                 print(form, cell, "")?;
             }
@@ -327,11 +353,16 @@ fn append_to_log(
         stop,
     )?;
     let log_bytes = std::cell::Cell::new((0, 0));
-    let seen = append::run(&store, plan, stop, bar, || {
+    let spent = || {
         let (_, last) = log_bytes.get();
         log_bytes.set((last, store.metrics().written_bytes.get()));
         Spent::now(work.path(), store.syncs())
-    })?;
+    };
+    let seen = if plan.is_asynchronous {
+        append::run(&Shards::new(&store), plan, stop, bar, spent)?
+    } else {
+        append::run(&store, plan, stop, bar, spent)?
+    };
     let wrong = seen.bounds.iter();
     let wrong = wrong.filter(|(group, first, last)| !store.has_bounds(*group, *first, *last));
     let wrong = wrong.count() as u64;

@@ -111,13 +111,25 @@ pub struct GroupsBenchArgs {
     #[arg(long, default_value = "512", value_delimiter = ',',
         value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub inflight: Vec<u32>,
+    /// Measure latency over load: the same as --inflight 1,8,64,512,4096,32768. For `replicate` and `read`.
+    #[arg(long, conflicts_with = "inflight")]
+    pub latency_curve: bool,
+    /// The most operations that one client has in flight.
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..))]
+    pub chunk: u32,
     /// How long to measure, in seconds; the default is 10, and 30 for groups that nobody uses, whose leaders speak every
     /// 22 seconds. A failover and a restart end by themselves.
     #[arg(long, value_parser = seconds)]
     pub seconds: Option<Duration>,
     /// How long to run before that, in seconds.
-    #[arg(long, default_value = "3", value_parser = seconds)]
+    #[arg(long, visible_alias = "settle", default_value = "3", value_parser = seconds)]
     pub warmup: Duration,
+    /// End a run with an error after this many seconds.
+    #[arg(long, value_parser = seconds)]
+    pub limit: Option<Duration>,
+    /// The node that `failover` stops: 0, 1 or 2. The default is the leader of the first group.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..=2))]
+    pub victim: Option<u8>,
     /// Entries that `restart` writes first, in all groups together.
     #[arg(long, default_value_t = 100_000)]
     pub entries: u64,
@@ -133,6 +145,9 @@ pub struct GroupsBenchArgs {
     /// Print all figures as JSON, one object on a line.
     #[arg(long)]
     pub json: bool,
+    /// Print all figures as indented JSON.
+    #[arg(long)]
+    pub json_pretty: bool,
 }
 
 /// The arguments of `multiraft bench log`.
@@ -144,6 +159,7 @@ pub struct GroupsBenchArgs {
     three.\n\n\
     Examples:\n  \
     multiraft bench log append --dir /data --writers 64 --groups 256 --seconds 10\n  \
+    multiraft bench log append --dir /data --shards 2 --groups 10000 --depth 1000\n  \
     multiraft bench log append --dir /data --sweep --html log.html\n  \
     multiraft bench log recover --dir /data --entries 1000000"
 )]
@@ -225,6 +241,10 @@ pub struct AppendBenchArgs {
     /// The number of threads that append.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=MAX_WRITERS))]
     pub writers: u32,
+    /// Append as a node does, from this many shards instead of --writers: each hands the log's thread one batch of --depth
+    /// groups, and takes its next turn when the log reports the batch as durable.
+    #[arg(long, conflicts_with_all = ["writers", "sweep"], value_parser = clap::value_parser!(u32).range(1..=MAX_WRITERS))]
+    pub shards: Option<u32>,
     /// The entries of one append.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub batch: u64,

@@ -25,8 +25,6 @@ use super::tracks::Tracks;
 
 /// Clients of one part share what they have seen: a histogram for each would take more memory than the groups.
 const PARTS: usize = 16;
-/// Operations that one client has in flight, as in the programs that measure other libraries.
-const WINDOW: u32 = 64;
 /// After a failure, and while a group has no leader.
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -100,7 +98,7 @@ impl Load {
             tracks: Arc::clone(&tracks),
         });
         let mut clients = JoinSet::new();
-        for (at, (groups, window)) in deal(plan.groups, plan.inflight).into_iter().enumerate() {
+        for (at, (groups, window)) in deal(plan).into_iter().enumerate() {
             clients.spawn(Client::new(Arc::clone(&shared), at % PARTS, groups, window).run());
         }
         Self {
@@ -157,15 +155,16 @@ impl Load {
 
 /// The groups and the operations in flight of each client. With fewer operations than groups a client goes round a share of
 /// the groups.
-fn deal(groups: u32, inflight: u32) -> Vec<(Vec<u32>, usize)> {
+fn deal(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
+    let (groups, inflight, chunk) = (plan.groups, plan.inflight, plan.chunk);
     if inflight < groups {
         let share = |at: u32| (at + 1..=groups).step_by(inflight as usize).collect();
         return (0..inflight).map(|at| (share(at), 1)).collect();
     }
     let of_group = |group: u32| {
         let all = inflight / groups + u32::from(group <= inflight % groups);
-        let windows = (0..all).step_by(WINDOW as usize);
-        windows.map(move |begin| (vec![group], WINDOW.min(all - begin) as usize))
+        let windows = (0..all).step_by(chunk as usize);
+        windows.map(move |begin| (vec![group], chunk.min(all - begin) as usize))
     };
     (1..=groups).flat_map(of_group).collect()
 }

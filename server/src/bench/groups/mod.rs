@@ -7,6 +7,7 @@
 //! them.
 
 mod cluster;
+mod floor;
 mod load;
 mod sweep;
 mod tracks;
@@ -22,10 +23,11 @@ use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 
 use self::cluster::{Cluster, Setup};
+use self::floor::Floor;
 use self::load::{Kind, Load};
 use self::window::{Sample, resident_kib};
 use super::BenchError;
-use super::measure::{Figure, Latency, MIB, count_f64};
+use super::measure::{Figure, Latency, MIB, count_f64, for_each_file};
 use super::work_dir::{MARGIN_BYTES, WorkDir};
 use crate::cli::{GroupsBenchArgs, GroupsWorkload};
 
@@ -51,6 +53,8 @@ pub(super) use self::sweep::{readable, sweep};
 pub(super) struct Plan {
     groups: u32,
     inflight: u32,
+    chunk: u32,
+    victim: Option<usize>,
     payload: u32,
     warmup: Duration,
     seconds: Duration,
@@ -68,6 +72,8 @@ pub(super) async fn run(
     let plan = Plan {
         groups: first(&args.groups),
         inflight: first(&args.inflight),
+        chunk: args.chunk,
+        victim: args.victim.map(usize::from),
         payload: args.payload,
         warmup: args.warmup,
         seconds: args.seconds.unwrap_or(match workload {
@@ -82,10 +88,13 @@ pub(super) async fn run(
     put(&mut fields, "workload", &workload.name());
     put(&mut fields, "system", &super::report::BACKEND);
     put(&mut fields, "version", &env!("CARGO_PKG_VERSION"));
+    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    put(&mut fields, "kernel", &kernel.trim());
+    mebibytes(&mut fields, "rss_process_start_mib", resident_kib());
     let config = json!({
         "groups": plan.groups, "payload": plan.payload, "inflight": plan.inflight, "shards": plan.shards,
         "seconds": plan.seconds.as_secs_f64(), "warmup": plan.warmup.as_secs_f64(), "entries": plan.entries,
-        "tls": plan.tls,
+        "tls": plan.tls, "chunk": plan.chunk, "victim": plan.victim,
     });
     put(&mut fields, "config", &config);
     let written_bytes = match workload {
@@ -103,6 +112,12 @@ pub(super) async fn run(
         GroupsWorkload::Restart => restart(&plan, &work, &mut fields).await,
     };
     let mut line = line?;
+    if workload == GroupsWorkload::Replicate && plan.inflight == 1 {
+        // The nodes have stopped, so this blocks no task.
+        let floor = Floor::measure(work.path());
+        let floor = floor.map_err(BenchError::io("measuring a sync and a round trip"))?;
+        put(&mut fields, "floor_us", &floor);
+    }
     if let Some(errors) = fields.get("errors").and_then(Value::as_object)
         && !errors.is_empty()
     {
@@ -131,7 +146,12 @@ fn seconds(fields: &mut Fields, name: &str, time: Duration) {
     put(fields, name, &Figure(time.as_secs_f64()));
 }
 
+fn mebibytes(fields: &mut Fields, name: &str, kib: u64) {
+    put(fields, name, &Figure(count_f64(kib) / 1024.0));
+}
+
 fn tell_setup(fields: &mut Fields, setup: &Setup) {
+    mebibytes(fields, "rss_hosts_open_mib", setup.resident_kib);
     seconds(
         fields,
         "setup_s",
@@ -176,11 +196,7 @@ async fn load(
     put(fields, "latency_us", &latency);
     let window = end.since(&begin, ops);
     window.tell(fields);
-    put(
-        fields,
-        "rss_mib",
-        &Figure(count_f64(resident_kib()) / 1024.0),
-    );
+    mebibytes(fields, "rss_mib", resident_kib());
     put(fields, "errors", &seen.errors);
     put(fields, "leaders_before", &before);
     put(fields, "leaders_after", &cluster.leaders_by_node());
@@ -211,7 +227,9 @@ async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String
         "loopback_bytes_per_s",
         &Figure(window.loopback_per_s),
     );
-    put(fields, "rss_mib", &Figure(count_f64(resident) / 1024.0));
+    mebibytes(fields, "rss_mib", resident);
+    put(fields, "replicas", &(plan.groups as usize * cluster::NODES));
+    seconds(fields, "settle_s", plan.warmup);
     put(fields, "rss_per_group_kib", &Figure(each));
     put(fields, "leaders_after", &cluster.leaders_by_node());
     window.tell(fields);
@@ -264,17 +282,25 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     sleep(plan.warmup).await;
     load.measure();
     sleep(Duration::from_secs(1)).await;
-    let victim = cluster.leader(1).unwrap_or_default();
+    let victim = plan.victim.or(cluster.leader(1)).unwrap_or_default();
     let led = (1..=plan.groups).filter(|&group| cluster.leader(group) == Some(victim));
     let led: Vec<u32> = led.collect();
     let died = load.tracks.begin(victim);
     let closing = tokio::spawn({
         let cluster = Arc::clone(&cluster);
-        async move { cluster.kill(victim).await }
+        async move {
+            cluster.kill(victim).await;
+            died.elapsed()
+        }
     });
-    while led.iter().any(|&group| load.tracks.first(group).is_none())
-        && died.elapsed() < MOST_RECOVERY
-    {
+    let (mut leaderless, mut elections) = (led.clone(), Vec::new());
+    loop {
+        let has_recovered = led.iter().all(|&group| load.tracks.first(group).is_some());
+        leaderless.retain(|&group| cluster.leader(group).is_none());
+        elections.resize(led.len() - leaderless.len(), died.elapsed());
+        if has_recovered || died.elapsed() >= MOST_RECOVERY {
+            break;
+        }
         sleep(LOOK_PERIOD).await;
     }
     let recovered = died.elapsed();
@@ -282,7 +308,9 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     load.tracks.end();
     load.stop();
     let seen = load.finish().await;
-    drop(closing.await);
+    let closed = closing.await.map_or(f64::NAN, |time| time.as_secs_f64());
+    put(fields, "host_close_ms", &Figure(closed * 1e3));
+    put(fields, "new_leader_ms", &Spread::of(elections));
     let tracks = &seen.tracks;
     let outages: Vec<Duration> = led
         .iter()
@@ -339,11 +367,16 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     drop(cluster);
     seconds(fields, "close_s", begin.elapsed());
     let (allocated, apparent) = super::measure::disk_usage(work.path());
+    let mut files = 0_u64;
+    for_each_file(work.path(), &mut |_| files += 1);
+    let before = Sample::take(work.path(), 0);
     let begin = Instant::now();
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
     let ready = cluster.probe(plan.payload, begin).await?;
     let all = begin.elapsed();
+    let after = Sample::take(work.path(), cluster.syncs());
+    after.since(&before, 0.0).tell(fields);
     let recovered = cluster.entries();
     seconds(fields, "ready_s", all);
     seconds(fields, "hosts_open_s", setup.opened);
@@ -352,13 +385,12 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     put(fields, "group_ready_ms", &Spread::of(ready));
     put(fields, "entries_written", &seen.done);
     put(fields, "entries_recovered", &recovered);
+    put(fields, "write_errors", &seen.errors);
+    put(fields, "leaders_by_host", &cluster.leaders_by_node());
+    put(fields, "log_files", &files);
     put(fields, "log_bytes", &apparent);
     put(fields, "log_bytes_allocated", &allocated);
-    put(
-        fields,
-        "rss_mib",
-        &Figure(count_f64(resident_kib()) / 1024.0),
-    );
+    mebibytes(fields, "rss_mib", resident_kib());
     cluster.shut_down().await;
     if recovered < seen.done {
         return Err(BenchError::Wrong {

@@ -53,16 +53,19 @@ fn fill(
                 ("--groups", groups.to_string()),
                 ("--inflight", inflight.to_string()),
                 ("--payload", args.payload.to_string()),
+                ("--chunk", args.chunk.to_string()),
                 ("--entries", args.entries.to_string()),
                 ("--warmup", args.warmup.as_secs_f64().to_string()),
             ] {
                 command.args([flag, &value]);
             }
-            if let Some(seconds) = args.seconds {
-                command.args(["--seconds", &seconds.as_secs_f64().to_string()]);
-            }
-            if let Some(shards) = args.shards {
-                command.args(["--shards", &shards.to_string()]);
+            for (flag, value) in [
+                ("--seconds", args.seconds.map(|time| time.as_secs_f64())),
+                ("--limit", args.limit.map(|time| time.as_secs_f64())),
+                ("--shards", args.shards.map(f64::from)),
+                ("--victim", args.victim.map(f64::from)),
+            ] {
+                command.args(value.map(|value| format!("{flag}={value}")));
             }
             command.args(args.allow_tmpfs.then_some("--allow-tmpfs"));
             command.args(args.keep.then_some("--keep"));

@@ -3,14 +3,24 @@
 use std::path::Path;
 use std::time::Instant;
 
+use serde_json::json;
+
 use super::super::measure::{Figure, Spent, count_f64, max_rss_mib, proc_number};
 use super::{Fields, put};
+
+/// The unit of processor times in /proc (`USER_HZ`).
+const TICKS_PER_S: f64 = 100.0;
 
 /// The counters of one moment.
 pub(super) struct Sample {
     pub at: Instant,
     spent: Spent,
-    loopback_bytes: u64,
+    /// Bytes and packets that the loopback interface has received, other programs' among them.
+    loopback: [u64; 2],
+    /// User and system time of this process.
+    own_ticks: [u64; 2],
+    /// Times of all cores: user, nice, system, idle, I/O wait, interrupts, soft interrupts, steal.
+    machine_ticks: [u64; 8],
     switches: u64,
 }
 
@@ -23,6 +33,9 @@ pub(super) struct Window {
     pub cpu_us_each: f64,
     pub loopback_per_s: f64,
     switches: f64,
+    packets: f64,
+    own_ticks: [f64; 2],
+    machine_ticks: [f64; 8],
 }
 
 impl Sample {
@@ -30,7 +43,9 @@ impl Sample {
         Self {
             at: Instant::now(),
             spent: Spent::now(dir, syncs),
-            loopback_bytes: loopback_bytes(),
+            loopback: counters("/proc/self/net/dev", " lo:", 0),
+            own_ticks: counters("/proc/self/stat", ")", 11),
+            machine_ticks: counters("/proc/stat", "cpu ", 0),
             switches: switches(),
         }
     }
@@ -38,10 +53,13 @@ impl Sample {
     pub fn since(&self, before: &Self, ops: f64) -> Window {
         let seconds = (self.at - before.at).as_secs_f64();
         let spent = self.spent.since(&before.spent);
-        let loopback = count_f64(self.loopback_bytes - before.loopback_bytes);
+        let [loopback, packets] = increase(before.loopback, self.loopback);
         Window {
             seconds,
             ops,
+            packets,
+            own_ticks: increase(before.own_ticks, self.own_ticks),
+            machine_ticks: increase(before.machine_ticks, self.machine_ticks),
             cpu_percent: spent.cpu_s / seconds * 100.0,
             cpu_us_each: spent.cpu_s / ops * 1e6,
             loopback_per_s: loopback / seconds,
@@ -52,6 +70,22 @@ impl Sample {
 }
 
 impl Window {
+    fn tell_processor(&self, fields: &mut Fields) {
+        let [user, system] = self.own_ticks;
+        put(fields, "cpu_user_s", &Figure(user / TICKS_PER_S));
+        put(fields, "cpu_sys_s", &Figure(system / TICKS_PER_S));
+        let all: f64 = self.machine_ticks.iter().sum();
+        let [_, _, _, idle, waiting, _, _, steal] = self.machine_ticks;
+        let busy = all - idle - waiting - steal;
+        let percent = |ticks: f64| Figure(ticks.max(0.0) / all * 100.0);
+        let machine = json!({
+            "busy_percent": percent(busy),
+            "others_percent": percent(busy - user - system),
+            "steal_percent": percent(steal),
+        });
+        put(fields, "machine", &machine);
+    }
+
     pub fn tell(&self, fields: &mut Fields) {
         let written = count_f64(self.spent.write_bytes);
         put(fields, "window_s", &Figure(self.seconds));
@@ -59,7 +93,13 @@ impl Window {
         put(fields, "cpu_percent", &Figure(self.cpu_percent));
         put(fields, "disk_bytes_written", &self.spent.write_bytes);
         put(fields, "max_rss_mib", &Figure(max_rss_mib()));
+        put(fields, "fsync_source", &"the logs' own counters");
+        put(fields, "device_flushes", &self.spent.device().1);
+        let packets = |per: f64| Figure(self.packets / per);
+        put(fields, "loopback_packets_per_s", &packets(self.seconds));
+        self.tell_processor(fields);
         if self.ops > 0.0 {
+            put(fields, "loopback_packets_per_op", &packets(self.ops));
             let syncs = count_f64(self.spent.syncs) / self.ops;
             put(fields, "fsyncs_per_op", &Figure(syncs));
             put(fields, "cpu_s_per_million", &Figure(self.cpu_us_each));
@@ -80,13 +120,16 @@ pub(super) fn resident_kib() -> u64 {
     proc_number("/proc/self/status", "VmRSS:")
 }
 
-/// Bytes that the loopback interface has received, other programs' among them.
-fn loopback_bytes() -> u64 {
-    let text = std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
-    let mut lines = text.lines().map(str::trim);
-    let line = lines.find_map(|line| line.strip_prefix("lo:"));
-    let first = line.and_then(|line| line.split_whitespace().next());
-    first.and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
+/// The numbers that begin `skipped` words after a label in a file of /proc; zeros if they are not there.
+fn counters<const N: usize>(path: &str, label: &str, skipped: usize) -> [u64; N] {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let (_, rest) = text.rsplit_once(label).unwrap_or_default();
+    let mut words = rest.split_whitespace().skip(skipped);
+    std::array::from_fn(|_| words.next().and_then(|word| word.parse().ok()).unwrap_or(0))
+}
+
+fn increase<const N: usize>(before: [u64; N], after: [u64; N]) -> [f64; N] {
+    std::array::from_fn(|at| count_f64(after[at].saturating_sub(before[at])))
 }
 
 /// How often the threads have given their processor to somebody else.

@@ -1,0 +1,71 @@
+//! The floor of a commit's latency on this machine: one sync of a bare file, and one round trip over loopback.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Instant;
+
+use serde::Serialize;
+
+use super::super::measure::Figure;
+
+const SAMPLES: u64 = 201;
+const PAGE: [u8; 4096] = [7; 4096];
+/// About the size of an append with one small entry.
+const MESSAGE_BYTES: usize = 128;
+
+/// Medians, in microseconds.
+#[derive(Serialize)]
+pub(super) struct Floor {
+    sync: Figure,
+    round_trip: Figure,
+}
+
+impl Floor {
+    /// Measures both, with a new file in `dir`. It blocks.
+    pub fn measure(dir: &Path) -> io::Result<Self> {
+        Ok(Self {
+            sync: sync(dir)?,
+            round_trip: round_trip()?,
+        })
+    }
+}
+
+fn median(mut operation: impl FnMut(u64) -> io::Result<()>) -> io::Result<Figure> {
+    let mut times = Vec::new();
+    for sample in 0..SAMPLES {
+        let start = Instant::now();
+        operation(sample)?;
+        times.push(start.elapsed());
+    }
+    times.sort_unstable();
+    Ok(Figure(times[times.len() / 2].as_secs_f64() * 1e6))
+}
+
+/// Overwrites pages as the log does, so that a sync writes no metadata.
+fn sync(dir: &Path) -> io::Result<Figure> {
+    let file = File::create_new(dir.join("floor"))?;
+    let write = |page| file.write_all_at(&PAGE, page * PAGE.len() as u64);
+    (0..SAMPLES).try_for_each(write)?;
+    file.sync_all()?;
+    median(|page| write(page).and_then(|()| file.sync_data()))
+}
+
+fn round_trip() -> io::Result<Figure> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let mut client = TcpStream::connect(listener.local_addr()?)?;
+    let (mut server, _) = listener.accept()?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let mut message = [0; MESSAGE_BYTES];
+    // The echo ends when the client is dropped.
+    std::thread::Builder::new().spawn(move || {
+        while server.read_exact(&mut message).is_ok() && server.write_all(&message).is_ok() {}
+    })?;
+    median(|_| {
+        client.write_all(&message)?;
+        client.read_exact(&mut message)
+    })
+}

@@ -1,0 +1,101 @@
+//! The log as a node drives it: a shard appends one batch a turn, and the log's thread reports when it is durable.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+use multiraft_engine::traits::{Log, LogError, LogObserver, WriteBatch};
+use multiraft_engine::types::{GroupId, Index};
+use parking_lot::Mutex;
+
+use super::BenchError;
+use super::log_store::LogStore;
+use super::store::{Append, Store, Writer};
+
+/// How often a waiting shard checks whether the benchmark was stopped.
+const STOP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A durable ticket, or the failure of the log.
+type Outcome = Result<u64, LogError>;
+
+/// The inbox of each shard.
+#[derive(Default)]
+struct Inboxes(Mutex<BTreeMap<u32, Sender<Outcome>>>);
+
+// A send fails only if its shard has ended.
+impl LogObserver for Inboxes {
+    fn on_durable(&self, shard: u32, ticket: u64) {
+        drop(self.0.lock()[&shard].send(Ok(ticket)));
+    }
+
+    fn on_fenced(&self, error: &LogError) {
+        for inbox in self.0.lock().values() {
+            drop(inbox.send(Err(error.clone())));
+        }
+    }
+
+    fn on_reclaimed(&self, _: GroupId, _: Index) {}
+
+    fn on_unreadable(&self, _: GroupId, _: Index) {}
+}
+
+/// A log whose writers are shards.
+pub(super) struct Shards<'a> {
+    store: &'a LogStore,
+    inboxes: Arc<Inboxes>,
+}
+
+impl<'a> Shards<'a> {
+    pub(super) fn new(store: &'a LogStore) -> Self {
+        let inboxes = Arc::default();
+        store.log.set_observer(Arc::<Inboxes>::clone(&inboxes));
+        Self { store, inboxes }
+    }
+}
+
+impl Store for Shards<'_> {
+    fn writer(&self, number: u32) -> impl Writer {
+        let (sender, inbox) = channel();
+        self.inboxes.0.lock().insert(number, sender);
+        Shard {
+            store: self.store,
+            number,
+            ticket: 0,
+            inbox,
+        }
+    }
+
+    fn syncs(&self) -> u64 {
+        self.store.syncs()
+    }
+
+    fn check(&self) -> Result<(), BenchError> {
+        self.store.check()
+    }
+}
+
+struct Shard<'a> {
+    store: &'a LogStore,
+    number: u32,
+    ticket: u64,
+    inbox: Receiver<Outcome>,
+}
+
+impl Writer for Shard<'_> {
+    fn append(&mut self, round: &[Append]) -> Result<(), BenchError> {
+        self.ticket += 1;
+        self.store.log.append(WriteBatch {
+            shard: self.number,
+            ticket: self.ticket,
+            writes: self.store.encode(round),
+        })?;
+        loop {
+            if let Ok(outcome) = self.inbox.recv_timeout(STOP_INTERVAL) {
+                assert_eq!(outcome?, self.ticket, "a shard has one batch in flight");
+                return Ok(());
+            }
+            self.store.stop.check()?;
+        }
+    }
+}
