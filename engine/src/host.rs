@@ -358,10 +358,8 @@ impl<M: StateMachine> Inner<M> {
 
     /// Puts an input into the mailbox of a group's shard. An error: the host stops.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) -> Result<(), ()> {
-        let push = |at: usize| self.shards[at].push(input);
-        self.places
-            .with(group, self.shards.len(), push)
-            .map_err(drop)
+        let push = |at: usize| self.shards[at].push(input).map_err(drop);
+        self.places.with(group, self.shards.len(), push)
     }
 
     /// Puts an input into the mailbox of each shard.

@@ -408,7 +408,10 @@ mod tests {
                 members: members.collect(),
                 ..Membership::default()
             };
-            GroupEvent::MemberReady { group, membership }
+            GroupEvent::MemberReady {
+                group,
+                membership: membership.into(),
+            }
         };
         assert!(!hub.is_elsewhere(group), "nobody has heard of it");
         hub.on_events(vec![ready(&[1, 2]), GroupEvent::Left { group }]);

@@ -36,6 +36,8 @@ use crate::tls::Certificates;
 
 /// How long a node that stops waits for the next leaders of what it leads.
 const HAND_OVER: Duration = Duration::from_secs(5);
+/// How long open calls may take to end when the node stops; watches never end by themselves.
+const DRAIN: Duration = Duration::from_millis(500);
 
 /// Why a node did not start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]

@@ -152,9 +152,13 @@ impl<M: StateMachine> Inner<M> {
             _ => 0,
         };
         let one = Weight { count: 1, bytes };
-        let push = |at: usize| self.shards[at].push_bounded(input, Lane::Requests, one, limit);
+        let push = |at: usize| {
+            self.shards[at]
+                .push_bounded(input, Lane::Requests, one, limit)
+                .map_err(|(_, is_closed)| is_closed)
+        };
         let pushed = self.places.with(group, self.shards.len(), push);
-        pushed.map_err(|(_, is_closed)| {
+        pushed.map_err(|is_closed| {
             if is_closed {
                 NotTaken::Stopped
             } else {

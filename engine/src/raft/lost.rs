@@ -77,11 +77,12 @@ impl Group {
         };
         let Envelope { from, term, .. } = envelope;
         match envelope.message {
-            ref message if message.scope() == Scope::Leader => {
-                if lost.leader.is_none_or(|known| known.0 <= term) {
-                    lost.leader = Some((term, from));
-                    self.silence = 0;
-                }
+            ref message
+                if message.scope() == Scope::Leader
+                    && lost.leader.is_none_or(|known| known.0 <= term) =>
+            {
+                lost.leader = Some((term, from));
+                self.silence = 0;
             }
             Message::ReadIndexResponse { request, index } => {
                 if request == lost.request

@@ -247,7 +247,7 @@ async fn a_witness_that_has_joined_says_that_it_is_ready() {
     let is_ready = |event: &GroupEvent| matches!(event, GroupEvent::MemberReady { .. });
     let ready = GroupEvent::MemberReady {
         group: GROUP,
-        membership,
+        membership: membership.into(),
     };
     assert_eq!(world.event(is_ready).await, ready);
 }
