@@ -203,7 +203,7 @@ impl<P, R> Shard<P, R> {
 
     /// One round: all of `inbox` in, everything that follows out.
     pub fn turn(&mut self, inbox: impl IntoIterator<Item = ShardInput<P, R>>) -> TurnEffects<P, R> {
-        self.turn.room = self.turn.log.room();
+        self.turn.begin();
         self.remove_leaving();
         for (group, number) in std::mem::take(&mut self.settled) {
             self.step(group, Input::Durable(number));

@@ -73,6 +73,8 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
             tell(&health, status).await;
             if now == NodeCondition::Serving {
                 host.lead_again();
+            } else {
+                host.give_way();
             }
             tracing::warn!(
                 condition = now.as_str_name(),

@@ -39,6 +39,11 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
+    /// The node asks for no group until [`Host::lead_again`]. It keeps those that it leads.
+    pub fn give_way(&self) {
+        self.inner.broadcast(|| ShardInput::GiveWay);
+    }
+
     /// As [`Host::hand_over_all`], for maintenance: the node asks for no group until its next start.
     pub async fn drain(&self, patience: Duration) -> HandedOver {
         *self.inner.is_drained.lock() = true;
@@ -51,7 +56,8 @@ impl<M: StateMachine> Host<M> {
         if self.metrics().fenced.get() != 0 {
             return HandedOver::default(); // its peers hear nothing of it, and have elected others
         }
-        self.inner.broadcast(|| ShardInput::GiveWay);
+        self.give_way();
+        let mut attempt = 0;
         let mut moved = 0;
         let mut kept = BTreeMap::new();
         let mut led: Option<usize> = None;
@@ -69,7 +75,7 @@ impl<M: StateMachine> Host<M> {
                 moved = led.get_or_insert(leads.len()).saturating_sub(leads.len());
                 let before = std::mem::take(&mut kept);
                 for status in leads {
-                    let heir = heir(status);
+                    let heir = heir(status, attempt);
                     let is_back = before.get(&status.group) == Some(&Some(NOT_REACHED));
                     if let Ok(heir) = &heir
                         && (looks == 0 || is_back)
@@ -91,6 +97,7 @@ impl<M: StateMachine> Host<M> {
                     continue;
                 }
                 looks = (looks + 1) % LOOKS_PER_REQUEST;
+                attempt += usize::from(looks == 0);
                 tokio::time::sleep(LOOK_PERIOD).await;
             }
         };
@@ -115,8 +122,9 @@ impl<M: StateMachine> Host<M> {
 }
 
 /// Who is to lead a group instead of this node: a voter with data that can be reached, and of those who
-/// have all of the log another one for each group, so that one node does not get them all.
-fn heir(status: &GroupStatus) -> Result<NodeId, &'static str> {
+/// have all of the log another one for each group, so that one node does not get them all. Each attempt
+/// takes the next one: the last may have failed, or refused.
+fn heir(status: &GroupStatus, attempt: usize) -> Result<NodeId, &'static str> {
     let members = &status.membership.members;
     let may_lead = |id: &NodeId| members.get(id).map(|m| m.role) == Some(MemberRole::Voter);
     let voters = status.followers.iter().filter(|f| may_lead(&f.node));
@@ -129,5 +137,5 @@ fn heir(status: &GroupStatus) -> Result<NodeId, &'static str> {
     let most = reached.iter().map(|f| f.matched).max();
     let most = most.ok_or(NOT_REACHED)?;
     let best: Vec<_> = reached.iter().filter(|f| f.matched == most).collect();
-    Ok(best[status.group.0 as usize % best.len()].node)
+    Ok(best[(status.group.0 as usize + attempt) % best.len()].node)
 }

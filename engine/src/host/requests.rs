@@ -17,7 +17,8 @@ use crate::traits::Room;
 use crate::types::{GroupId, Index};
 
 /// The result of a request. The request is on its way as soon as there is this, whether anybody waits for it or not: so one
-/// task can have many under way, and requests of a group arrive in the order of the calls.
+/// task can have many under way, and proposals made at a group's leader are logged in the order of the calls. Those that a follower
+/// forwards may be lost, and may overtake each other while the leader moves to another shard.
 #[derive(Debug)]
 #[must_use = "what became of the request is told here"]
 pub struct Pending<T, E> {

@@ -125,6 +125,11 @@ impl ReadRounds {
         self.open.is_some()
     }
 
+    /// The peer has to echo anew before the group rests.
+    pub(super) fn forget_echo(&mut self, id: NodeId) {
+        self.echoed.remove(&id);
+    }
+
     /// The group has work.
     pub(super) fn on_work(&mut self) {
         self.before_work = self.sent;

@@ -85,6 +85,9 @@ impl Group {
 
     /// Tells who asks that it is no member, if that is so; once what says so is durable here.
     pub(super) fn on_am_i_member(&mut self, from: NodeId) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.reads.forget_echo(from); // it may be the last call of a failed node
+        }
         if self.is_joining() || self.configuration.contains(from) {
             return;
         }
@@ -97,6 +100,9 @@ impl Group {
 
     /// A member has applied a configuration without us, and everything up to `applied`.
     pub(super) fn on_removed(&mut self, from: NodeId, membership: Membership, applied: Index) {
+        if self.leader != Some(from) && !self.known_others().contains(&from) {
+            return; // it was not asked: a stranger could name a membership in which it alone is the quorum
+        }
         let is_old = if self.is_stranger() {
             membership.index < self.membership.index
         } else {

@@ -152,7 +152,7 @@ impl<P, R> Replica<P, R> {
         if let Some(members) = self.data_elsewhere() {
             return Some(ProposeError::Witness(members));
         }
-        if self.raft.role() == RoleName::Leader && turn.is_overfull() {
+        if self.raft.role() == RoleName::Leader && turn.is_overfull {
             return Some(ProposeError::Refused(Refusal::Busy));
         }
         let is_stateless = self.failure().is_some();
@@ -170,7 +170,7 @@ impl<P, R> Replica<P, R> {
             return false;
         };
         let reason = if turn.log.has_room() {
-            turn.is_overfull().then_some(Refusal::Busy)
+            turn.is_overfull.then_some(Refusal::Busy)
         } else {
             Some(Refusal::DiskFull)
         };

@@ -56,12 +56,11 @@ impl<P, R> RunQueue<P, R> {
         }
     }
 
-    /// An empty queue gives back the room that a burst has taken.
+    /// Gives back the room that a burst has taken.
     pub fn shrink(&mut self) {
-        if self.steps.is_empty() {
-            self.steps.shrink_to(IDLE_STEPS);
-            self.stretches.shrink_to(IDLE_STEPS);
-        }
+        let kept = IDLE_STEPS.max(4 * self.steps.len());
+        self.steps.shrink_to(kept);
+        self.stretches.shrink_to(kept);
     }
 }
 

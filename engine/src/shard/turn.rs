@@ -32,6 +32,8 @@ pub(super) struct Turn<P, R> {
     pub now: Moment,
     /// Whether the log takes new entries, as it said when the turn began.
     pub room: Room,
+    /// Whether the groups led here then had more uncommitted bytes than this shard's part of the node's budget.
+    pub is_overfull: bool,
     /// The log failed: nothing is promised or served any more.
     pub fenced: Option<LogError>,
     /// Numbers proposals and reads; starts anew at each start of the node, so it begins at a drawn
@@ -76,6 +78,7 @@ impl<P, R> Turn<P, R> {
             ticks: 0,
             now: Moment::UNKNOWN,
             room: Room::Free,
+            is_overfull: false,
             fenced: None,
             next_request: seed >> 1,
             dirty: Vec::new(),
@@ -103,9 +106,11 @@ impl<P, R> Turn<P, R> {
         request
     }
 
-    /// Whether the groups led here have more uncommitted bytes than this shard's part of the node's budget.
-    pub fn is_overfull(&self) -> bool {
-        self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize
+    /// A turn begins. All its groups get the same answers about room, whichever comes first.
+    pub fn begin(&mut self) {
+        self.room = self.log.room();
+        self.is_overfull =
+            self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }
 
     /// Where the others in a membership are reached.

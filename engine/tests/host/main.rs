@@ -18,6 +18,7 @@ mod requests;
 mod rests;
 mod shards;
 mod snapshots;
+mod strangers;
 mod support;
 mod turns;
 

@@ -38,14 +38,21 @@ fn resting_groups_take_no_time_for_an_hour_and_little_memory() {
 
 #[test]
 fn a_follower_whose_log_fails_wakes_its_leader() {
-    let mut nodes = resting_pair(2);
-    nodes[1].inbox.push(ShardInput::Fence(failed()));
-    pass(&mut nodes, 30);
-    let status = nodes[0].status();
-    assert!(
-        status.iter().all(|s| s.leader.is_none()),
-        "no quorum is left: {status:?}"
-    );
+    for is_awake in [false, true] {
+        let mut nodes = resting_pair(2);
+        if is_awake {
+            nodes[0].inbox.push(ShardInput::Propose(GROUP, COMMAND, 0));
+            talk(&mut nodes);
+        }
+        nodes[1].inbox.push(ShardInput::Fence(failed()));
+        talk(&mut nodes);
+        pass(&mut nodes, 30);
+        let status = nodes[0].status();
+        assert!(
+            status.iter().all(|s| s.leader.is_none()),
+            "no quorum is left: {status:?}"
+        );
+    }
 }
 
 #[test]

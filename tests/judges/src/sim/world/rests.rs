@@ -70,6 +70,15 @@ impl World {
         }
     }
 
+    /// The heal leaves no evidence for later: it would be a fault in a cluster that counts as healthy.
+    pub(super) fn notice_ended_connections(&mut self) {
+        let ended = self
+            .rests
+            .iter_mut()
+            .flat_map(|rests| rests.ended.values_mut());
+        ended.for_each(|noticed| *noticed = 0);
+    }
+
     pub(super) fn tell_ended_connections(&mut self) {
         let Some(rests) = &mut self.rests else {
             return;

@@ -63,6 +63,7 @@ impl World {
             node.clock.rate = 1_000;
             (node.restart_at, node.paused_until, node.stuck_until) = (0, 0, 0);
         }
+        self.notice_ended_connections();
     }
 
     /// Every group serves soon; memberships become as they were at the start, and all replicas agree; then every
