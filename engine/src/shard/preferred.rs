@@ -23,9 +23,10 @@ pub(super) struct Wanted {
 }
 
 impl<P, R> Replica<P, R> {
-    /// The group has a leader: if it is the wrong one, this replica asks for its place after some time.
+    /// The group has a leader: if it is the wrong one, this replica asks for its place after some time. Once it
+    /// leads, its earlier attempts are forgotten.
     pub(super) fn maybe_want_lead(&mut self, turn: &mut Turn<P, R>) {
-        if self.asks_at == 0 {
+        if self.asks_at == 0 || !self.raft.misses_leadership() {
             self.want_lead(turn, 0);
         }
     }

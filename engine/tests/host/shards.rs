@@ -4,7 +4,7 @@ use bytes::Bytes;
 use multiraft_engine::apply::Place;
 use multiraft_engine::config::Config;
 use multiraft_engine::raft::RoleName;
-use multiraft_engine::raft::message::Message;
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, Index};
 
@@ -155,4 +155,26 @@ fn a_node_that_gives_way_asks_for_no_group() {
     nodes[1].inbox.push(ShardInput::LeadAgain);
     pass(&mut nodes, 300);
     assert_eq!(nodes[1].status()[0].role, RoleName::Leader);
+}
+
+/// Seen in simulation: the pause after its last request outlived its leadership.
+#[test]
+fn a_preferred_leader_that_loses_its_place_again_asks_as_soon_as_at_first() {
+    let mut nodes = resting_pair(1);
+    for _ in 0..4 {
+        let term = nodes[0].status()[0].term;
+        let usurp = Envelope {
+            group: GroupId(1),
+            from: id(2),
+            to: id(1),
+            term,
+            incarnation: 0,
+            message: Message::TimeoutNow,
+        };
+        nodes[0].inbox.push(ShardInput::Messages(vec![usurp]));
+        pass(&mut nodes, 5);
+        assert_eq!(nodes[0].status()[0].role, RoleName::Leader);
+        pass(&mut nodes, Config::new(id(2)).lead_again_ticks);
+        assert_eq!(nodes[1].status()[0].role, RoleName::Leader);
+    }
 }

@@ -161,7 +161,12 @@ impl World {
             }
             self.network.cut.clear();
             self.nodes[at].restart_at = 0;
-            self.agree_soon();
+            if fault == Fault::Partial {
+                // A preferred leader without a quorum has asked in vain, and may wait long by now.
+                self.agree_anew();
+            } else {
+                self.agree_soon();
+            }
         }
     }
 

@@ -90,7 +90,7 @@ impl World {
     }
 
     /// As [`Self::agree_soon`], and transfers that operators have asked for count no more.
-    fn agree_anew(&mut self) {
+    pub(super) fn agree_anew(&mut self) {
         for node in &mut self.nodes {
             node.push_all(|| ShardInput::LeadAgain); // somebody has asked for other leaders before
         }
