@@ -16,9 +16,9 @@ use super::{Group, Role};
 use crate::types::{NodeId, Term};
 
 impl Group {
-    /// Whether another node leads in the place of this one.
+    /// Whether this replica is to lead, and does not.
     pub fn misses_leadership(&self) -> bool {
-        self.leader.is_some_and(|leader| leader != self.node)
+        self.leader != Some(self.node)
             && self.is_preferred(self.node)
             && self.limits.election_priority == 0
             && self.handed_over_in == Term::ZERO

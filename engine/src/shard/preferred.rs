@@ -59,7 +59,9 @@ impl<P, R> Shard<P, R> {
             let Some(replica) = replica.filter(|replica| replica.asks_at == at) else {
                 continue; // it has gone, or asks at another time
             };
-            replica.want_lead(turn, tries + 1);
+            // The count outlives a time without a leader. Else: 1. this node reaches the leader, but no quorum; 2. it is
+            // told to campaign, and loses; 3. it asks the next leader as soon as it asked the first, without end.
+            replica.want_lead(turn, tries + u32::from(replica.raft.leader().is_some()));
             let can_lead = replica.failure().is_none() && !replica.awaits_state();
             if replica.asks_at > 0 && can_lead && turn.room == Room::Free {
                 replica.step(turn, Input::WantLeadership);

@@ -161,9 +161,12 @@ async fn a_leader_tells_peers_why_it_takes_nothing() {
     world.config.queue_bytes = 2 * 150;
     let host = led(&mut world).await;
     propose(&host).await.unwrap();
+    host.change_membership(GROUP, super::answers::learner(2))
+        .await
+        .unwrap();
     let (small, large) = (COMMAND, Bytes::from_static(&[0; 101]));
     let told = answers(&world, [small.clone(), large]).await;
-    assert_eq!(told, [(1, Ok(Index(3))), (1, Err(Refusal::TooLarge))]);
+    assert_eq!(told, [(1, Ok(Index(4))), (1, Err(Refusal::TooLarge))]);
     *world.log.is_full.lock() = true;
     let told = answers(&world, [small.clone(), small.clone()]).await;
     assert_eq!(told, [(2, Err(Refusal::DiskFull))]);

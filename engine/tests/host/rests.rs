@@ -33,7 +33,8 @@ fn resting_groups_take_no_time_for_an_hour_and_little_memory() {
     let [Driven { shard, .. }, _] = nodes;
     let freed = -allocation_counter::measure(|| drop(shard)).bytes_current;
     let each = freed / i64::from(GROUPS);
-    assert!((500..1600).contains(&each), "{each} bytes a replica");
+    // Of 8 KiB for three replicas, a quarter is for the log and the state machine.
+    assert!((500..2048).contains(&each), "{each} bytes a replica");
 }
 
 #[test]

@@ -93,6 +93,18 @@ fn a_group_is_led_though_its_last_log_has_lost_the_state() {
     run(2_000_265, &options);
 }
 
+/// The preferred leader reaches the leader, but no quorum.
+#[test]
+fn a_group_is_led_though_its_preferred_leader_cannot_win() {
+    run(
+        3520,
+        &Options {
+            ticks: 600,
+            ..Options::default()
+        },
+    );
+}
+
 #[test]
 fn a_seed_is_a_run() {
     let options = Options {
