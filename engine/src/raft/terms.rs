@@ -54,7 +54,7 @@ impl Group {
                 payloads,
             } => self.refuse_forwarded(from, *first_request, payloads.len(), Refusal::NoLeader),
             Message::ProposeConfChange { request, .. } => {
-                self.refuse_forwarded(from, *request, 1, Refusal::NoLeader)
+                self.refuse_forwarded(from, *request, 1, Refusal::NoLeader);
             }
             Message::TransferLeadership { .. } => {}
             Message::TimeoutNow if self.leader != Some(from) => {}

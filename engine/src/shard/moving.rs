@@ -205,13 +205,17 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let group = moving.group;
+        // An answer may wait for the writes of other groups. Left behind, it could outlive the log that it speaks of.
+        let mut unsent = self.in_flight.iter().flat_map(|batch| &batch.messages);
         let turn = &mut self.turn;
+        let is_held =
+            turn.leaving.contains_key(&group) || unsent.any(|envelope| envelope.group == group);
         match self.groups.get_mut(&group) {
             None => self.refuse_waiters(place), // it was removed
             Some(replica) if !replica.may_move() || turn.ticks > since + PATIENCE => {
                 replica.attach(turn, place);
             }
-            Some(replica) if replica.raft.has_writes() || turn.leaving.contains_key(&group) => {
+            Some(replica) if is_held || replica.raft.has_writes() => {
                 moving.place = Some((since, place));
                 self.moving = Some(moving);
                 return;

@@ -161,7 +161,7 @@ async fn a_leader_tells_peers_why_it_takes_nothing() {
     world.config.queue_bytes = 2 * 150;
     let host = led(&mut world).await;
     propose(&host).await.unwrap();
-    host.change_membership(GROUP, super::answers::learner(2))
+    host.change_membership(GROUP, super::learner(2))
         .await
         .unwrap();
     let (small, large) = (COMMAND, Bytes::from_static(&[0; 101]));

@@ -178,3 +178,27 @@ fn a_preferred_leader_that_loses_its_place_again_asks_as_soon_as_at_first() {
         assert_eq!(nodes[1].status()[0].role, RoleName::Leader);
     }
 }
+
+/// A repeated append needs no write, and its answer waits for the write of another group (seed 10001000).
+#[test]
+fn a_group_that_moves_leaves_no_answer_behind() {
+    let group = GroupId(2);
+    let [mut leader, mut follower] = resting_pair(2);
+    leader.inbox.push(ShardInput::Propose(group, COMMAND, 1));
+    leader.settle();
+    let append = leader.outbox.clone();
+    leader.deliver_to(&mut follower);
+    follower.settle();
+    follower.inbox.push(ShardInput::Move(group, 1));
+    follower.settle();
+    let held = follower.shard.turn(vec![
+        ShardInput::Bootstrap(GroupId(100), voters([1, 2]), Box::new(drop)),
+        ShardInput::Messages(append),
+        ShardInput::Detached(group, Place::default()),
+    ]);
+    assert!(held.for_shards.is_empty());
+    let durable = ShardInput::Durable(held.write.unwrap().ticket);
+    let gone = follower.shard.turn(vec![durable]);
+    assert!(gone.send.iter().any(|envelope| envelope.group == group));
+    assert_eq!(gone.for_shards.len(), 1);
+}

@@ -225,7 +225,14 @@ impl Invariants {
         }
     }
 
-    /// Whether a group still waits for that.
+    /// The operators ask the heir to go on with these members.
+    pub fn on_survivors_named(&mut self, group: GroupId, survivors: &BTreeSet<NodeId>) {
+        if let Some(in_force) = self.in_force.get_mut(&group) {
+            in_force.on_survivors_named(survivors);
+        }
+    }
+
+    /// Whether a group still waits for its recovery.
     pub fn is_recovering(&self, group: GroupId) -> bool {
         self.in_force[&group].is_recovering()
     }

@@ -16,6 +16,8 @@ pub(super) struct InForce {
     previous: Option<Membership>,
     /// The quorum is gone: who decides alone, until none of the others that were lost is a member.
     recovering: Option<(NodeId, BTreeSet<NodeId>)>,
+    /// New members that the operators have left out of this recovery, because the heir did not know them yet.
+    left_out: BTreeSet<NodeId>,
 }
 
 impl InForce {
@@ -25,6 +27,7 @@ impl InForce {
             latest: membership,
             previous: None,
             recovering: None,
+            left_out: BTreeSet::new(),
         }
     }
 
@@ -33,6 +36,16 @@ impl InForce {
         let all = self.latest.members.keys().copied();
         let lost = all.filter(|id| !survivors.contains(id)).collect();
         self.recovering = Some((heir, lost));
+        self.left_out.clear();
+    }
+
+    /// The operators name these survivors: the heir does not count on other members.
+    pub fn on_survivors_named(&mut self, survivors: &BTreeSet<NodeId>) {
+        let others: Vec<_> = self
+            .present()
+            .filter(|id| !survivors.contains(id))
+            .collect();
+        self.left_out.extend(others);
     }
 
     /// Whether the group needs somebody who is lost. One that has no vote may stay a member where the recovery was cut
@@ -95,7 +108,10 @@ impl InForce {
         let is_alone = |(heir, lost): &(NodeId, BTreeSet<NodeId>)| {
             let configuration = self.latest.configuration();
             let needs_lost = |half: &BTreeSet<NodeId>| {
-                let left = half.iter().filter(|id| !lost.contains(id)).count();
+                let left = half
+                    .difference(lost)
+                    .filter(|id| !self.left_out.contains(id))
+                    .count();
                 !half.is_empty() && 2 * left <= half.len()
             };
             configuration.halves().into_iter().any(needs_lost) && holds(*heir, &self.latest)
