@@ -13,6 +13,7 @@ use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
 
+use crate::access::Roles;
 use crate::api::admin::About;
 use crate::config::Config;
 use crate::etcd::route::{Routes, host_of};
@@ -32,7 +33,7 @@ pub struct HostBackend {
     events: Arc<EventHub>,
     about: About,
     routes: Routes,
-    operators: Option<Vec<String>>,
+    roles: Option<Roles>,
     group_quota: u64,
     patience: Duration,
 }
@@ -56,7 +57,7 @@ impl HostBackend {
                 own: host_of(&about.api_address).to_owned(),
             },
             about,
-            operators: authority.map(|_| config.operators.clone()),
+            roles: authority.map(|_| config.roles.clone()),
             group_quota: config.group_quota,
             patience,
         }
@@ -192,8 +193,8 @@ impl Backend for HostBackend {
         &self.routes
     }
 
-    fn operators(&self) -> Option<&[String]> {
-        self.operators.as_deref()
+    fn roles(&self) -> Option<&Roles> {
+        self.roles.as_ref()
     }
 }
 

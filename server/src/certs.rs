@@ -25,6 +25,7 @@ use x509_parser::prelude::{GeneralName, Pem};
 
 use crate::cli::{CertsCommand, ClientCertArgs, Failure, InitCertsArgs, NodeCertArgs, print_line};
 use crate::config::OPERATOR;
+use crate::etcd::certificate::TENANT_URI;
 
 /// Signs for clients, and what nodes show them.
 const CLIENTS: &str = "ca";
@@ -134,6 +135,11 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     let clients = Authority::open(dir, CLIENTS)?;
     let mut params = params(&args.name, args.days)?;
     params.subject_alt_names = names(&args.host)?;
+    if !args.host.is_empty() {
+        params
+            .subject_alt_names
+            .push(SanType::URI(TENANT_URI.try_into().map_err(failure)?));
+    }
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     save(dir, &[clients.sign(name.clone(), &params)?])?;
     print_line(&format!(
@@ -245,7 +251,8 @@ fn save(dir: &Path, signed: &[Signed]) -> Result<(), Failure> {
             return Err(file_failure(path, source));
         }
     }
-    Ok(())
+    let synced = std::fs::File::open(dir).and_then(|dir| dir.sync_all());
+    synced.map_err(|source| file_failure(dir, source))
 }
 
 fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
@@ -255,9 +262,11 @@ fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
         .create_new(true)
         .mode(0o600)
         .open(path)?;
-    file.write_all(text.as_bytes()).inspect_err(|_| {
-        std::fs::remove_file(path).ok(); // the half of a file is in the way of the next try
-    })
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.sync_all())
+        .inspect_err(|_| {
+            std::fs::remove_file(path).ok(); // the half of a file is in the way of the next try
+        })
 }
 
 fn refused(message: String) -> Failure {

@@ -1,72 +1,238 @@
-//! How many clients a node lets in.
+//! Which connections a port lets in.
 //!
+//! ```text
+//! accepted ─▶ greeting: TLS, the first bytes of HTTP ─▶ a place, as long as the connection lives
+//!             ten seconds; the address with most          shared by address; without one it is closed
+//!             greetings loses its oldest to a new one
+//! ```
 //! Each connection takes one of the files that the process may open, and log and store must always find one: 1. a client
-//! opens connections without end; 2. the log cannot begin its next segment; 3. nobody can write any more, in any group.
+//! opens connections without end; 2. the log cannot begin its next segment; 3. no group can write any more.
 
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
 use multiraft_logdb::raise_open_files;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use multiraft_transport::pending::{Pending, holder};
+use multiraft_transport::throttle::Throttle;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_stream::StreamExt;
+use tonic::transport::server::TcpIncoming;
 
-/// What a process may open where nobody says.
+use crate::etcd::certificate::ClientCertificate;
+use crate::shares::{Share, Shares};
+use crate::socket::Socket;
+use crate::tls::Certificates;
+
+/// What a process may open where the system does not say.
 const USUAL_FILES: u64 = 1024;
-/// One file in so many is for log, store and peers.
-const SHARE: u64 = 4;
+/// Connections that may be in their greeting at a time.
+const MOST_GREETINGS: usize = 4096;
+/// How long a client may take to show who it is, and which HTTP it speaks.
+const GREETING_TIME: Duration = Duration::from_secs(10);
+/// After so much silence the kernel asks whether a client is still there.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
+/// The pause after a failed accept: there may be no file left, which does not change at once.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
+/// How HTTP/2 begins. Behind it, and from the first byte that differs, hyper has timers of its own.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// See the module's documentation.
-pub struct Places {
-    most: usize,
-    free: Arc<Semaphore>,
+/// The files that clients of the API may take. A quarter is left to log, store and peers.
+pub(crate) fn files_for_clients() -> usize {
+    let files = raise_open_files().unwrap_or(USUAL_FILES);
+    usize::try_from(files - files / 4).unwrap_or(usize::MAX)
 }
 
-/// A client has one as long as its connection lives.
-pub type Place = OwnedSemaphorePermit;
+/// See the module's documentation.
+pub(crate) struct Port {
+    incoming: TcpIncoming,
+    certificates: Option<Certificates>,
+    pending: Arc<Pending>,
+    greetings: JoinSet<io::Result<Connection>>,
+    greeting_time: Duration,
+    places: Arc<Shares<IpAddr>>,
+    warnings: Throttle,
+}
 
-impl Places {
-    /// As many as this process has files for.
-    pub fn of_process() -> Self {
-        let files = raise_open_files().unwrap_or(USUAL_FILES);
-        let most = usize::try_from(files - files / SHARE).unwrap_or(usize::MAX);
-        Self::new(most.min(Semaphore::MAX_PERMITS))
-    }
+trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-    fn new(most: usize) -> Self {
+/// A connection behind its greeting.
+pub(crate) struct Connection {
+    pub from: SocketAddr,
+    pub certificate: Option<ClientCertificate>,
+    /// What the greeting has read of HTTP.
+    head: Bytes,
+    stream: Box<dyn Io>,
+}
+
+impl Port {
+    /// A port whose connections take so many files at most.
+    pub fn new(listener: TcpListener, certificates: Option<Certificates>, files: usize) -> Self {
+        let greetings = (files / 4).min(MOST_GREETINGS);
         Self {
-            most,
-            free: Arc::new(Semaphore::new(most)),
+            // Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
+            incoming: TcpIncoming::from(listener)
+                .with_nodelay(Some(true))
+                .with_keepalive(Some(TCP_KEEPALIVE)),
+            certificates,
+            pending: Pending::new(greetings),
+            greetings: JoinSet::new(),
+            greeting_time: GREETING_TIME,
+            places: Shares::new(files - greetings),
+            warnings: Throttle::default(),
         }
     }
 
-    /// A place, once there is one.
-    pub async fn take(&self) -> Place {
-        if let Ok(place) = Arc::clone(&self.free).try_acquire_owned() {
-            return place;
+    /// The next connection that is let in, and its place. Dropping the future loses none.
+    pub async fn next(&mut self) -> (Connection, Share<IpAddr>) {
+        loop {
+            let greeted = tokio::select! {
+                biased;
+                Some(greeted) = self.greetings.join_next() => greeted,
+                Some(accepted) = self.incoming.next() => {
+                    match accepted {
+                        Ok(stream) => self.begin_greeting(stream),
+                        Err(error) => {
+                            tracing::debug!(%error, "no client can be accepted");
+                            sleep(REFUSAL_PAUSE).await;
+                        }
+                    }
+                    continue;
+                }
+            };
+            match greeted.unwrap_or_else(|error| Err(error.into())) {
+                Ok(connection) => {
+                    if let Some(place) = self.take_place(connection.from) {
+                        return (connection, place);
+                    }
+                }
+                Err(error) => tracing::debug!(%error, "a client does not come in"),
+            }
         }
-        tracing::warn!(
-            clients = self.most,
-            "no more clients can connect until others go: let this process open more files (LimitNOFILE, ulimit -n)"
-        );
-        let place = Arc::clone(&self.free).acquire_owned().await;
-        place.expect("nobody closes it")
+    }
+
+    fn begin_greeting(&mut self, stream: TcpStream) {
+        let Ok(from) = stream.peer_addr() else {
+            return; // the client has gone
+        };
+        let mut place = self.pending.admit(from.ip());
+        let tls = self.certificates.as_ref().map(Certificates::acceptor);
+        let greeting = timeout(self.greeting_time, greet(stream, from, tls));
+        self.greetings.spawn(async move {
+            tokio::select! {
+                biased;
+                greeted = greeting => greeted?,
+                () = place.lost() => Err(io::Error::other("newer connections have taken its place")),
+            }
+        });
+    }
+
+    fn take_place(&self, from: SocketAddr) -> Option<Share<IpAddr>> {
+        let place = self.places.take(holder(from.ip()), 1);
+        if place.is_none()
+            && let Some(refused) = self.warnings.pass()
+        {
+            tracing::warn!(%from, refused, "too many connections: end some, or let this process open more files (LimitNOFILE, ulimit -n)");
+        }
+        place
+    }
+}
+
+async fn greet(
+    stream: TcpStream,
+    from: SocketAddr,
+    tls: Option<TlsAcceptor>,
+) -> io::Result<Connection> {
+    let socket = Socket::new(stream);
+    let (mut stream, certificate): (Box<dyn Io>, _) = match tls {
+        None => (Box::new(socket), None),
+        Some(acceptor) => {
+            let stream = acceptor.accept(socket).await?;
+            let shown = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(<[_]>::first);
+            let certificate = shown.map(|shown| ClientCertificate::read(shown));
+            (Box::new(stream), certificate)
+        }
+    };
+    let mut head = BytesMut::with_capacity(PREFACE.len());
+    while head.len() < PREFACE.len() && PREFACE.starts_with(&head) {
+        if stream.read_buf(&mut head).await? == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(Connection {
+        from,
+        certificate,
+        head: head.freeze(),
+        stream,
+    })
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.head.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(cx, buf);
+        }
+        let length = self.head.len().min(buf.remaining());
+        buf.put_slice(&self.head.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
-    use std::pin::pin;
-    use std::task::{Context, Poll, Waker};
+    use tokio::io::AsyncWriteExt;
 
     use super::*;
 
     #[tokio::test]
-    async fn a_client_waits_until_another_one_goes() {
-        let places = Places::new(2);
-        let first = places.take().await;
-        let _second = places.take().await;
-        let mut third = pin!(places.take());
-        let mut context = Context::from_waker(Waker::noop());
-        assert!(third.as_mut().poll(&mut context).is_pending());
-        drop(first);
-        assert!(matches!(third.poll(&mut context), Poll::Ready(_)));
+    async fn a_client_that_does_not_finish_its_greeting_is_let_go() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut port = Port::new(listener, None, 64);
+        port.greeting_time = Duration::from_millis(50);
+        for said in [0, 1, PREFACE.len() - 1] {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_all(&PREFACE[..said]).await.unwrap();
+            tokio::select! {
+                _ = port.next() => panic!("{said} bytes are let in"),
+                ended = timeout(Duration::from_secs(60), client.read_u8()) => drop(ended.unwrap().unwrap_err()),
+            }
+        }
     }
 }

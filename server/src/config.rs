@@ -17,6 +17,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::{Compression, DEFAULT_SPARES, Identity, Options};
 use multiraft_transport::{CertificateFiles, SnapshotLimits};
 
+use crate::access::{Role, Roles};
 use crate::cli::{SegmentArgs, ServeArgs, SnapshotArgs};
 use crate::etcd::auto_compaction::Retention;
 
@@ -68,8 +69,12 @@ pub struct Config {
     pub peers: PeerIdentity,
     /// Whether other machines may reach the Raft port though it asks for no certificates.
     pub insecure_peers: bool,
-    /// Where clients must have a certificate: the common names of those who may command the node and all its groups.
-    pub operators: Vec<String>,
+    /// Whether other machines may reach the API though it asks for no certificates.
+    pub insecure_clients: bool,
+    /// Nodes that are not let in, whatever they show.
+    pub refused_nodes: Vec<NodeId>,
+    /// Where clients must have a certificate: who may do what with the node.
+    pub roles: Roles,
     /// Calls that one connection to the API may have open; default as in etcd, no limit.
     pub concurrent_streams: u32,
     /// The directory of all that the node stores.
@@ -263,7 +268,9 @@ impl Config {
             tls: None,
             peers: PeerIdentity::None,
             insecure_peers: false,
-            operators: vec![OPERATOR.to_owned()],
+            insecure_clients: false,
+            refused_nodes: Vec::new(),
+            roles: [(OPERATOR.to_owned(), Role::Operate)].into(),
             concurrent_streams: u32::MAX,
             data_dir: PathBuf::from(format!("data/node-{node}")),
             heartbeat_period: Duration::from_millis(100),
@@ -318,7 +325,15 @@ impl Config {
         self.tls = args.tls.files();
         self.peers = args.peers.identity();
         self.insecure_peers = args.peers.insecure_peers;
-        self.operators.clone_from(&args.tls.operator);
+        self.insecure_clients = args.tls.insecure_clients;
+        self.refused_nodes = args
+            .peers
+            .refuse_node
+            .iter()
+            .copied()
+            .filter_map(NodeId::new)
+            .collect();
+        self.roles = args.tls.roles();
         self.concurrent_streams = args.max_concurrent_streams;
         let domains = args.group_domain.iter();
         let given = domains.map(|domain| domain.trim().trim_matches('.').to_ascii_lowercase());
@@ -406,7 +421,6 @@ impl Config {
             ("--api-host", self.api_host.is_empty()),
             ("--raft-host", self.raft_host.is_empty()),
             ("--data-dir", self.data_dir.as_os_str().is_empty()),
-            ("--operator", self.operators.iter().any(String::is_empty)),
             (
                 "--group-domain",
                 self.group_domains.iter().any(String::is_empty),
@@ -415,6 +429,9 @@ impl Config {
             if empty {
                 return Err(ConfigError::Empty { flag });
             }
+        }
+        if let Some(role) = self.roles.get("") {
+            return Err(ConfigError::Empty { flag: role.flag() });
         }
         let is_label = |label: &str| {
             let mut bytes = label.bytes();

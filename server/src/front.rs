@@ -13,7 +13,7 @@
 //! libraries send such a call again at once, by another connection. The same where a group is on other nodes now.
 
 use std::convert::Infallible;
-use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -25,17 +25,16 @@ use h2::Reason;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use multiraft_transport::pending::holder;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Sleep;
-use tokio_rustls::server::TlsStream;
-use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
+use crate::clients::Port;
 use crate::convert;
 use crate::etcd::BackendError;
 use crate::etcd::answers::{Held, HeldBody};
@@ -43,7 +42,8 @@ use crate::etcd::backend::ELSEWHERE;
 use crate::etcd::certificate::ClientCertificate;
 use crate::etcd::route::keep_authority;
 use crate::requests::{Call, Requests};
-use crate::socket::Socket;
+use crate::shares::Shares;
+use crate::uploads::{self, Upload};
 
 /// The paths of the calls that a [`Front`] hands on by itself.
 const KEYS_PATH: &str = "/etcdserverpb.KV/";
@@ -77,13 +77,13 @@ pub(crate) struct Front<K> {
 impl<K> Front<K>
 where
     K: Service<
-            Request<Incoming>,
+            Request<Upload>,
             Response = Response<Body>,
             Error = Infallible,
             Future = BoxFuture<Response<Body>, Infallible>,
         > + Clone,
 {
-    fn answer(&self, mut request: Request<Incoming>) -> Answering {
+    fn answer(&self, mut request: Request<Upload>) -> Answering {
         keep_authority(&mut request);
         let path = request.uri().path();
         let is_call = is_grpc(&request);
@@ -175,35 +175,18 @@ pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     is_named && request.version() == Version::HTTP_2
 }
 
-/// A connection that may tell who the client is.
-pub(crate) trait Connection: AsyncRead + AsyncWrite + Unpin + Send + 'static {
-    /// The client's certificate, if it has shown one.
-    fn certificate(&self) -> Option<ClientCertificate>;
-}
-
-impl Connection for Socket {
-    fn certificate(&self) -> Option<ClientCertificate> {
-        None
-    }
-}
-
-impl Connection for TlsStream<Socket> {
-    fn certificate(&self) -> Option<ClientCertificate> {
-        let shown = self.get_ref().1.peer_certificates()?.first()?;
-        Some(ClientCertificate::read(shown))
-    }
-}
-
 /// One client's connection.
 struct Client<K> {
     front: Arc<Front<K>>,
     certificate: Option<ClientCertificate>,
+    from: SocketAddr,
+    uploads: Arc<Shares<IpAddr>>,
 }
 
 impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
 where
     K: Service<
-            Request<Incoming>,
+            Request<Upload>,
             Response = Response<Body>,
             Error = Infallible,
             Future = BoxFuture<Response<Body>, Infallible>,
@@ -217,20 +200,23 @@ where
         if let Some(certificate) = &self.certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        self.front.answer(request)
+        if !request.uri().path().starts_with(KEYS_PATH) {
+            request.extensions_mut().insert(self.from); // for the audit
+        }
+        let upload = Upload::of(request, Arc::clone(&self.uploads), holder(self.from.ip()));
+        self.front.answer(upload)
     }
 }
 
 /// Serves the connections that come `until` then, and returns when they have ended.
-pub(crate) async fn serve<C, K>(
-    connections: impl Stream<Item = io::Result<C>>,
+pub(crate) async fn serve<K>(
+    mut port: Port,
     front: Front<K>,
     concurrent_streams: u32,
     until: impl Future<Output = ()>,
 ) where
-    C: Connection,
     K: Service<
-            Request<Incoming>,
+            Request<Upload>,
             Response = Response<Body>,
             Error = Infallible,
             Future = BoxFuture<Response<Body>, Infallible>,
@@ -250,43 +236,42 @@ pub(crate) async fn serve<C, K>(
     let (stop, stopping) = watch::channel(());
     let mut until = pin!(until);
     let mut clients = JoinSet::new(); // whoever ends this task ends them
-    {
-        let mut connections = pin!(connections); // the port is closed with it
-        loop {
-            let connection = tokio::select! {
-                () = &mut until => break,
-                Some(_) = clients.join_next() => continue,
-                connection = connections.next() => connection,
-            };
-            let connection = match connection {
-                Some(Ok(connection)) => connection,
-                Some(Err(error)) => {
-                    tracing::debug!(%error, "a client does not come in");
-                    continue;
+    let uploads = Shares::new(uploads::MOST_BYTES);
+    loop {
+        let (connection, place) = tokio::select! {
+            () = &mut until => break,
+            Some(_) = clients.join_next() => continue,
+            next = port.next() => next,
+        };
+        let valid_for = connection
+            .certificate
+            .as_ref()
+            .map_or(Duration::MAX, ClientCertificate::valid_for);
+        let client = Client {
+            front: Arc::clone(&front),
+            certificate: connection.certificate.clone(),
+            from: connection.from,
+            uploads: Arc::clone(&uploads),
+        };
+        let (builder, mut stopping) = (builder.clone(), stopping.clone());
+        clients.spawn(async move {
+            let _place = place;
+            let served = builder.serve_connection(TokioIo::new(connection), client);
+            let mut served = pin!(served);
+            let ended = tokio::select! {
+                ended = served.as_mut() => ended,
+                () = tokio::time::sleep(valid_for) => Err("its certificate has expired".into()),
+                _ = stopping.changed() => {
+                    served.as_mut().graceful_shutdown();
+                    served.await
                 }
-                None => break,
             };
-            let client = Client {
-                front: Arc::clone(&front),
-                certificate: connection.certificate(),
-            };
-            let (builder, mut stopping) = (builder.clone(), stopping.clone());
-            clients.spawn(async move {
-                let served = builder.serve_connection(TokioIo::new(connection), client);
-                let mut served = pin!(served);
-                let ended = tokio::select! {
-                    ended = served.as_mut() => ended,
-                    _ = stopping.changed() => {
-                        served.as_mut().graceful_shutdown();
-                        served.await
-                    }
-                };
-                if let Err(error) = ended {
-                    tracing::debug!(error, "a client's connection has failed");
-                }
-            });
-        }
+            if let Err(error) = ended {
+                tracing::debug!(error, "a client's connection has failed");
+            }
+        });
     }
+    drop(port);
     drop(stopping);
     stop.send_replace(());
     while clients.join_next().await.is_some() {}

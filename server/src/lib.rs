@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod api;
 pub mod backend;
 pub mod bench;
@@ -23,6 +24,8 @@ pub mod program;
 pub mod requests;
 pub mod serve;
 mod services;
+mod shares;
 mod socket;
 pub mod stop;
 pub mod tls;
+mod uploads;

@@ -1,5 +1,6 @@
 //! One running node: log, state, transport, host and services, wired together.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,11 +26,12 @@ use tonic_health::server::HealthReporter;
 
 use crate::api::admin::{About, NodeParts};
 use crate::backend::HostBackend;
+use crate::clients::{Port, files_for_clients};
 use crate::condition;
 use crate::config::{Config, PeerIdentity};
 use crate::etcd::{Gate, auto_compaction, corruption};
 use crate::events::EventHub;
-use crate::metrics_http;
+use crate::metrics_http::{self, Metrics};
 use crate::requests::Requests;
 use crate::services::{Figures, serve};
 use crate::tls::Certificates;
@@ -71,9 +73,15 @@ pub enum NodeError {
     #[error(
         "at {address} other machines reach the Raft port, and nobody would ask them who they are: give certificates with \
          --peer-cert-file, --peer-key-file and --peer-trusted-ca-file (`multiraft certs` makes them), or say --insecure-peers \
-         on a network that you trust"
+         with a --cluster-secret-file on a network that you trust"
     )]
     Exposed { address: SocketAddr },
+    #[error(
+        "at {address} other machines reach the API, and each client would be an operator: ask for certificates with \
+         --cert-file, --key-file and --trusted-ca-file (`multiraft certs` makes them), or say --insecure-clients on a network \
+         that you trust"
+    )]
+    OpenApi { address: SocketAddr },
     /// The certificates of the API or of the Raft port cannot be used, or the secret.
     #[error(transparent)]
     Certificates(#[from] CertificateError),
@@ -112,6 +120,8 @@ impl Node {
         let (log, machine) = open(disk, config).await?;
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
+        check_exposure(config, &api)?;
+        let tls = config.tls.clone().map(Certificates::open).transpose()?;
         let clients = client_address(config, &api);
         let transport = bind_transport(config, &log, &snapshots, clients.clone()).await?;
         let about = about(config, &log, &clients, transport.local_addr());
@@ -133,9 +143,16 @@ impl Node {
         )?);
         let requests = Arc::<Requests>::default();
         let registry = registry(&log, &snapshots, &transport, &host, &requests);
-        let registry = Arc::new(registry);
+        let page = Arc::new(Metrics {
+            registry,
+            host: host.clone(),
+            transport: transport.clone(),
+            certificates: tls.clone(),
+            group_quota: config.group_quota,
+            counted: None.into(),
+        });
         let metrics = match config.metrics_port {
-            Some(port) => Some(serve_metrics(config, port, registry.clone()).await?),
+            Some(port) => Some(serve_metrics(config, port, page.clone()).await?),
             None => None,
         };
         wait_for_groups(&host).await;
@@ -152,17 +169,22 @@ impl Node {
             transport,
             gate: gate.clone(),
         };
-        let tls = config.tls.clone().map(Certificates::open).transpose()?;
         let streams = config.concurrent_streams;
         let server = serve(
             parts,
             health_service,
-            Figures { registry, requests },
-            (api, tls),
+            Figures {
+                metrics: page,
+                requests,
+            },
+            Port::new(api, tls.clone(), files_for_clients()),
             streams,
             stopped,
         )?;
         let mut watching = JoinSet::new();
+        if let Some(certificates) = tls {
+            watching.spawn(certificates.renew_forever());
+        }
         if let Some(retention) = config.retention {
             watching.spawn(auto_compaction::compact(gate.clone(), retention));
         }
@@ -224,6 +246,22 @@ impl Node {
     }
 }
 
+/// An API that asks for no certificates is for this machine alone, unless a flag says otherwise.
+fn check_exposure(config: &Config, api: &TcpListener) -> Result<(), NodeError> {
+    let asks = config
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.authority.is_some());
+    match api.local_addr() {
+        Ok(address)
+            if !asks && !config.insecure_clients && !address.ip().to_canonical().is_loopback() =>
+        {
+            Err(NodeError::OpenApi { address })
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 fn log_dir(config: &Config) -> PathBuf {
     config.data_dir.join("log")
 }
@@ -255,7 +293,7 @@ fn check_together(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
     let groups = machine
         .groups()
         .map_err(|error| NodeError::Store(error.to_string()))?;
-    let known = log.groups();
+    let known: BTreeSet<GroupId> = log.groups().into_iter().collect();
     match groups.into_iter().find(|group| !known.contains(group)) {
         Some(group) => Err(NodeError::NoLog { group }),
         None => Ok(()),
@@ -291,6 +329,7 @@ async fn bind_transport(
     let transport = multiraft_transport::Config {
         authentication,
         is_exposed: config.insecure_peers,
+        refused_nodes: config.refused_nodes.clone(),
         host: config.raft_host.clone(),
         port: config.raft_port,
         advertise: advertised(config.raft_advertise.as_ref(), config.raft_port),
@@ -429,8 +468,8 @@ async fn wait_for_groups(host: &Host<KvMachine>) {
 async fn serve_metrics(
     config: &Config,
     port: u16,
-    registry: Arc<Registry>,
+    page: Arc<Metrics>,
 ) -> Result<JoinHandle<()>, NodeError> {
     let listener = listen(&config.api_host, port, "metrics", "--metrics-port").await?;
-    Ok(tokio::spawn(metrics_http::serve(listener, registry)))
+    Ok(tokio::spawn(metrics_http::serve(listener, page)))
 }

@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
+use tracing::level_filters::LevelFilter;
 
 use crate::cli::{Cli, Command, Failure, run_client, start_logging};
 use crate::{bench, certs, dev, log_tool, serve};
@@ -43,11 +44,11 @@ fn execute(command: Command) -> Result<(), Failure> {
     runtime.block_on(async {
         match command {
             Command::Serve(args) => {
-                start_logging(&args.logging)?;
+                start_logging(&args.logging, LevelFilter::INFO)?;
                 serve::run(*args).await
             }
             Command::Dev(args) => {
-                start_logging(&args.logging)?;
+                start_logging(&args.logging, LevelFilter::OFF)?;
                 dev::run(*args).await
             }
             Command::Client(command) => run_client(command).await,

@@ -5,20 +5,16 @@
 //! send a few bytes each. So a write waits until all tasks that are ready have run, which costs nothing when there are
 //! none.
 
-use std::io::{self, ErrorKind, IoSlice};
+use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::yield_now;
-use tokio::time::{Sleep, sleep};
-
-use crate::clients::Place;
 
 /// See the module's documentation.
 pub struct Socket {
@@ -26,9 +22,6 @@ pub struct Socket {
     round: Arc<Round>,
     /// The end of this round of tasks was asked for.
     is_asked: bool,
-    /// Until when the client has to speak, if it has not yet.
-    silence: Option<Pin<Box<Sleep>>>,
-    _place: Place,
 }
 
 /// Until the tasks that are ready have run.
@@ -48,14 +41,12 @@ impl Wake for Round {
 }
 
 impl Socket {
-    /// Of an accepted connection, whose client may say nothing for so long at first.
-    pub fn new(stream: TcpStream, place: Place, silence: Duration) -> Self {
+    /// Of an accepted connection.
+    pub fn new(stream: TcpStream) -> Self {
         Self {
             stream,
             round: Arc::default(),
             is_asked: false,
-            silence: Some(Box::pin(sleep(silence))),
-            _place: place,
         }
     }
 
@@ -84,15 +75,7 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if let Some(silence) = &mut self.silence {
-            if read.is_ready() {
-                self.silence = None;
-            } else if silence.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(Err(ErrorKind::TimedOut.into()));
-            }
-        }
-        read
+        Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
@@ -140,32 +123,6 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::clients::Places;
-
-    #[tokio::test]
-    async fn a_client_that_says_nothing_is_let_go() {
-        const SILENCE: Duration = Duration::from_millis(200);
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        for speaks in [false, true] {
-            let mut client = TcpStream::connect(address).await.unwrap();
-            let place = Places::of_process().take().await;
-            let stream = listener.accept().await.unwrap().0;
-            let mut socket = Socket::new(stream, place, SILENCE);
-            if speaks {
-                client.write_all(b"x").await.unwrap();
-                assert_eq!(socket.read_u8().await.unwrap(), b'x');
-            }
-            if speaks {
-                tokio::time::timeout(2 * SILENCE, socket.read_u8())
-                    .await
-                    .unwrap_err(); // it waits on
-            } else {
-                let ended = socket.read_u8().await.unwrap_err();
-                assert_eq!(ended.kind(), ErrorKind::TimedOut);
-            }
-        }
-    }
 
     #[tokio::test] // one thread: tasks run in the order in which they became ready
     async fn a_write_waits_for_all_tasks_that_are_ready() {
@@ -173,9 +130,8 @@ mod tests {
         let mut client = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let place = Places::of_process().take().await;
         let stream = listener.accept().await.unwrap().0;
-        let mut socket = Socket::new(stream, place, Duration::MAX);
+        let mut socket = Socket::new(stream);
         let order = Arc::new(Mutex::new(Vec::new()));
         for round in 0..3 {
             let told = Arc::clone(&order);

@@ -295,6 +295,9 @@ async fn the_metrics_page_counts_what_happened() {
         values.reduce(f64::max).unwrap_or(-1.0)
     };
     for (name, least) in [
+        ("multiraft_groups ", 1.0),
+        ("multiraft_groups_bytes", 10.0),
+        ("multiraft_build_info", 1.0),
         ("multiraft_log_fsyncs_total", 10.0),
         ("multiraft_log_fsync_seconds_count", 10.0),
         ("multiraft_log_batch_bytes_count", 10.0),

@@ -238,6 +238,11 @@ fn a_node_that_others_reach_needs_certificates_or_a_word() {
         "{reason}"
     );
 
+    let reason = not_started(dir.path(), &["--insecure-peers"]);
+    assert!(reason.contains("--cluster-secret-file"), "{reason}");
+    let reason = not_started(dir.path(), &["--api-host", "0.0.0.0"]);
+    assert!(reason.contains("--insecure-clients"), "{reason}");
+
     let secret = dir.path().join("secret").display().to_string();
     let with_secret = ["--cluster-secret-file", &secret];
     assert!(not_started(dir.path(), &with_secret).contains("secret"));
@@ -272,6 +277,8 @@ fn a_node_that_others_reach_needs_certificates_or_a_word() {
         "--raft-port",
         "0",
         "--insecure-peers",
+        "--api-host=0.0.0.0",
+        "--insecure-clients",
     ]);
     node.args([&everywhere[..], &with_secret].concat())
         .arg("--data-dir")

@@ -12,10 +12,14 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime};
 
+use multiraft_proto::descriptor_pool;
 use multiraft_proto::etcdserverpb::MemberAddRequest;
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
+use multiraft_proto::node::WatchRequest;
+use multiraft_proto::node::node_client::NodeClient;
+use multiraft_server::etcd::certificate::TENANT_URI;
 use support::certificates::Authority;
 use support::judge::build_go;
 use support::load::LOOK;
@@ -42,6 +46,14 @@ impl Secure {
         let ports = free_ports(2);
         let mut node = Command::new(env!("CARGO_BIN_EXE_multiraft"));
         node.args(["serve", "--node", "1", "--client-cert-auth"]);
+        node.args([
+            "--reader",
+            "reader",
+            "--writer",
+            "writer",
+            "--log-level",
+            "debug",
+        ]);
         node.args(["--api-port", &ports[0].to_string()]);
         node.args(["--raft-port", &ports[1].to_string()]);
         for (flag, path) in [
@@ -58,6 +70,17 @@ impl Secure {
             _node: Running::spawn(node.stderr(log)),
             authority,
         }
+    }
+
+    /// An operator's certificate, as soon as the node serves.
+    fn operator(&self) -> (PathBuf, PathBuf) {
+        let operator = self.authority.sign("multiraft-operator", &[]);
+        let began = Instant::now();
+        while !self.ask(&operator, &["node", "status"]).status.success() {
+            assert!(began.elapsed() < PATIENCE);
+            std::thread::sleep(LOOK);
+        }
+        operator
     }
 
     /// A verb, by whoever has this certificate.
@@ -150,8 +173,8 @@ fn new_certificates_are_shown_without_a_restart() {
     node.done(&operator, &["node", "status"]);
 }
 
-/// What somebody with this certificate is told who has a member added to `orders`, as etcd's clients do it.
-async fn adding(node: &Secure, (certificate, key): &(PathBuf, PathBuf)) -> Status {
+/// A connection with this certificate.
+fn connect(node: &Secure, (certificate, key): &(PathBuf, PathBuf)) -> Channel {
     let read = |path: &Path| std::fs::read(path).unwrap();
     let authority = Certificate::from_pem(read(&node.authority.path("ca.pem")));
     let tls = ClientTlsConfig::new()
@@ -159,7 +182,12 @@ async fn adding(node: &Secure, (certificate, key): &(PathBuf, PathBuf)) -> Statu
         .identity(Identity::from_pem(read(certificate), read(key)));
     let address = format!("https://localhost:{}", node.api_port);
     let endpoint = Channel::from_shared(address).unwrap().tls_config(tls);
-    let channel = endpoint.unwrap().connect().await.unwrap();
+    endpoint.unwrap().connect_lazy()
+}
+
+/// What somebody with this certificate is told who has a member added to `orders`, as etcd's clients do it.
+async fn adding(node: &Secure, files: &(PathBuf, PathBuf)) -> Status {
+    let channel = connect(node, files);
     let mut request = Request::new(MemberAddRequest {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
         is_learner: false,
@@ -182,12 +210,7 @@ fn stranger(files: &Path) -> (PathBuf, PathBuf) {
 #[test]
 fn certificates_let_in_whom_they_are_for() {
     let node = Secure::start();
-    let operator = node.authority.sign("multiraft-operator", &[]);
-    let began = Instant::now();
-    while !node.ask(&operator, &["node", "status"]).status.success() {
-        assert!(began.elapsed() < PATIENCE);
-        std::thread::sleep(LOOK);
-    }
+    let operator = node.operator();
     for name in ["orders", "bills"] {
         node.done(&operator, &["group", "create", name]);
         node.done(&operator, &["kv", "put", "--group", name, "owner", name]);
@@ -209,7 +232,7 @@ fn certificates_let_in_whom_they_are_for() {
     let user = node.authority.sign("user", &[]);
     assert_eq!(node.done(&user, &own), "orders");
     let groups = node.refused(&user, &["group", "list"]);
-    assert!(groups.contains("--operator"), "{groups}");
+    assert!(groups.contains("--reader"), "{groups}");
 
     // Nor may they place members, or have the node connect to where they like.
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -231,12 +254,7 @@ fn etcds_own_client_comes_with_a_certificate_to_its_group() {
         Err(reason) => return skip::skip("etcdctl with certificates", &reason, &["go"]),
     };
     let node = Secure::start();
-    let operator = node.authority.sign("multiraft-operator", &[]);
-    let began = Instant::now();
-    while !node.ask(&operator, &["node", "status"]).status.success() {
-        assert!(began.elapsed() < PATIENCE);
-        std::thread::sleep(LOOK);
-    }
+    let operator = node.operator();
     node.done(&operator, &["group", "create", "orders"]);
     node.done(&operator, &["kv", "put", "--group", "orders", "k", "one"]);
     let etcdctl = |(certificate, key): &(PathBuf, PathBuf), arguments: &[&str]| {
@@ -271,4 +289,124 @@ fn etcds_own_client_comes_with_a_certificate_to_its_group() {
     let stranger = stranger(node.authority.dir.path());
     let refused = etcdctl(&stranger, &["get", "k", "--command-timeout=2s"]);
     assert!(!refused.status.success(), "{refused:?}");
+}
+
+/// Every call of the node's own services and of etcd's `Cluster`, by every kind of client.
+#[tokio::test]
+async fn each_role_opens_its_calls_and_no_others() {
+    let node = Secure::start();
+    node.done(&node.operator(), &["group", "create", "orders"]);
+    let services = descriptor_pool().services();
+    let services =
+        services.filter(|service| ["Node", "Admin", "Cluster"].contains(&service.name()));
+    let methods: Vec<_> = services
+        .flat_map(|service| service.methods().collect::<Vec<_>>())
+        .collect();
+    let upkeep = ["TransferLeadership", "Drain", "MakeSnapshot", "CompactLog"];
+    for (name, hosts, open) in [
+        ("tenant", &["orders.localhost"][..], vec!["MemberList"]),
+        ("reader", &["orders.localhost"], vec!["MemberList"]),
+        ("user", &[], vec!["MemberList"]),
+        ("reader", &[], vec!["Watch", "Status"]),
+        ("writer", &[], [&["Watch", "Status"][..], &upkeep].concat()),
+        (
+            "multiraft-operator",
+            &[],
+            methods
+                .iter()
+                .map(prost_reflect::MethodDescriptor::name)
+                .collect(),
+        ),
+    ] {
+        let files = node.authority.sign(name, hosts);
+        let mut client = tonic::client::Grpc::new(connect(&node, &files));
+        for method in &methods {
+            let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+            let codec = tonic_prost::ProstCodec::<(), ()>::default();
+            client.ready().await.unwrap();
+            let answer = client
+                .server_streaming(Request::new(()), path.parse().unwrap(), codec)
+                .await;
+            let is_denied = answer.is_err_and(|status| status.code() == Code::PermissionDenied);
+            assert_eq!(!is_denied, open.contains(&method.name()), "{name}: {path}");
+        }
+        let (metrics, _) = page(&node, &files, "/metrics").unwrap();
+        assert_eq!(
+            metrics.contains("api_certificate_expiry_seconds"),
+            open.contains(&"Status"),
+            "{name}"
+        );
+        let (health, _) = page(&node, &files, "/health").unwrap();
+        assert!(!health.contains("certificate"), "{name}: {health}");
+        let put = node.ask(&files, &["kv", "put", "--group", "orders", "k", "v"]);
+        assert_eq!(put.status.success(), open.contains(&"MemberList"), "{name}");
+    }
+}
+
+#[test]
+fn the_log_tells_who_has_deleted_a_group_and_nothing_of_its_data() {
+    let node = Secure::start();
+    let operator = node.operator();
+    node.done(&operator, &["group", "create", "7"]);
+    node.done(
+        &operator,
+        &["kv", "put", "--group", "7", "hidden-key", "hidden-value"],
+    );
+    node.done(&operator, &["kv", "get", "--group", "7", "hidden-key"]);
+    node.done(&operator, &["group", "delete", "7", "--confirm", "7"]);
+    let log = std::fs::read_to_string(node.authority.path("log")).unwrap();
+    for outcome in ["begun", "Ok"] {
+        let parts = [
+            "audit",
+            "Leave",
+            outcome,
+            "multiraft-operator",
+            "127.0.0.1:",
+            r#"{"groupId":7}"#,
+        ];
+        assert!(
+            log.lines()
+                .any(|line| parts.iter().all(|part| line.contains(part))),
+            "{log}"
+        );
+    }
+    assert!(!log.contains("hidden-") && !log.contains("PRIVATE KEY"));
+}
+
+#[test]
+fn a_tenants_certificate_outside_of_the_domains_opens_nothing() {
+    let node = Secure::start();
+    node.done(&node.operator(), &["group", "create", "bills"]);
+    let tenant = node
+        .authority
+        .sign_with("tenant", &["orders.example.com"], |params| {
+            params
+                .subject_alt_names
+                .push(rcgen::SanType::URI(TENANT_URI.try_into().unwrap()));
+        });
+    let refused = node.refused(&tenant, &["kv", "put", "--group", "bills", "k", "v"]);
+    assert!(refused.contains("--group-domain"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_connection_ends_with_its_certificate() {
+    let node = Secure::start();
+    node.operator();
+    // On a slow machine the certificate expires before the connection is made.
+    for seconds in [2, 8, 32] {
+        let end = SystemTime::now() + Duration::from_secs(seconds);
+        let files = node
+            .authority
+            .sign_with("reader", &[], |params| params.not_after = end.into());
+        let mut client = NodeClient::new(connect(&node, &files));
+        let Ok(mut events) = client.watch(WatchRequest::default()).await else {
+            continue;
+        };
+        let ended = tokio::time::timeout(PATIENCE, events.get_mut().message()).await;
+        ended.unwrap().unwrap_err();
+        assert!(SystemTime::now() >= end);
+        client.watch(WatchRequest::default()).await.unwrap_err();
+        return;
+    }
+    panic!("no connection");
 }

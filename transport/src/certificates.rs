@@ -153,7 +153,11 @@ pub struct Renewed<T> {
 struct State<T> {
     /// What was there at the last look, usable or not: each change is told once.
     seen: Result<Contents, String>,
+    /// Whether that is in use. If not it is tried at each look: a certificate may not be valid yet.
+    is_used: bool,
     current: T,
+    /// The own certificate in `current`.
+    shown: Vec<u8>,
 }
 
 impl<T: Clone> Renewed<T> {
@@ -169,8 +173,11 @@ impl<T: Clone> Renewed<T> {
         + 'static,
     ) -> Result<Arc<Self>, CertificateError> {
         let contents = files.read()?;
+        let parsed = files.parse(&contents)?;
         let state = State {
-            current: make(&files, files.parse(&contents)?)?,
+            shown: parsed.chain[0].to_vec(),
+            is_used: true,
+            current: make(&files, parsed)?,
             seen: Ok(contents),
         };
         Ok(Arc::new(Self {
@@ -185,28 +192,37 @@ impl<T: Clone> Renewed<T> {
         self.state.lock().current.clone()
     }
 
+    /// The own certificate that is in use now, as DER.
+    pub fn shown(&self) -> Vec<u8> {
+        self.state.lock().shown.clone()
+    }
+
     /// Looks at the files. Blocks for as long as their disk does.
     pub fn renew(&self) {
         let seen = self.files.read().map_err(|error| error.to_string());
         let mut state = self.state.lock();
-        if seen == state.seen {
+        let is_known = seen == state.seen;
+        if is_known && state.is_used {
             return;
         }
         let made = match &seen {
             Ok(contents) => {
                 let parsed = self.files.parse(contents);
-                let made = parsed.and_then(|parsed| (self.make)(&self.files, parsed));
+                let made = parsed.and_then(|parsed| {
+                    Ok((parsed.chain[0].to_vec(), (self.make)(&self.files, parsed)?))
+                });
                 made.map_err(|error| error.to_string())
             }
             Err(error) => Err(error.clone()),
         };
-        state.seen = seen;
+        (state.seen, state.is_used) = (seen, made.is_ok());
         let certificate = self.files.certificate.path.display();
         match made {
             Ok(made) => {
-                state.current = made;
+                (state.shown, state.current) = made;
                 tracing::info!(%certificate, "new certificates are in use");
             }
+            Err(_) if is_known => {}
             Err(error) => tracing::warn!(
                 %certificate,
                 %error,

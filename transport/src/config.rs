@@ -33,6 +33,8 @@ pub struct Config {
     /// Whether this node may listen where other machines reach it though it has no certificates; default no. Then all who
     /// reach it there are believed, or with a secret all who are on the way.
     pub is_exposed: bool,
+    /// Nodes with which there is no connection, whatever they show; default none.
+    pub refused_nodes: Vec<NodeId>,
     /// Where peers can reach this node, as it tells them when it introduces itself
     /// ([`crate::introduce`]). An empty host stands for the address that they see it come from.
     ///
@@ -179,6 +181,7 @@ impl Config {
             port: 0,
             authentication: Authentication::None,
             is_exposed: false,
+            refused_nodes: Vec::new(),
             advertise: None,
             client_address: None,
             queue_bytes: 64 << 20,

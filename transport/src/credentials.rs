@@ -160,6 +160,13 @@ fn ends(
     );
     let dialler = dialler.build();
     let dialler = dialler.map_err(|error| files.certificate.unusable(error))?;
+    // Else it would replace a good one, and cut the node off at its next connection.
+    let own = dialler.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+    own.map_err(|error| {
+        files
+            .certificate
+            .unusable(format!("the other nodes would refuse it: {error}"))
+    })?;
     let builder = builder.with_client_cert_verifier(dialler);
     let mut server = builder
         .with_single_cert(chain.clone(), key.clone_key())

@@ -75,6 +75,9 @@ pub enum Error {
         "expected node {expected} at the other end, found {found}: check the members' addresses"
     )]
     Node { expected: u32, found: u32 },
+    /// The configuration keeps this node out.
+    #[error("node {0} is among the refused nodes")]
+    Banned(u32),
     /// The peer refused us; its own log says why.
     #[error("the peer refused the handshake: {0}")]
     Refused(&'static str),

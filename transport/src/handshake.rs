@@ -322,6 +322,13 @@ fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
             ours: config.cluster_id,
         });
     }
+    if config
+        .refused_nodes
+        .iter()
+        .any(|node| node.get() == theirs.from)
+    {
+        return Err(Error::Banned(theirs.from));
+    }
     if theirs.to != config.node.get() {
         return Err(Error::Node {
             expected: theirs.to,

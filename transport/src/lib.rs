@@ -44,6 +44,7 @@ pub mod snapshot;
 pub mod snapshot_net;
 pub mod stream;
 pub mod tcp;
+pub mod throttle;
 
 pub use certificates::{CertificateFiles, PemFile};
 pub use config::{Config, SnapshotLimits};

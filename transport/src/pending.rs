@@ -5,7 +5,7 @@
 //! comes back waits behind them, and the groups without it.
 //!
 //! A peer says hello within a few round trips. So it loses its place only to a stranger of its own address, who opens as many
-//! connections in that time as there are places.
+//! connections in that time as there are places, or to one with as many addresses.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -114,7 +114,7 @@ impl Drop for Place {
 }
 
 /// Whoever has one address of IPv6 has all of its network.
-fn holder(address: IpAddr) -> IpAddr {
+pub fn holder(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let network = u128::from(address) >> 64 << 64;

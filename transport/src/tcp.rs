@@ -22,6 +22,7 @@ use crate::metrics::Metrics;
 use crate::pending::{Pending, Place};
 use crate::snapshot_net::Snapshots;
 use crate::stream::Stream;
+use crate::throttle::Throttle;
 
 /// The way to the other nodes, over TCP.
 pub struct TcpTransport {
@@ -92,6 +93,14 @@ impl TcpTransport {
     /// Where each connected peer serves clients, if it has said so ([`Config::client_address`]).
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
         self.shared.links.client_addresses()
+    }
+
+    /// The certificate that this node shows its peers, as DER.
+    pub fn certificate(&self) -> Option<Vec<u8>> {
+        match &self.shared.common.credentials {
+            Credentials::Certificates(certificates) => Some(certificates.shown()),
+            Credentials::None | Credentials::Secret(_) => None,
+        }
     }
 
     /// Its figures.
@@ -205,6 +214,7 @@ impl Shared {
 async fn accept_forever(shared: Arc<Shared>, listener: TcpListener) {
     let config = &shared.common.config;
     let pending = Pending::new(config.pending_handshakes);
+    let warnings = Arc::<Throttle>::default();
     let mut connections = tokio::task::JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -217,18 +227,17 @@ async fn accept_forever(shared: Arc<Shared>, listener: TcpListener) {
             }
         };
         let (shared, place) = (Arc::clone(&shared), pending.admit(from.ip()));
+        let warnings = Arc::clone(&warnings);
         connections.spawn(async move {
             let result = match shared.greet(stream, place).await {
                 Ok(accepted) => shared.on_accepted(accepted, from).await,
                 Err(error) => Err(error),
             };
-            match result {
-                Ok(()) => return,
-                // Whoever opens thousands of connections shall not fill the log as well.
-                Err(error @ Error::Displaced) => {
-                    tracing::debug!(%from, %error, "refused a connection");
-                }
-                Err(error) => tracing::warn!(%from, %error, "refused a connection"),
+            let Err(error) = result else {
+                return;
+            };
+            if let Some(refused) = warnings.pass() {
+                tracing::warn!(%from, %error, refused, "refused a connection");
             }
             shared.common.metrics.refused.inc();
         });

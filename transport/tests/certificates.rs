@@ -17,7 +17,7 @@ use multiraft_transport::handshake::connect_for_messages;
 use multiraft_transport::link::{Common, ObserverSlot};
 use multiraft_transport::metrics::Metrics;
 use multiraft_transport::{Authentication, CertificateFiles, Config, Error};
-use support::certificates::{Age, Authority, dial};
+use support::certificates::{Age, Authority, dial, show};
 use support::node::{End, arrived, end, local, wait_until};
 use support::raw::{Hello, MESSAGES};
 use support::{Seen, file, id};
@@ -176,9 +176,7 @@ async fn an_acceptor_needs_a_certificate_for_the_node_that_is_meant() {
     assert!(matches!(result, Err(Error::Tls(_))), "{result:?}");
 
     let expired = authority.sign("old", Some(&node_uri(1, id(2))), Age::Expired);
-    let expired = Authentication::Certificates(expired);
-    let expired = end(2, |config| config.authentication = expired).await;
-    let result = dialled(&authority, &local(expired.port())).await;
+    let result = dialled(&authority, &local(show(&expired).await)).await;
     assert!(matches!(result, Err(Error::Tls(_))), "{result:?}");
 
     // One in the clear does not answer at all; its own log says what to do.
@@ -298,6 +296,17 @@ fn a_node_does_not_begin_with_certificates_that_nobody_would_take() {
     open(good.clone()).unwrap();
     for (files, says) in [
         (authority.node(2), "multiraft://1/node/1"),
+        (
+            authority.sign("old", Some(&node_uri(1, id(1))), Age::Expired),
+            "expired",
+        ),
+        (
+            CertificateFiles {
+                authority: good.authority.clone(),
+                ..other.sign("foreign", Some(&node_uri(1, id(1))), Age::Valid)
+            },
+            "would refuse it",
+        ),
         (authority.sign("client", None, Age::Valid), "no node"),
         (
             CertificateFiles {
@@ -331,4 +340,16 @@ fn a_node_does_not_begin_with_certificates_that_nobody_would_take() {
         let error = open(files).unwrap_err().to_string();
         assert!(error.contains(says), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_node_is_kept_out_though_its_certificate_is_valid() {
+    let authority = Authority::new();
+    let two = end(2, |config| {
+        config.authentication = authority.authentication(2);
+        config.refused_nodes = vec![id(1)];
+    })
+    .await;
+    dialled(&authority, &local(two.port())).await.unwrap_err();
+    wait_until("refused", || two.transport.metrics().refused.get() == 1).await;
 }

@@ -75,7 +75,7 @@ async fn main() -> Result<(), Failure> {
     let cli = Cli::parse();
     match cli.part {
         Some(Part::Serve(args)) => {
-            start_logging(&args.logging)?;
+            start_logging(&args.logging, tracing::level_filters::LevelFilter::OFF)?;
             Ok(serve::run(*args).await?)
         }
         Some(Part::Watch(args)) => watching::run(args).await,

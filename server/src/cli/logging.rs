@@ -2,17 +2,19 @@
 
 use std::io::{self, IsTerminal};
 
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 
 use super::{Failure, LogFormat, LoggingArgs};
 
-/// Sends the process's log messages to standard error from now on. Call it once.
+/// Sends the process's log messages to standard error from now on. Call it once. The audit has a level of its own,
+/// unless the arguments name it.
 ///
 /// # Errors
 /// A level that does not exist.
-pub fn start_logging(args: &LoggingArgs) -> Result<(), Failure> {
+pub fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<(), Failure> {
     // The store's own log is for its developers; a level given for it comes later and wins.
-    let level = format!("fjall=warn,lsm_tree=warn,{}", args.log_level);
+    let level = format!("fjall=warn,lsm_tree=warn,audit={audit},{}", args.log_level);
     let filter = EnvFilter::try_new(level).map_err(|error| Failure::Usage {
         message: format!("--log-level {}: {error}", args.log_level),
     })?;

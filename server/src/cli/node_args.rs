@@ -23,7 +23,7 @@ pub const RAFT_PORT_OFFSET: u16 = 100;
     variable, configuration file, default.\n\n\
     Examples:\n  \
     multiraft serve --node 1\n  \
-    multiraft serve --node 2 --api-host 0.0.0.0 --raft-host 0.0.0.0 --insecure-peers\n  \
+    multiraft serve --node 2 --api-host 0.0.0.0 --insecure-clients\n  \
     multiraft serve --node 3 --config multiraft.json"
 )]
 pub struct ServeArgs {
@@ -35,8 +35,8 @@ pub struct ServeArgs {
     /// compactionRetainEntries and dataDir.
     #[arg(long, env = "MULTIRAFT_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// The address that the API listens on. The default lets only this machine in, because without --trusted-ca-file the API
-    /// asks nobody who they are. 0.0.0.0 stands for all addresses of this machine.
+    /// The address that the API listens on. The default lets only this machine in. Any other, such as 0.0.0.0 for all
+    /// addresses of this machine, needs --trusted-ca-file or --insecure-clients.
     #[arg(long, env = "MULTIRAFT_API_HOST", value_name = "HOST", default_value = HOST)]
     pub api_host: String,
     /// The port that the API listens on.
@@ -65,7 +65,7 @@ pub struct ServeArgs {
     /// The cluster's id. Nodes of different clusters refuse each other.
     #[arg(long, env = "MULTIRAFT_CLUSTER_ID", value_name = "ID", default_value_t = CLUSTER_ID)]
     pub cluster_id: u64,
-    /// Serve metrics over HTTP on this port. Without it there is no such page.
+    /// Serve metrics over HTTP on this port of --api-host, without certificates. The API's port has the same page.
     #[arg(long, env = "MULTIRAFT_METRICS_PORT", value_name = "PORT")]
     pub metrics_port: Option<u16>,
     /// The group of a key-value request that names none.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use multiraft_transport::{CertificateFiles, PemFile};
 
+use crate::access::{Role, Roles};
 use crate::config::{OPERATOR, PeerIdentity};
 
 /// The certificates of the API, by etcd's flags.
@@ -45,9 +46,49 @@ pub struct TlsArgs {
     #[arg(long, env = "MULTIRAFT_OPERATOR", value_name = "NAME", value_delimiter = ',',
         default_value = OPERATOR)]
     pub operator: Vec<String>,
+    /// The same for clients that may transfer leadership, drain the node, make snapshots and compact logs, and do what a
+    /// --reader may. They reach no keys.
+    #[arg(
+        long,
+        env = "MULTIRAFT_WRITER",
+        value_name = "NAME",
+        value_delimiter = ',',
+        requires = "trusted_ca_file"
+    )]
+    pub writer: Vec<String>,
+    /// The same for clients that may read status, events and metrics. They reach no keys.
+    #[arg(
+        long,
+        env = "MULTIRAFT_READER",
+        value_name = "NAME",
+        value_delimiter = ',',
+        requires = "trusted_ca_file"
+    )]
+    pub reader: Vec<String>,
+    /// Let other machines reach the API without certificates. Each client can then read, change and delete all groups: only
+    /// on a network that you trust.
+    #[arg(
+        long,
+        env = "MULTIRAFT_INSECURE_CLIENTS",
+        conflicts_with = "trusted_ca_file"
+    )]
+    pub insecure_clients: bool,
 }
 
 impl TlsArgs {
+    /// A name with several roles has the highest.
+    pub fn roles(&self) -> Roles {
+        let given = [
+            (&self.reader, Role::Read),
+            (&self.writer, Role::Write),
+            (&self.operator, Role::Operate),
+        ];
+        given
+            .into_iter()
+            .flat_map(|(names, role)| names.iter().map(move |name| (name.clone(), role)))
+            .collect()
+    }
+
     /// `None`: no certificates.
     pub fn files(&self) -> Option<CertificateFiles> {
         let authority = self.trusted_ca_file.clone();
@@ -93,11 +134,12 @@ pub struct PeerArgs {
         requires = "peer_cert_file"
     )]
     pub peer_trusted_ca_file: Option<PathBuf>,
-    /// Let other machines reach the Raft port without certificates. Whoever reaches it can read and change all data: only on a
-    /// network that you trust.
+    /// Let other machines reach the Raft port with a --cluster-secret-file alone. All data can be read and changed on the
+    /// way: only on a network that you trust.
     #[arg(
         long,
         env = "MULTIRAFT_INSECURE_PEERS",
+        requires = "cluster_secret_file",
         conflicts_with = "peer_cert_file"
     )]
     pub insecure_peers: bool,
@@ -110,6 +152,11 @@ pub struct PeerArgs {
         conflicts_with = "peer_cert_file"
     )]
     pub cluster_secret_file: Option<PathBuf>,
+    /// Have no connection with this node: one that is out of service, or whose key is lost, while its certificate is still
+    /// valid. Several may be given, separated by commas.
+    #[arg(long, env = "MULTIRAFT_REFUSE_NODE", value_name = "ID", value_delimiter = ',',
+        value_parser = clap::value_parser!(u32).range(1..))]
+    pub refuse_node: Vec<u32>,
 }
 
 impl PeerArgs {

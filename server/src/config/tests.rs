@@ -325,7 +325,9 @@ fn node_zero_is_refused() {
 #[test]
 fn flags_say_who_commands_a_node_and_how_much_a_client_may_ask_for() {
     let want = Config {
-        operators: vec!["ann".to_owned(), "ben".to_owned()],
+        roles: ["ann", "ben"]
+            .map(|name| (name.to_owned(), Role::Operate))
+            .into(),
         concurrent_streams: 100,
         ..Config::new(node(1))
     };

@@ -2,18 +2,20 @@
 //!
 //! A client that asks for all it has and reads nothing holds each answer here, as a whole. In an etcd that hurts its tenant
 //! alone, here everybody. So all large answers together have a bound, and beyond it a client is told to come again.
+//! No single group gets all of it.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
+use multiraft_engine::types::GroupId;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::backend::BackendError;
+use crate::shares::{Share, Shares};
 
 /// Smaller answers are not counted.
 const SMALL_BYTES: usize = 64 << 10;
@@ -21,47 +23,32 @@ const SMALL_BYTES: usize = 64 << 10;
 const MOST_BYTES: usize = 512 << 20;
 
 /// See the module's documentation.
-#[derive(Debug, Default, Clone)]
-pub struct Answers(Arc<AtomicUsize>);
-
-/// An answer that is counted until this is dropped.
-#[derive(Debug)]
-struct Counted {
-    bytes: usize,
-    all: Answers,
-}
+#[derive(Debug, Clone)]
+pub struct Answers(Arc<Shares<GroupId>>);
 
 /// Goes with an answer as long as it is here: in its extensions, then beside its body.
 #[derive(Debug, Clone)]
-pub struct Held(#[expect(dead_code, reason = "it lives")] Arc<Counted>);
+pub struct Held(#[expect(dead_code, reason = "it lives")] Arc<Share<GroupId>>);
 
-impl Answers {
-    /// Counts an answer of this size. One alone may have any.
-    pub fn hold(&self, bytes: usize) -> Result<Option<Held>, BackendError> {
-        if bytes < SMALL_BYTES {
-            return Ok(None);
-        }
-        let with = |held: usize| {
-            let sum = held + bytes;
-            (sum <= MOST_BYTES || held == 0).then_some(sum)
-        };
-        let held = self
-            .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, with);
-        held.map_err(|_| BackendError::Busy)?;
-        let all = self.clone();
-        Ok(Some(Held(Arc::new(Counted { bytes, all }))))
-    }
-
-    /// Whether there is room for any more: else nothing large need be read.
-    pub fn have_room(&self) -> bool {
-        self.0.load(Ordering::Relaxed) < MOST_BYTES
+impl Default for Answers {
+    fn default() -> Self {
+        Self(Shares::new(MOST_BYTES))
     }
 }
 
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.all.0.fetch_sub(self.bytes, Ordering::Relaxed);
+impl Answers {
+    /// Counts an answer of this size. One alone may have any.
+    pub fn hold(&self, group: GroupId, bytes: usize) -> Result<Option<Held>, BackendError> {
+        if bytes < SMALL_BYTES {
+            return Ok(None);
+        }
+        let share = self.0.take(group, bytes.min(self.0.most()));
+        Ok(Some(Held(Arc::new(share.ok_or(BackendError::Busy)?))))
+    }
+
+    /// Whether there is room for any more of this group: else nothing large need be read.
+    pub fn have_room(&self, group: GroupId) -> bool {
+        self.hold(group, SMALL_BYTES).is_ok()
     }
 }
 
@@ -126,35 +113,41 @@ mod tests {
 
     use super::*;
 
+    const GROUP: GroupId = GroupId(1);
+
     #[test]
     fn large_answers_have_a_bound_together() {
         let answers = Answers::default();
-        let first = answers.hold(2 * MOST_BYTES).unwrap();
+        let first = answers.hold(GROUP, 2 * MOST_BYTES).unwrap();
         assert!(
-            first.is_some() && !answers.have_room(),
+            first.is_some() && !answers.have_room(GROUP),
             "one alone may have any size"
         );
-        assert_eq!(answers.hold(SMALL_BYTES).unwrap_err(), BackendError::Busy);
-        assert!(answers.hold(SMALL_BYTES - 1).unwrap().is_none());
+        assert_eq!(
+            answers.hold(GROUP, SMALL_BYTES).unwrap_err(),
+            BackendError::Busy
+        );
+        assert!(answers.hold(GROUP, SMALL_BYTES - 1).unwrap().is_none());
+        assert!(answers.hold(GroupId(2), 1 << 20).unwrap().is_some());
         drop(first);
-        let half = || answers.hold(MOST_BYTES / 2);
+        let half = || answers.hold(GROUP, answers.0.most() / 2);
         let held = [half().unwrap(), half().unwrap()];
         half().unwrap_err();
         drop(held);
-        assert!(answers.have_room());
+        assert!(answers.have_room(GROUP));
     }
 
     #[tokio::test]
     async fn an_answer_is_counted_as_long_as_its_bytes_are_somewhere() {
         let answers = Answers::default();
-        let held = answers.hold(MOST_BYTES).unwrap().unwrap();
+        let held = answers.hold(GROUP, MOST_BYTES).unwrap().unwrap();
         let body = Body::new("answer".to_owned());
         let mut body = Box::pin(HeldBody::new(body, held));
         let frame = poll_fn(|cx| hyper::body::Body::poll_frame(body.as_mut(), cx)).await;
         let bytes = frame.unwrap().unwrap().into_data().unwrap();
         drop(body);
-        assert!(!answers.have_room() && bytes == "answer");
+        assert!(!answers.have_room(GROUP) && bytes == "answer");
         drop(bytes);
-        assert!(answers.have_room());
+        assert!(answers.have_room(GROUP));
     }
 }

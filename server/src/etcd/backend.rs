@@ -82,8 +82,8 @@ pub trait Backend: Send + Sync + 'static {
     /// How a request names its group.
     fn routes(&self) -> &Routes;
 
-    /// The common names of those who may command the node; `None`: clients are not asked for certificates.
-    fn operators(&self) -> Option<&[String]>;
+    /// Who may do what with the node; `None`: clients are not asked for certificates.
+    fn roles(&self) -> Option<&crate::access::Roles>;
 }
 
 /// Why the node did not do what the service asked.

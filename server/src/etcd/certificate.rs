@@ -1,10 +1,20 @@
 //! Who a client is by its certificate, where the API asks for one.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use tonic::{Extensions, Status};
 use x509_parser::error::X509Error;
 use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate};
+
+/// A certificate with this URI among its names is for one group. A node that finds no group in its host names refuses it.
+pub const TENANT_URI: &str = "multiraft://tenant";
+
+/// When a certificate (DER) expires, in seconds since 1970.
+pub fn expiry(certificate: &[u8]) -> Option<i64> {
+    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
+    Some(certificate.validity().not_after.timestamp())
+}
 
 /// The names in a client's certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -13,16 +23,28 @@ pub struct ClientNames {
     pub common: Option<String>,
     /// The host names.
     pub hosts: Vec<String>,
+    /// Whether [`TENANT_URI`] is among them.
+    pub is_tenant: bool,
 }
 
 /// The certificate of a connection, read once: each of its requests has it in its extensions.
 #[derive(Debug, Clone)]
-pub struct ClientCertificate(Arc<Result<ClientNames, X509Error>>);
+pub struct ClientCertificate(Arc<Result<ClientNames, X509Error>>, Option<i64>);
 
 impl ClientCertificate {
     /// From its bytes, as DER.
     pub fn read(certificate: &[u8]) -> Self {
-        Self(Arc::new(ClientNames::read(certificate)))
+        Self(
+            Arc::new(ClientNames::read(certificate)),
+            expiry(certificate),
+        )
+    }
+
+    /// How long it is valid from now on; its last second counts. One that cannot be read has its requests refused.
+    pub fn valid_for(&self) -> Duration {
+        let end = self.1.map_or(u64::MAX, |last| last.unsigned_abs() + 1);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        Duration::from_secs(end).saturating_sub(now)
     }
 }
 
@@ -32,7 +54,7 @@ impl ClientNames {
     /// A certificate whose names cannot be read is refused. It may be for one group, and without that name it would open
     /// all of them.
     pub fn of(extensions: &Extensions) -> Result<Option<&Self>, Status> {
-        let Some(ClientCertificate(names)) = extensions.get() else {
+        let Some(ClientCertificate(names, _)) = extensions.get() else {
             return Ok(None);
         };
         let names = names.as_ref().as_ref().map_err(|error| {
@@ -51,10 +73,11 @@ impl ClientNames {
         let alternatives = alternatives
             .iter()
             .flat_map(|names| &names.value.general_names);
-        let mut hosts = Vec::new();
+        let (mut hosts, mut is_tenant) = (Vec::new(), false);
         for name in alternatives {
             match name {
                 GeneralName::DNSName(name) => hosts.push((*name).to_owned()),
+                GeneralName::URI(TENANT_URI) => is_tenant = true,
                 GeneralName::Invalid(..) => return Err(X509Error::InvalidExtensions),
                 _ => {}
             }
@@ -62,6 +85,7 @@ impl ClientNames {
         Ok(Self {
             common: common.map(str::to_owned),
             hosts,
+            is_tenant,
         })
     }
 }

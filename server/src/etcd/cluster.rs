@@ -104,19 +104,6 @@ impl<B: Backend> ClusterService<B> {
         Ok(membership.ok_or(BackendError::UnknownGroup(group))?)
     }
 
-    /// Which group a request means that says where a member is. Nodes connect to where it says: that is for those who may
-    /// command them, beside the root of the group.
-    async fn placing<T: Sync>(&self, request: &Request<T>) -> Result<GroupId, Status> {
-        let operator = self.gate.check_operator(request.extensions());
-        operator.map_err(|status| {
-            let reason = status.message();
-            Status::permission_denied(format!(
-                "{reason}; only operators place members: ask one for `multiraft group add`"
-            ))
-        })?;
-        self.gate.admit(request, Need::Root).await
-    }
-
     /// Refuses an address that another member than this one has.
     fn check_free(
         &self,
@@ -172,7 +159,10 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Reply<MemberAddResponse>, Status> {
-        let (asked, group) = (self.asked(&request)?, self.placing(&request).await?);
+        let (asked, group) = (
+            self.asked(&request)?,
+            self.gate.admit(&request, Need::Root).await?,
+        );
         let request = request.into_inner();
         let address = peer_address(&request.peer_ur_ls)?;
         self.check_free(group, &address, None)?;
@@ -209,7 +199,10 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Reply<MemberUpdateResponse>, Status> {
-        let (asked, group) = (self.asked(&request)?, self.placing(&request).await?);
+        let (asked, group) = (
+            self.asked(&request)?,
+            self.gate.admit(&request, Need::Root).await?,
+        );
         let request = request.into_inner();
         let member = self.member(group, request.id)?;
         let address = peer_address(&request.peer_ur_ls)?;

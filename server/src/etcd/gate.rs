@@ -21,6 +21,7 @@ use super::outage::Lookout;
 use super::route::Named;
 use super::status::{failed, refused};
 use super::turns::Turns;
+use crate::access::Role;
 
 /// Threads that may wait for the disk for one group at a time. There are some hundred for all.
 const MOST_ASKING: usize = 4;
@@ -86,6 +87,23 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
+        if let Some(role @ (Role::Read | Role::Write)) = self.role(extensions)?
+            && self.certified(extensions)?.is_none()
+        {
+            return Err(Status::permission_denied(format!(
+                "the certificate of a {} opens the node's own services, and no group",
+                role.flag()
+            )));
+        }
+        self.meant_by(metadata, extensions)
+    }
+
+    /// The same for the health of a group, which every role may ask for.
+    pub fn meant_by(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<GroupId, Status> {
         let routes = self.backend.routes();
         let named = routes.named(metadata, extensions)?;
         let named = named.map(|named| self.find(named)).transpose()?;
@@ -102,33 +120,36 @@ impl<B: Backend> Gate<B> {
     /// The names in a client's certificate; `None`: this node asks for none.
     fn client<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a ClientNames>, Status> {
         let names = ClientNames::of(extensions)?;
-        if names.is_none() && self.backend.operators().is_some() {
+        if names.is_none() && self.backend.roles().is_some() {
             return Err(Status::permission_denied("the client has no certificate"));
         }
         Ok(names)
     }
 
-    /// Whether who sends a request may command the node and all its groups: whoever has come here where clients need no
-    /// certificate, else those with the common name of an operator.
-    pub fn check_operator(&self, extensions: &Extensions) -> Result<(), Status> {
+    /// Whether a client has this role on the node. Where clients need no certificate, each has all roles.
+    pub fn check_role(&self, extensions: &Extensions, needed: Role) -> Result<(), Status> {
         if let Some(group) = self.certified(extensions)? {
             return Err(Status::permission_denied(format!(
                 "the client's certificate is for group {group} alone"
             )));
         }
-        let common = self
+        if self.role(extensions)? < Some(needed) {
+            return Err(Status::permission_denied(format!(
+                "the name in the client's certificate lacks the role for this: `serve {}` gives it",
+                needed.flag()
+            )));
+        }
+        Ok(())
+    }
+
+    fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
+        let Some(roles) = self.backend.roles() else {
+            return Ok(Some(Role::Operate));
+        };
+        let name = self
             .client(extensions)?
             .and_then(|names| names.common.as_ref());
-        let name = common.cloned().unwrap_or_default();
-        match self.backend.operators() {
-            Some(operators) if !operators.contains(&name) => {
-                Err(Status::permission_denied(format!(
-                    "the client's certificate is for {name:?}, who is no operator of this node: `serve --operator` names \
-                     them"
-                )))
-            }
-            Some(_) | None => Ok(()),
-        }
+        Ok(name.and_then(|name| roles.get(name).copied()))
     }
 
     /// The one group that a client's certificate is for, if it names one.
@@ -143,6 +164,9 @@ impl<B: Backend> Gate<B> {
             }
         }
         match groups.len() {
+            0 if names.is_tenant => Err(Status::permission_denied(
+                "the client's certificate is for one group, but none of its names is below a --group-domain of this node",
+            )),
             0 | 1 => Ok(groups.pop_first()),
             _ => Err(Status::permission_denied(
                 "the client's certificate names several groups: it can be for one",

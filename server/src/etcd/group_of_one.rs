@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bytes::Bytes;
 use multiraft_engine::block::{Entry, EntryKind};
@@ -15,8 +14,6 @@ use multiraft_kv::{ApplyOutcome, KvConfig, KvMachine};
 use multiraft_proto::etcdserverpb::kv_server::KvServer;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::TcpListener;
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::TcpListenerStream;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
@@ -25,9 +22,9 @@ use tonic::transport::{Channel, Endpoint};
 use super::kv::KvService;
 use super::route::Routes;
 use super::{Backend, BackendError, HeaderInfo};
-use crate::clients::Places;
+use crate::access::Roles;
+use crate::clients::Port;
 use crate::front::{self, Front};
-use crate::socket::Socket;
 
 pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
 
@@ -194,7 +191,7 @@ impl Backend for GroupOfOne {
         &self.routes
     }
 
-    fn operators(&self) -> Option<&[String]> {
+    fn roles(&self) -> Option<&Roles> {
         None
     }
 }
@@ -215,12 +212,12 @@ pub async fn serve(services: tonic::service::Routes) -> String {
 
 /// Serves what comes to this port.
 pub fn serve_front(listener: TcpListener, front: Front<KvServer<KvService<GroupOfOne>>>) {
-    let places = Arc::new(Places::of_process());
-    let connections = TcpListenerStream::new(listener).then(move |stream| {
-        let places = Arc::clone(&places);
-        async move { Ok(Socket::new(stream?, places.take().await, Duration::MAX)) }
-    });
-    tokio::spawn(front::serve(connections, front, 1000, pending()));
+    tokio::spawn(front::serve(
+        Port::new(listener, None, 1000),
+        front,
+        1000,
+        pending(),
+    ));
 }
 
 /// Serves a service, and connects: as `host`, or by address.

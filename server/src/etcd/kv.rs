@@ -60,7 +60,7 @@ impl<B: Backend> KvService<B> {
         let answers = self.gate.answers();
         let mut response = if let Some(Ok(response)) = now {
             response
-        } else if is_range && !answers.have_room() {
+        } else if is_range && !answers.have_room(group) {
             return Err(BackendError::Busy.into());
         } else {
             let request = request.clone();
@@ -69,7 +69,7 @@ impl<B: Backend> KvService<B> {
             });
             read.await?
         };
-        let held = answers.hold(response.encoded_len())?;
+        let held = answers.hold(group, response.encoded_len())?;
         self.gate.sign(&mut response.header);
         Ok((response, held))
     }
@@ -125,6 +125,15 @@ async fn here_or_newest<T, F: Future<Output = Result<T, Status>>>(
     }
 }
 
+/// A reply that counts against its group until the client has it.
+fn counted<T>(response: T, held: Option<Held>) -> Reply<T> {
+    let mut reply = Reply::new(response);
+    if let Some(held) = held {
+        reply.extensions_mut().insert(held);
+    }
+    reply
+}
+
 fn is_future(status: &Status) -> bool {
     status.code() == Code::OutOfRange && status.message() == Refusal::FutureRevision.to_string()
 }
@@ -137,11 +146,7 @@ impl<B: Backend> Kv for KvService<B> {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Reply<RangeResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let (response, held) = self.read(group, from, request.into_inner()).await?;
-        let mut reply = Reply::new(response);
-        if let Some(held) = held {
-            reply.extensions_mut().insert(held);
-        }
-        Ok(reply)
+        Ok(counted(response, held))
     }
 
     async fn range_stream(
@@ -188,7 +193,8 @@ impl<B: Backend> Kv for KvService<B> {
         if let Some(needs) = Consultation::of(&request)
             && let Some(response) = self.consult(group, &from, needs, &request).await?
         {
-            return Ok(Reply::new(response));
+            let held = self.gate.answers().hold(group, response.encoded_len())?;
+            return Ok(counted(response, held));
         }
         Ok(Reply::new(
             self.gate

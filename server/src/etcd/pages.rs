@@ -1,4 +1,4 @@
-//! The pages that etcd's tools look for beside its gRPC services: `/version`, `/health`, `/livez`,
+//! The pages that etcd's tools look for beside its gRPC services: `/version`, `/health`, `/livez` (also as `/healthz`),
 //! `/readyz`, `/metrics`.
 
 use std::sync::Arc;
@@ -9,32 +9,31 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use multiraft_engine::types::GroupId;
-use prometheus_client::registry::Registry;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::ETCD_VERSION;
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
-use crate::metrics_http;
+use crate::access::Role;
+use crate::metrics_http::Metrics;
 
 /// The pages, for a node behind this gate.
-pub fn router<B: Backend>(gate: Gate<B>, registry: Arc<Registry>) -> Router {
-    let operators = gate.clone();
-    let metrics = get(move |request: Request| {
-        let page = match operators.check_operator(request.extensions()) {
-            Ok(()) => metrics_http::page(&registry),
-            Err(_) => StatusCode::FORBIDDEN.into_response(), // it tells of all groups
-        };
-        std::future::ready(page)
-    });
+pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
+    let page = async move |State(gate): State<Gate<B>>, request: Request| {
+        if gate.check_role(request.extensions(), Role::Read).is_err() {
+            return StatusCode::FORBIDDEN.into_response(); // it tells of all groups
+        }
+        metrics.page().await
+    };
     Router::new()
         .route("/version", get(version))
         .route("/health", get(health::<B>))
         .route("/livez", get(livez::<B>))
         .route("/readyz", get(readyz::<B>))
+        .route("/healthz", get(livez::<B>))
+        .route("/metrics", get(page))
         .with_state(gate)
-        .route("/metrics", metrics)
 }
 
 async fn version() -> Response {
@@ -106,7 +105,7 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
 /// The group that the host name leads to.
 fn group_of<B: Backend>(gate: &Gate<B>, request: Request) -> Result<GroupId, Status> {
     let (request, _) = request.into_parts();
-    gate.group_of(&MetadataMap::new(), &request.extensions)
+    gate.meant_by(&MetadataMap::new(), &request.extensions)
 }
 
 fn told(asked: Result<(), Status>) -> Response {

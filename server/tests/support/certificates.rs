@@ -34,9 +34,20 @@ impl Authority {
 
     /// A certificate for these hosts, and its key.
     pub fn sign(&self, name: &str, hosts: &[&str]) -> (PathBuf, PathBuf) {
+        self.sign_with(name, hosts, |_| {})
+    }
+
+    /// The same, changed before it is signed.
+    pub fn sign_with(
+        &self,
+        name: &str,
+        hosts: &[&str],
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> (PathBuf, PathBuf) {
         let hosts: Vec<String> = hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
+        change(&mut params);
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let files = (

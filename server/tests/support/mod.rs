@@ -147,6 +147,29 @@ impl Process {
         self.signal("-STOP");
     }
 
+    /// The most memory that it has had since its start.
+    pub fn peak_mib(&self) -> u64 {
+        let id = self.child.as_ref().unwrap().0.id();
+        let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
+        let mut words = status
+            .split_whitespace()
+            .skip_while(|word| *word != "VmHWM:");
+        words.nth(1).unwrap().parse::<u64>().unwrap() >> 10
+    }
+
+    /// Starts it anew, and lets it open only so many files.
+    pub fn restart_with_files(&mut self, files: u32) {
+        self.kill();
+        let (node, mut shell) = (self.command(), Command::new("sh"));
+        shell
+            .arg("-c")
+            .arg(format!("ulimit -n {files} && exec \"$@\""))
+            .arg("sh");
+        shell.arg(node.get_program()).args(node.get_args());
+        let log = std::fs::File::create(self.data_dir.with_extension("log")).unwrap();
+        self.child = Some(Running::spawn(shell.stderr(log)));
+    }
+
     fn signal(&self, signal: &str) {
         let id = self.child.as_ref().unwrap().0.id().to_string();
         let sent = Command::new("kill").args([signal, &id]).status();

@@ -7,12 +7,12 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_transport::credentials::node_uri;
 use multiraft_transport::{Authentication, CertificateFiles};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::id;
 
@@ -111,4 +111,23 @@ pub async fn dial(
     TlsConnector::from(Arc::new(config))
         .connect(HOST.try_into().unwrap(), stream)
         .await
+}
+
+/// Shows a certificate with which no node would start, to one dialler. Returns the port.
+pub async fn show(files: &CertificateFiles) -> u16 {
+    let chain = vec![CertificateDer::from_pem_file(&files.certificate.path).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(&files.key.path).unwrap();
+    let config = ServerConfig::builder_with_provider(multiraft_transport::certificates::provider());
+    let config = config.with_safe_default_protocol_versions().unwrap();
+    let config = config
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        let (stream, _) = listener.accept().await.unwrap();
+        drop(TlsAcceptor::from(Arc::new(config)).accept(stream).await);
+    });
+    port
 }

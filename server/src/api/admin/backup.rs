@@ -133,6 +133,7 @@ impl AdminService {
             ));
         };
         let (group, membership) = convert::group(Some(config))?;
+        tracing::info!(target: "audit", call = "Import", group = group.0);
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         let (done, backup) = oneshot::channel();
         let view = Upload {

@@ -1,0 +1,215 @@
+//! What requests take of the node's memory before they are whole.
+//!
+//! A message is gathered before any service sees it. Else unbounded: 1. a client opens thousands of calls; 2. it sends
+//! 4 MiB less one byte on each; 3. the node runs out of memory, with all its groups.
+//!
+//! A call of one message is whole only with its end. A decoded message can be fifty times as large as its bytes, and
+//! must not wait for a client.
+
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Request;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::time::{Sleep, sleep};
+use tonic::Status;
+
+use crate::etcd::BackendError;
+use crate::shares::{Share, Shares};
+
+/// Bytes of all unfinished requests together.
+pub(crate) const MOST_BYTES: usize = 256 << 20;
+/// Smaller messages are not counted: an open call takes as much in any case.
+const SMALL_BYTES: usize = 16 << 10;
+/// How long one message may take from its first byte to its last.
+const MESSAGE_TIME: Duration = Duration::from_secs(60);
+/// A flag and a length stand before each message of gRPC.
+pub(crate) const PREFIX_BYTES: usize = 5;
+/// The calls in which a client sends more than one message.
+const STREAMS: [&str; 5] = [
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/multiraft.admin.v1.Admin/Import",
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
+
+/// The body of a request. While it waits for its client, its largest message counts against that client's address.
+pub(crate) struct Upload {
+    body: Incoming,
+    is_stream: bool,
+    /// The last bytes of a call's one message, until the client ends the call.
+    held: Option<Frame<Bytes>>,
+    framing: Framing,
+    budget: Arc<Shares<IpAddr>>,
+    from: IpAddr,
+    counted: Option<(usize, Share<IpAddr>)>,
+    /// When the unfinished message has to be whole.
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+/// Where the messages of a call begin and end.
+#[derive(Debug, Default)]
+struct Framing {
+    prefix: [u8; PREFIX_BYTES],
+    /// Bytes of the unfinished message, its prefix included.
+    received: usize,
+    /// The most that was received of one message. The decoder keeps room for it as long as the call lives.
+    largest: usize,
+}
+
+impl Framing {
+    /// Returns whether a message has ended in these bytes.
+    fn feed(&mut self, mut bytes: &[u8]) -> bool {
+        let mut has_ended = false;
+        while !bytes.is_empty() {
+            let (part, rest) = bytes.split_at(self.missing().min(bytes.len()));
+            if self.received < PREFIX_BYTES {
+                self.prefix[self.received..][..part.len()].copy_from_slice(part);
+            }
+            bytes = rest;
+            self.received += part.len();
+            self.largest = self.largest.max(self.received);
+            if self.missing() == 0 {
+                (self.received, has_ended) = (0, true);
+            }
+        }
+        has_ended
+    }
+
+    /// Bytes up to the end of the prefix, or behind it up to the end of the message.
+    fn missing(&self) -> usize {
+        let [_, length @ ..] = self.prefix;
+        match self.received.checked_sub(PREFIX_BYTES) {
+            Some(of_message) => u32::from_be_bytes(length) as usize - of_message,
+            None => PREFIX_BYTES - self.received,
+        }
+    }
+}
+
+impl Upload {
+    /// The request with a body that is counted.
+    pub fn of(
+        request: Request<Incoming>,
+        budget: Arc<Shares<IpAddr>>,
+        from: IpAddr,
+    ) -> Request<Self> {
+        let is_stream = STREAMS.contains(&request.uri().path());
+        request.map(|body| Self {
+            body,
+            is_stream,
+            held: None,
+            framing: Framing::default(),
+            budget,
+            from,
+            counted: None,
+            deadline: None,
+        })
+    }
+
+    /// Ready when the call may wait no longer for its client.
+    fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+        let bytes = self.framing.largest;
+        if bytes
+            > self
+                .counted
+                .as_ref()
+                .map_or(SMALL_BYTES, |counted| counted.0)
+        {
+            self.counted = None;
+            let Some(share) = self.budget.take(self.from, bytes) else {
+                return Poll::Ready(BackendError::Busy.into());
+            };
+            self.counted = Some((bytes, share));
+        }
+        if self.framing.received == 0 && self.held.is_none() {
+            return Poll::Pending;
+        }
+        let deadline = self
+            .deadline
+            .get_or_insert_with(|| Box::pin(sleep(MESSAGE_TIME)));
+        let late =
+            |()| Status::deadline_exceeded("multiraft: the request did not arrive within a minute");
+        deadline.as_mut().poll(cx).map(late)
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            let frame = match Pin::new(&mut self.body).poll_frame(cx) {
+                Poll::Pending => return self.poll_refusal(cx).map(|refusal| Some(Err(refusal))),
+                Poll::Ready(None) => return Poll::Ready(self.held.take().map(Ok)),
+                Poll::Ready(Some(frame)) => {
+                    frame.map_err(|error| Status::from_error(error.into()))?
+                }
+            };
+            let Some(data) = frame.data_ref().filter(|data| !data.is_empty()) else {
+                continue;
+            };
+            if self.held.is_some() {
+                let surplus = Status::invalid_argument("multiraft: this call takes one message");
+                return Poll::Ready(Some(Err(surplus)));
+            }
+            if self.framing.feed(data) {
+                if !self.is_stream {
+                    self.held = Some(frame);
+                    continue;
+                }
+                self.deadline = None;
+            }
+            return Poll::Ready(Some(Ok(frame)));
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.held.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_streams_of_the_api_are_known() {
+        for service in multiraft_proto::descriptor_pool().services() {
+            for method in service.methods() {
+                let path = format!("/{}/{}", service.full_name(), method.name());
+                assert_eq!(
+                    STREAMS.contains(&path.as_str()),
+                    method.is_client_streaming(),
+                    "{path}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn messages_are_found_however_their_bytes_are_cut() {
+        let bytes = b"\0\0\0\0\x04four\0\0\0\0\0\0\0\0\0\x09ni";
+        for size in 1..=bytes.len() {
+            let mut framing = Framing::default();
+            let ends = bytes.chunks(size).filter(|part| framing.feed(part)).count();
+            assert!((1..=2).contains(&ends));
+            assert_eq!(
+                (framing.largest, framing.received, framing.missing()),
+                (9, 7, 7)
+            );
+        }
+    }
+}
