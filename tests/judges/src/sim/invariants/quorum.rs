@@ -16,8 +16,8 @@ pub(super) struct InForce {
     previous: Option<Membership>,
     /// The quorum is gone: who decides alone, until none of the others that were lost is a member.
     recovering: Option<(NodeId, BTreeSet<NodeId>)>,
-    /// New members that the operators have left out of this recovery, because the heir did not know them yet.
-    left_out: BTreeSet<NodeId>,
+    /// The survivors that the operators have named last. A member that the heir did not know yet is not among them.
+    named: Option<BTreeSet<NodeId>>,
 }
 
 impl InForce {
@@ -27,7 +27,7 @@ impl InForce {
             latest: membership,
             previous: None,
             recovering: None,
-            left_out: BTreeSet::new(),
+            named: None,
         }
     }
 
@@ -36,16 +36,12 @@ impl InForce {
         let all = self.latest.members.keys().copied();
         let lost = all.filter(|id| !survivors.contains(id)).collect();
         self.recovering = Some((heir, lost));
-        self.left_out.clear();
+        self.named = None;
     }
 
     /// The operators name these survivors: the heir does not count on other members.
     pub fn on_survivors_named(&mut self, survivors: &BTreeSet<NodeId>) {
-        let others: Vec<_> = self
-            .present()
-            .filter(|id| !survivors.contains(id))
-            .collect();
-        self.left_out.extend(others);
+        self.named = Some(survivors.clone());
     }
 
     /// Whether the group needs somebody who is lost. One that has no vote may stay a member where the recovery was cut
@@ -110,7 +106,7 @@ impl InForce {
             let needs_lost = |half: &BTreeSet<NodeId>| {
                 let left = half
                     .difference(lost)
-                    .filter(|id| !self.left_out.contains(id))
+                    .filter(|id| self.named.as_ref().is_none_or(|named| named.contains(id)))
                     .count();
                 !half.is_empty() && 2 * left <= half.len()
             };

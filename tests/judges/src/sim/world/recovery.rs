@@ -114,7 +114,9 @@ impl World {
                 let present = self.invariants.present(group);
                 let present = present.filter(|id| known.contains_key(id));
                 let survivors = recovery.survivors.iter().copied().chain(present).collect();
-                self.invariants.on_survivors_named(group, &survivors);
+                if status.leader.is_none() {
+                    self.invariants.on_survivors_named(group, &survivors); // else the heir refuses
+                }
                 let reply = self.replies.wait();
                 let input = ShardInput::Recover(group, survivors, status.seen, reply);
                 self.nodes[at].push(group, input);
