@@ -197,6 +197,8 @@ impl Group {
     pub(super) fn on_rest(&mut self, from: NodeId, commit: Index, ticks: u32) {
         // Else: 1. the leader's node dies; 2. the evidence overtakes its last message; 3. no more evidence comes.
         let is_doubted = self.leader != Some(from) || self.leader_lost;
+        // Newer entries have overtaken it. One may have removed this replica, which no leader would wake again.
+        let is_stale = commit < self.log.last();
         self.rest = 0;
         if !self.follow(from) {
             return;
@@ -208,7 +210,7 @@ impl Group {
         } else if commit > end {
             let last = self.log.commit();
             self.accept_up_to(from, last);
-        } else if is_doubted {
+        } else if is_doubted || is_stale {
             self.send(from, Message::AmIMember);
         } else {
             self.rest = ticks.max(self.limits.rest_ticks).min(MOST_TICKS);

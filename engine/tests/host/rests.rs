@@ -107,3 +107,20 @@ fn appends_stand_in_for_two_heartbeats_in_a_row() {
     });
     assert_eq!(beats, [false, false, true, false, false, true]);
 }
+
+/// One of them may have removed the follower, and no leader would wake it again (seed 10002230).
+#[test]
+fn a_rest_that_entries_have_overtaken_is_refused() {
+    let mut nodes = resting_pair(2);
+    nodes[0].inbox.push(ShardInput::Propose(GROUP, COMMAND, 0));
+    talk(&mut nodes);
+    nodes[0].inbox.push(ShardInput::Tick);
+    nodes[0].settle();
+    assert!(rests(&mut nodes[0]));
+    let late = std::mem::take(&mut nodes[0].outbox);
+    nodes[0].inbox.push(ShardInput::Propose(GROUP, COMMAND, 1));
+    talk(&mut nodes);
+    nodes[1].inbox.push(ShardInput::Messages(late));
+    nodes[1].settle();
+    assert!(!rests(&mut nodes[1]));
+}
