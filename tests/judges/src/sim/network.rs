@@ -125,6 +125,16 @@ impl Network {
         open.map(from_bytes).collect()
     }
 
+    /// All links work, and all delayed frames arrive in the next tick: later they would be a fault in a cluster that
+    /// counts as healthy.
+    pub fn heal(&mut self) {
+        self.cut.clear();
+        let frames = std::mem::take(&mut self.frames).into_iter();
+        self.frames = frames
+            .map(|((_, sent), frame)| ((0, sent), frame))
+            .collect();
+    }
+
     /// All between two nodes is lost.
     pub fn reset(&mut self, one: NodeId, other: NodeId) {
         let ends = [(one, other), (other, one)];

@@ -48,7 +48,7 @@ impl World {
     pub(super) fn heal(&mut self) {
         self.note(None, Kind::Fault, || "everything heals".to_owned());
         self.faults = FaultSet::of(&[]);
-        self.network.cut.clear();
+        self.network.heal();
         self.end_requests();
         for at in 0..self.nodes.len() {
             if self.nodes[at].process.as_ref().is_some_and(|p| p.is_fenced) {
