@@ -7,9 +7,9 @@
 //!     spare-0.seg          written zeros or a dead segment, for later use
 //! ```
 
-use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use multiraft_engine::types::NodeId;
@@ -83,10 +83,7 @@ pub(crate) enum Drawn {
 /// Creates the directory if need be, takes the lock, and checks or creates the identity. Returns
 /// the lock and the incarnation; one that was drawn before is [renewed](renew) if the log turns out to be empty.
 pub(crate) fn open(dir: &Path, identity: Identity) -> Result<(DirectoryLock, u64, Drawn), Error> {
-    create_dir(dir).map_err(|source| Error::CannotCreate {
-        dir: dir.to_owned(),
-        source,
-    })?;
+    create_private_dir(dir)?;
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     let path = dir.join(LOCK);
@@ -110,6 +107,28 @@ pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64)
         node: node_of(&found, dir)?,
     };
     Ok((lock, identity, found.incarnation))
+}
+
+/// Creates a directory with mode 0700, durably, or gives that mode to an existing one: a copy or a restore often loses it.
+/// A directory that belongs to another user, or is shared like `/tmp`, keeps its mode, and a warning says so.
+///
+/// # Errors
+/// [`Error::CannotCreate`].
+pub fn create_private_dir(dir: &Path) -> Result<(), Error> {
+    let found = create_dir(dir).and_then(|()| dir.metadata());
+    let found = found.map_err(|source| Error::CannotCreate {
+        dir: dir.to_owned(),
+        source,
+    })?;
+    let mode = found.permissions().mode();
+    let private = mode & !0o077;
+    let is_shared = mode & libc::S_ISVTX != 0;
+    if mode != private
+        && (is_shared || std::fs::set_permissions(dir, Permissions::from_mode(private)).is_err())
+    {
+        tracing::warn!(dir = %dir.display(), "other users have access to the directory: use one with mode 0700");
+    }
+    Ok(())
 }
 
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
@@ -204,7 +223,7 @@ fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
 /// all of it. Else: 1. somebody deletes the segments and leaves IDENTITY; 2. the node starts with an empty log under
 /// the incarnation that its peers know; 3. it votes a second time in a term, and they count that vote.
 pub(crate) fn renew(dir: &Path, identity: Identity) -> Result<u64, Error> {
-    let file = IdentityFile::new(identity, rand::random());
+    let file = IdentityFile::new(identity, rand::random_range(1..=u64::MAX));
     let text = serde_json::to_vec_pretty(&file).expect("numbers have a text form");
     replace(dir, &text).map_err(Error::io("writing IDENTITY"))?;
     Ok(file.incarnation)

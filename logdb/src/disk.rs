@@ -162,7 +162,8 @@ impl Disk for FsDisk {
         let path = self.dir.join(name);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
-        let file = options.mode(0o600).open(&path)?;
+        options.mode(0o600).custom_flags(libc::O_NOFOLLOW);
+        let file = options.open(&path)?;
         if let Err(error) = Self::write_zeros(&file, bytes) {
             std::fs::remove_file(&path)?;
             return Err(error);

@@ -21,6 +21,10 @@
 //! - Bodies come first: a block's offset is known while the batch still grows.
 //! - Batches begin on a page: no write ever touches a page that holds promised bytes, so a torn
 //!   write cannot damage them. The page cache writes whole pages anyway: the padding is free.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::Bytes;
 use crc32fast::Hasher;
@@ -129,12 +133,14 @@ impl Header {
     }
 }
 
+#[expect(clippy::indexing_slicing, reason = "the caller has a whole header")]
 fn header_crc(header: &[u8], generation: Generation) -> u32 {
     let mut hasher = generation.hasher();
     hasher.update(&header[8..HEADER_BYTES]);
     hasher.finalize()
 }
 
+#[expect(clippy::indexing_slicing, reason = "the caller has a whole header")]
 fn batch_crc(header: &[u8], items: &[u8], generation: Generation) -> u32 {
     let mut hasher = generation.hasher();
     hasher.update(&header[12..HEADER_BYTES]);
@@ -143,6 +149,11 @@ fn batch_crc(header: &[u8], items: &[u8], generation: Generation) -> u32 {
 }
 
 /// Finishes a batch: `buffer` holds room for the header and the bodies, and gets the rest.
+#[expect(
+    clippy::indexing_slicing,
+    clippy::expect_used,
+    reason = "it encodes this node's own data"
+)]
 pub(crate) fn seal(buffer: &mut PageBuffer, items: &[u8], header: &Header, generation: Generation) {
     assert!(
         (buffer.len() + items.len()) as u64 == header.unpadded_bytes(),
@@ -184,6 +195,7 @@ pub(crate) struct BlockItem {
 
 impl BlockItem {
     /// Of a block that is stored as it is.
+    #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
     pub(crate) fn of(block: &Block) -> Self {
         let bytes = u32::try_from(block.bytes().len()).expect("a block is at most 64 MiB");
         Self {
@@ -327,6 +339,7 @@ fn put_u64(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
+#[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_u32(
         out,
@@ -352,16 +365,16 @@ impl Fields<'_> {
     }
 
     fn u8(&mut self) -> Option<u8> {
-        self.take(1).map(|b| b[0])
+        self.take(1)?.first().copied()
     }
 
     pub(crate) fn u32(&mut self) -> Option<u32> {
-        let bytes = self.take(4)?.try_into().expect("four bytes");
+        let bytes = self.take(4)?.try_into().ok()?;
         Some(u32::from_le_bytes(bytes))
     }
 
     pub(crate) fn u64(&mut self) -> Option<u64> {
-        let bytes = self.take(8)?.try_into().expect("eight bytes");
+        let bytes = self.take(8)?.try_into().ok()?;
         Some(u64::from_le_bytes(bytes))
     }
 
@@ -463,9 +476,11 @@ impl Batch {
         let Some(content) = whole.and_then(|n| bytes.get(..n)) else {
             return Err(Damage::new("batch longer than its segment"));
         };
-        let items = &content[HEADER_BYTES + header.bodies_bytes as usize..];
+        let items = content.get(HEADER_BYTES + header.bodies_bytes as usize..);
+        let items = items.ok_or(Damage::new("items malformed"))?;
         let records = decode_records(items, &header);
-        if Fields(&content[8..]).u32() != Some(batch_crc(content, items, generation)) {
+        let crc = content.get(8..).and_then(|rest| Fields(rest).u32());
+        if crc != Some(batch_crc(content, items, generation)) {
             return Err(Damage {
                 groups: groups_of(records.unwrap_or_default().iter()),
                 ..Damage::new("batch checksum mismatch")
@@ -505,7 +520,7 @@ pub(crate) fn decode_records(items: &[u8], header: &Header) -> Option<Vec<Record
         let (group, item) = Item::decode(&mut fields)?;
         let mut offset = 0;
         if let Some(block) = item.block() {
-            offset = body_end.checked_add(u32::try_from(HEADER_BYTES).expect("64"))?;
+            offset = body_end.checked_add(u32::try_from(HEADER_BYTES).ok()?)?;
             body_end = body_end.checked_add(block.bytes)?;
             if body_end > header.bodies_bytes {
                 return None;

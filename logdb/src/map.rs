@@ -6,9 +6,12 @@
 //! A page that the device cannot read would end the process as well, when it is touched. So before a chunk is
 //! touched for the first time the kernel is asked to read all of it, and says so if it cannot (`MADV_POPULATE_READ`,
 //! Linux 5.14; where it does not know that, there are no maps). What remains: a chunk that was read, was dropped from
-//! the page cache for want of memory, and cannot be read a second time.
+//! the page cache for want of memory, and cannot be read a second time; or a file that another process truncates.
+//! Then [`fault`] names the segment and aborts.
 
 #![allow(unsafe_code)]
+
+mod fault;
 
 use std::fs::File;
 use std::io;
@@ -27,6 +30,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub struct Map(Arc<Inner>);
 
 struct Inner {
+    /// Dropped before the memory, whose addresses another map may get.
+    _registration: fault::Registration,
     memory: Mmap,
     /// What keeps others from writing to the file.
     guard: Option<Arc<dyn Send + Sync>>,
@@ -65,6 +70,7 @@ impl Map {
         let words = chunks.div_ceil(64);
         let read = (0..words).map(|_| AtomicU64::new(0)).collect();
         Ok(Some(Self(Arc::new(Inner {
+            _registration: fault::Registration::new(&memory, file),
             memory,
             guard: None,
             read,

@@ -17,6 +17,10 @@
 //!
 //! What entries say is checked when they are read, against the checksum that their item tells (`index::Position`);
 //! after a crash also in the background (`scrub`).
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use std::sync::Arc;
 
@@ -103,6 +107,7 @@ impl Outline {
         self.oldest
     }
 
+    #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
     fn encode(&self, generation: Generation, file_bytes: u64, ending: Ending) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + self.told.len());
         out.extend_from_slice(&MAGIC.to_le_bytes());

@@ -1,12 +1,19 @@
 //! Blocks as they are stored: as their leader encoded them, or compressed. The item tells both lengths; a block that
 //! does not become shorter is stored as it is. The checksum is that of the block itself, so what is read is checked
 //! after it was decompressed.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::Bytes;
-use multiraft_engine::block::{Block, BlockError};
+use multiraft_engine::block::{Block, BlockError, MAX_BLOCK_BYTES};
 use multiraft_engine::traits::GroupWrite;
 
 use crate::format::BlockItem;
+
+/// LZ4 cannot expand a byte to more than this many.
+const MAX_RATIO: usize = 255;
 
 /// How the blocks of entries are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -25,6 +32,7 @@ pub(crate) struct Packed {
 }
 
 impl Packed {
+    #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
     pub(crate) fn new(block: &Block, compression: Compression) -> Self {
         let mut packed = Self {
             item: BlockItem::of(block),
@@ -52,10 +60,14 @@ pub(crate) fn pack(writes: &[GroupWrite], compression: Compression) -> Vec<Packe
     }
 }
 
-/// The block that was stored as these bytes, checked.
+/// The block that was stored as these bytes, checked. The declared length is checked before it is allocated, and
+/// decompression stops at it.
 pub(crate) fn unpack(stored: Bytes, block_bytes: u32) -> Result<Block, BlockError> {
     if stored.len() == block_bytes as usize {
         return Block::decode(stored);
+    }
+    if block_bytes as usize > MAX_BLOCK_BYTES.min(stored.len().saturating_mul(MAX_RATIO)) {
+        return Err(BlockError::Malformed);
     }
     let block = lz4_flex::block::decompress(&stored, block_bytes as usize);
     Block::decode(block.map_err(|_| BlockError::Malformed)?.into())

@@ -47,7 +47,7 @@ use prometheus_client::registry::Registry;
 pub use format::SNAPSHOT_FORMAT_VERSION;
 pub use inspect::{SnapshotReport, inspect_snapshots};
 
-use crate::directory::create_dir;
+use crate::directory::create_private_dir;
 use crate::disk::{Access, Disk, FsDisk};
 use crate::error::Error;
 use files::Files;
@@ -122,10 +122,7 @@ impl SnapshotDir {
     /// # Errors
     /// As [`SnapshotDir::open`], and [`Error::CannotCreate`].
     pub fn open_dir(dir: &Path, incarnation: u64) -> Result<Arc<Self>, Error> {
-        create_dir(dir).map_err(|source| Error::CannotCreate {
-            dir: dir.to_owned(),
-            source,
-        })?;
+        create_private_dir(dir)?;
         Self::open(Arc::new(FsDisk::new(dir, Access::ReadWrite)), incarnation)
     }
 

@@ -17,6 +17,10 @@
 //!   while writing; who opens it goes on from the trailer's sum over the trailer's own bytes, and
 //!   needs to read nothing else. The sum in the trailer must not directly follow what it sums: the
 //!   CRC-32 of any bytes with their own CRC-32 behind them is one and the same number.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::Buf;
 use crc32fast::Hasher;
@@ -68,7 +72,7 @@ impl Header {
         if MAX_MEMBERSHIP_BYTES < membership.len() {
             return None;
         }
-        let length = u32::try_from(membership.len()).expect("checked: at most 1 MiB");
+        let length = u32::try_from(membership.len()).ok()?;
         let mut out = Vec::with_capacity(HEADER_BYTES + membership.len());
         out.extend_from_slice(&MAGIC.to_le_bytes());
         out.extend_from_slice(&SNAPSHOT_FORMAT_VERSION.to_le_bytes());
@@ -194,6 +198,11 @@ impl Seed {
     }
 
     /// Writes a chunk's head before its content: `chunk` has room for it in front.
+    #[expect(
+        clippy::indexing_slicing,
+        clippy::expect_used,
+        reason = "it encodes this node's own data"
+    )]
     pub(crate) fn seal(self, number: u64, kind: Kind, chunk: &mut [u8]) {
         let (head, content) = chunk.split_at_mut(CHUNK_HEAD_BYTES);
         assert!(kind.allows(content.len()), "the limits of a chunk");
@@ -250,6 +259,7 @@ pub(crate) struct Trailer {
 
 impl Trailer {
     /// The trailer's bytes.
+    #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
     pub(crate) fn encode(self, seed: Seed) -> [u8; TRAILER_BYTES] {
         let mut out = [0; TRAILER_BYTES];
         let content = &mut out[CHUNK_HEAD_BYTES..];
@@ -267,7 +277,10 @@ impl Trailer {
         file_bytes: u64,
     ) -> Result<Self, Flaw> {
         let (head, content) = trailer.split_at(CHUNK_HEAD_BYTES);
-        let head = ChunkHead::decode(head.try_into().expect("nine bytes"))?;
+        let head = ChunkHead::decode(
+            head.try_into()
+                .map_err(|_| Flaw::Damaged("it has no end"))?,
+        )?;
         if head.kind != Kind::End {
             return Err(Flaw::Damaged("it has no end"));
         }

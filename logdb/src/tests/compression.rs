@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use multiraft_engine::block::BlockError;
 use multiraft_engine::traits::{GroupWrite, Log, LogError};
 use multiraft_engine::types::{GroupId, Index};
 
 use super::{INCARNATION, batch, block, drain, entries, options, payloads};
+use crate::pack::{Packed, unpack};
 use crate::sim::SimDisk;
 use crate::{Compression, LogDb, Options, Writer};
 
@@ -98,5 +100,24 @@ fn a_compressed_block_that_rots_is_damaged() {
         assert!(matches!(read, Err(LogError::Damaged { .. })), "{at}");
         disk.flip("0000000000000001.seg", at);
         has_all(&log, 1, 1);
+    }
+}
+
+#[test]
+fn a_compression_bomb_is_refused_and_the_best_honest_ratio_is_read() {
+    let zeros = block(1, 1, &[&vec![0; 4 << 20]]);
+    let Packed { item, bytes } = Packed::new(&zeros, Compression::Lz4);
+    assert!(item.block_bytes / item.bytes > 250);
+    assert!(unpack(bytes.clone(), item.block_bytes) == Ok(zeros));
+    // The output exceeds the first two lengths; the input cannot yield the others.
+    for declared in [
+        100,
+        item.block_bytes - 1,
+        256 * item.bytes,
+        64 << 20,
+        u32::MAX,
+    ] {
+        let refused = unpack(bytes.clone(), declared).err();
+        assert_eq!(refused, Some(BlockError::Malformed), "{declared}");
     }
 }

@@ -8,7 +8,7 @@ use multiraft_engine::traits::{Log, LogError, LogObserver};
 use multiraft_engine::types::{GroupId, Index, NodeId};
 
 use super::{batch, block, entries, options, payloads};
-use crate::{Error, Identity, LogDb, Options, StoppedLog, inspect, verify};
+use crate::{Access, Disk, Error, FsDisk, Identity, LogDb, Options, StoppedLog, inspect, verify};
 
 struct Durable(mpsc::Sender<u64>);
 
@@ -237,4 +237,36 @@ fn options_out_of_range_are_named() {
         ));
     }
     options().validate().unwrap();
+}
+
+#[test]
+fn a_directory_that_was_moved_to_another_disk_opens_and_is_private_again() {
+    let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let log = LogDb::open(at(&old)).unwrap();
+    log.append_durable(&[entries(3, vec![block(1, 1, &[b"kept"])])])
+        .unwrap();
+    log.close();
+    let mode = |path: &std::path::Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    let target = at(&new).dir;
+    std::fs::create_dir(&target).unwrap();
+    std::fs::set_permissions(&target, PermissionsExt::from_mode(0o755)).unwrap();
+    for file in at(&old).dir.read_dir().unwrap().map(Result::unwrap) {
+        assert_eq!(mode(&file.path()), 0o600, "{file:?}");
+        std::fs::copy(file.path(), target.join(file.file_name())).unwrap();
+    }
+    let moved = LogDb::open(at(&new)).unwrap();
+    assert_eq!(moved.incarnation(), log.incarnation());
+    assert_eq!(payloads(&moved, 3, 1, 1).unwrap(), [b"kept".to_vec()]);
+    assert_eq!(mode(&target), 0o700);
+}
+
+#[test]
+fn no_file_is_created_through_a_symbolic_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let victim = dir.path().join("victim");
+    std::fs::write(&victim, "kept").unwrap();
+    std::os::unix::fs::symlink(&victim, dir.path().join("link")).unwrap();
+    let disk = FsDisk::new(dir.path(), Access::ReadWrite);
+    assert!(disk.create("link", 4096).is_err() && disk.create_growing("link").is_err());
+    assert_eq!(std::fs::read(victim).unwrap(), b"kept");
 }

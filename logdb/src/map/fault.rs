@@ -1,0 +1,94 @@
+//! A fault in a mapped segment (SIGBUS) names the file on standard error and aborts the process.
+//!
+//! The process cannot go on, because the bytes are borrowed and have no way to return an error. A SIGBUS at any other
+//! address goes to the handler that was installed before the first map.
+
+use std::collections::BTreeMap;
+use std::ffi::{c_int, c_void};
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::{io, mem, ptr};
+
+/// The handler must not block on the registry, so it tries the lock this often.
+const LOCK_ATTEMPTS: usize = 100_000;
+
+/// For the first address of each map: its end, and the line that a fault in it prints.
+type Registry = BTreeMap<usize, (usize, String)>;
+
+/// The lock of the standard library is a bare futex, which allocates nothing.
+static MAPS: Mutex<Registry> = Mutex::new(BTreeMap::new());
+static PREVIOUS: OnceLock<libc::sigaction> = OnceLock::new();
+
+/// Keeps a map in the registry until it is dropped.
+pub(super) struct Registration(usize);
+
+impl Registration {
+    pub(super) fn new(memory: &[u8], file: &File) -> Self {
+        PREVIOUS.get_or_init(install);
+        // The file may have been opened as a spare; the kernel knows its present name.
+        let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let report = format!(
+            "fatal: SIGBUS in log segment {}: the file was truncated, or the device cannot read it. \
+             Check the disk, then run `multiraft log verify`.\n",
+            path.unwrap_or_else(|_| "of unknown name".into()).display()
+        );
+        let start = memory.as_ptr().addr();
+        registry().insert(start, (start + memory.len(), report));
+        Self(start)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        registry().remove(&self.0);
+    }
+}
+
+fn registry() -> MutexGuard<'static, Registry> {
+    MAPS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Installs the handler and returns the previous one.
+fn install() -> libc::sigaction {
+    // SAFETY: a `sigaction` of zeros is valid: the default action with an empty mask. Both pointers are to live
+    // values, and the handler has the signature that `SA_SIGINFO` asks for.
+    unsafe {
+        let [mut action, mut previous]: [libc::sigaction; 2] = mem::zeroed();
+        action.sa_sigaction = on_fault as *const () as libc::sighandler_t;
+        action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
+        if libc::sigaction(libc::SIGBUS, &raw const action, &raw mut previous) != 0 {
+            let error = io::Error::last_os_error();
+            tracing::warn!(%error, "a fault in a mapped segment will not name its file");
+        }
+        previous
+    }
+}
+
+extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
+    // SAFETY: the kernel passes a valid `info`, which has an address if its code is positive. The pointers given to
+    // `write` and `sigaction` are to live values. All calls are async-signal-safe: nothing allocates or waits for a lock.
+    unsafe {
+        let address = ((*info).si_code > 0).then(|| (*info).si_addr().addr());
+        let try_lock = |_| {
+            MAPS.try_lock()
+                .inspect_err(|_| std::thread::yield_now())
+                .ok()
+        };
+        if let Some(address) = address
+            && let Some(maps) = (0..LOCK_ATTEMPTS).find_map(try_lock)
+            && let Some((_, (end, report))) = maps.range(..=address).next_back()
+            && address < *end
+        {
+            libc::write(libc::STDERR_FILENO, report.as_ptr().cast(), report.len());
+            libc::abort();
+        }
+        if let Some(previous) = PREVIOUS.get() {
+            libc::sigaction(signal, previous, ptr::null_mut());
+        }
+        // A faulting instruction runs again by itself; a signal from another process has to be repeated.
+        if address.is_none() {
+            libc::raise(signal);
+        }
+    }
+}
