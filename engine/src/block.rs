@@ -9,6 +9,10 @@
 //!   of 4..   whole                                               each: u32 length, u8 kind, payload
 //! ```
 //! Little endian. All entries of a block have one term and rising, gapless indexes.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -91,6 +95,11 @@ impl Block {
         Self::encode_with_flags(first, term, entries, 0)
     }
 
+    #[expect(
+        clippy::indexing_slicing,
+        clippy::expect_used,
+        reason = "it encodes this node's own data"
+    )]
     fn encode_with_flags(
         first: Index,
         term: Term,
@@ -141,7 +150,7 @@ impl Block {
             return Err(BlockError::Short);
         }
         let bytes = bytes.slice(..length);
-        if u32_at(&bytes, 0) != crc32fast::hash(&bytes[4..]) {
+        if u32_at(&bytes, 0) != crc32fast::hash(bytes.get(4..).ok_or(BlockError::Short)?) {
             return Err(BlockError::Checksum);
         }
         let first = Index(u64_at(&bytes, 8));
@@ -159,7 +168,8 @@ impl Block {
             let header = bytes
                 .get(at..at + ENTRY_HEADER_BYTES)
                 .ok_or(BlockError::Malformed)?;
-            let kind = EntryKind::from_u8(header[4]).ok_or(BlockError::Malformed)?;
+            let kind = header.last().copied().and_then(EntryKind::from_u8);
+            let kind = kind.ok_or(BlockError::Malformed)?;
             flag |= conf_change_flag(std::iter::once(kind));
             at += ENTRY_HEADER_BYTES + u32_at(header, 0) as usize;
         }
@@ -231,6 +241,11 @@ impl Block {
     }
 
     /// The entries in index order; payloads share the block's bytes.
+    #[expect(
+        clippy::indexing_slicing,
+        clippy::expect_used,
+        reason = "`decode` has checked each entry"
+    )]
     pub fn entries(&self) -> impl Iterator<Item = Entry> + '_ {
         let mut at = HEADER_BYTES;
         (0..u64::from(self.count)).map(move |i| {
@@ -287,11 +302,21 @@ fn conf_change_flag(mut kinds: impl Iterator<Item = EntryKind>) -> u32 {
 }
 
 #[inline]
+#[expect(
+    clippy::indexing_slicing,
+    clippy::expect_used,
+    reason = "the caller has a whole header"
+)]
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
 #[inline]
+#[expect(
+    clippy::indexing_slicing,
+    clippy::expect_used,
+    reason = "the caller has a whole header"
+)]
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }

@@ -1,4 +1,4 @@
-//! Bytes of proposals that clients of this node wait for, counted against one limit.
+//! Bytes counted against one limit: proposals that clients wait for, or frames that are arriving.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

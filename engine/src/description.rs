@@ -1,4 +1,8 @@
 //! What a node's log keeps of a group besides its entries and its hard state.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -14,7 +14,7 @@
 pub mod apply;
 pub mod backoff;
 pub mod block;
-mod budget;
+pub mod budget;
 pub mod config;
 pub mod description;
 pub mod error;

@@ -287,6 +287,11 @@ pub trait TransportObserver: Send + Sync + 'static {
     /// A snapshot on its way to a peer; in order for each.
     fn on_snapshot_sending(&self, snapshot: Travelling, sending: SnapshotSending);
 
+    /// Whether a snapshot of `group` from this node may be stored; asked before its first byte is written. May block.
+    fn admits_snapshot(&self, _group: GroupId, _from: NodeId) -> bool {
+        true
+    }
+
     /// A snapshot has arrived: its file is whole and durable in our store. The message is that of
     /// its leader, as checked as any other.
     fn on_snapshot_received(&self, envelope: Envelope);

@@ -5,8 +5,9 @@
 //! files ─ open ─▶ in use ─ every two seconds: have they changed? ─▶ they can be used: in use from the next handshake on
 //!                                                                ─▶ they cannot: logged, the old ones stay in use
 //! ```
-//! Invariants: a handshake waits for no file; connections that are up stay, whatever the files say.
+//! A handshake waits for no file. The owner of a connection verifies it again after a renewal ([`Renewed::subscribe`]).
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -14,10 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
+};
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use webpki::{BorrowedCertRevocationList, CertRevocationList};
 
 /// How often the files are read.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
@@ -59,6 +66,34 @@ impl PemFile {
         }
     }
 
+    /// Its revocation lists: several as PEM, or one as DER.
+    fn revocation_lists(
+        &self,
+        bytes: &[u8],
+    ) -> Result<Vec<CertificateRevocationListDer<'static>>, CertificateError> {
+        let lists: Result<Vec<_>, _> =
+            CertificateRevocationListDer::pem_slice_iter(bytes).collect();
+        let mut lists = lists.map_err(|error| self.unusable(error))?;
+        if lists.is_empty() {
+            lists.push(bytes.to_vec().into());
+        }
+        let mut issuers = BTreeSet::new();
+        for list in &lists {
+            let list = BorrowedCertRevocationList::from_der(list).map_err(|error| {
+                self.unusable(format!(
+                    "expected a revocation list of version 2, as PEM or DER: {error}"
+                ))
+            })?;
+            // The verifier would read the first list only.
+            if !issuers.insert(CertRevocationList::from(list).issuer().to_vec()) {
+                return Err(
+                    self.unusable("two revocation lists have the same issuer: keep the newer one")
+                );
+            }
+        }
+        Ok(lists)
+    }
+
     /// All its certificates; there must be one.
     fn certificates(&self, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
@@ -78,6 +113,8 @@ pub struct CertificateFiles {
     pub key: PemFile,
     /// The authorities of the other ends, who must have a certificate then.
     pub authority: Option<PemFile>,
+    /// Certificate revocation lists of those authorities, at most one of each. A list still counts after its next update is due.
+    pub crl: Option<PemFile>,
 }
 
 /// What the files say.
@@ -86,6 +123,7 @@ struct Contents {
     certificate: Vec<u8>,
     key: Vec<u8>,
     authority: Option<Vec<u8>>,
+    crl: Option<Vec<u8>>,
 }
 
 /// The same, understood.
@@ -96,6 +134,8 @@ pub struct Certificates {
     pub key: PrivateKeyDer<'static>,
     /// The authorities of the other ends.
     pub authorities: Option<Arc<RootCertStore>>,
+    /// Verifies the other ends against the authorities and their revocation lists.
+    pub verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl CertificateFiles {
@@ -110,7 +150,16 @@ impl CertificateFiles {
             certificate: file("the certificate", certificate.into()),
             key: file("the key of the certificate", key.into()),
             authority: Some(file("the authority's certificate", authority.into())),
+            crl: None,
         }
+    }
+
+    /// The same with a file of certificate revocation lists.
+    #[must_use]
+    pub fn with_crl(self, path: impl Into<PathBuf>) -> Self {
+        let (name, path) = ("the revocation list", path.into());
+        let crl = Some(PemFile { name, path });
+        Self { crl, ..self }
     }
 
     fn read(&self) -> Result<Contents, CertificateError> {
@@ -118,24 +167,38 @@ impl CertificateFiles {
             certificate: self.certificate.read()?,
             key: self.key.read()?,
             authority: self.authority.as_ref().map(PemFile::read).transpose()?,
+            crl: self.crl.as_ref().map(PemFile::read).transpose()?,
         })
     }
 
     fn parse(&self, contents: &Contents) -> Result<Certificates, CertificateError> {
         let key = PrivateKeyDer::from_pem_slice(&contents.key);
-        let mut authorities = None;
+        let mut lists = Vec::new();
+        if let (Some(file), Some(bytes)) = (&self.crl, &contents.crl) {
+            if self.authority.is_none() {
+                return Err(file.unusable("a revocation list needs its authority's certificate"));
+            }
+            lists = file.revocation_lists(bytes)?;
+        }
+        let (mut authorities, mut verifier) = (None, None);
         if let (Some(file), Some(pem)) = (&self.authority, &contents.authority) {
             let mut roots = RootCertStore::empty();
             let (usable, _) = roots.add_parsable_certificates(file.certificates(pem)?);
             if usable == 0 {
                 return Err(file.unusable("there is no authority's certificate in it"));
             }
-            authorities = Some(Arc::new(roots));
+            let roots = Arc::clone(authorities.insert(Arc::new(roots)));
+            let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
+            // An authority without a list has revoked nothing.
+            let builder = builder.with_crls(lists).allow_unknown_revocation_status();
+            let suspect = self.crl.as_ref().unwrap_or(file);
+            verifier = Some(builder.build().map_err(|error| suspect.unusable(error))?);
         }
         Ok(Certificates {
             chain: self.certificate.certificates(&contents.certificate)?,
             key: key.map_err(|error| self.key.unusable(error))?,
             authorities,
+            verifier,
         })
     }
 }
@@ -148,6 +211,7 @@ pub struct Renewed<T> {
     files: CertificateFiles,
     make: Box<Make<T>>,
     state: Mutex<State<T>>,
+    renewals: watch::Sender<()>,
 }
 
 struct State<T> {
@@ -184,12 +248,18 @@ impl<T: Clone> Renewed<T> {
             files,
             make: Box::new(make),
             state: Mutex::new(state),
+            renewals: watch::Sender::new(()),
         }))
     }
 
     /// What is in use now.
     pub fn current(&self) -> T {
         self.state.lock().current.clone()
+    }
+
+    /// Changes each time that [`Self::current`] does.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.renewals.subscribe()
     }
 
     /// The own certificate that is in use now, as DER.
@@ -220,6 +290,7 @@ impl<T: Clone> Renewed<T> {
         match made {
             Ok(made) => {
                 (state.shown, state.current) = made;
+                self.renewals.send_replace(());
                 tracing::info!(%certificate, "new certificates are in use");
             }
             Err(_) if is_known => {}

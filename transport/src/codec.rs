@@ -2,6 +2,10 @@
 //!
 //! Sender and receiver are not written: they are the ends of the connection. Blocks are written
 //! elsewhere in the frame, here only their count and lengths.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use multiraft_engine::block::Block;
@@ -58,6 +62,8 @@ const KNOWS_NO_ROOM: u16 = 2;
 const KNOWS_REST: u16 = 4;
 /// From this minor version on the preferred leader of a group asks for its place.
 const KNOWS_WANT_LEADERSHIP: u16 = 5;
+/// From this minor version on a joiner is told that it needs an invitation. The request of an older one times out.
+const KNOWS_NOT_INVITED: u16 = 6;
 /// Blocks from this size on stay a slice of their frame, which has seldom more than four times as much.
 const SLICED_BYTES: usize = 256 << 10;
 
@@ -78,6 +84,7 @@ pub fn is_known(message: &Message, minor: u16) -> bool {
         Message::AppendEntriesResponse(AppendResponse::NoRoom { .. }) => KNOWS_NO_ROOM,
         Message::Rest { .. } => KNOWS_REST,
         Message::WantLeadership => KNOWS_WANT_LEADERSHIP,
+        Message::JoinRefused(JoinRefusal::NotInvited) => KNOWS_NOT_INVITED,
         _ => 0,
     };
     minor >= since
@@ -423,6 +430,7 @@ fn put_refusal(meta: &mut BytesMut, reason: JoinRefusal) {
         JoinRefusal::OtherRole => 2,
         JoinRefusal::AddressTaken => 3,
         JoinRefusal::LastVoter => 4,
+        JoinRefusal::NotInvited => 5,
     });
 }
 
@@ -432,6 +440,7 @@ fn refusal(meta: &mut Bytes) -> Result<JoinRefusal, Error> {
         2 => Ok(JoinRefusal::OtherRole),
         3 => Ok(JoinRefusal::AddressTaken),
         4 => Ok(JoinRefusal::LastVoter),
+        5 => Ok(JoinRefusal::NotInvited),
         _ => Err(Error::Malformed("an unknown reason")),
     }
 }
@@ -465,6 +474,7 @@ fn take_bytes(meta: &mut Bytes) -> Result<Bytes, Error> {
     Ok(meta.split_to(length))
 }
 
+#[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 fn length(length: usize) -> u32 {
     u32::try_from(length).expect("blocks, payloads and frames are far below 4 GiB")
 }

@@ -22,7 +22,7 @@ pub struct Config {
     pub cluster_id: u64,
     /// This node.
     pub node: NodeId,
-    /// Drawn when the node's data directory was made; peers are told it.
+    /// Drawn when the node's data directory was made; peers are told it. Never 0.
     pub incarnation: u64,
     /// Where to listen: host name or address.
     pub host: String,
@@ -33,7 +33,8 @@ pub struct Config {
     /// Whether this node may listen where other machines reach it though it has no certificates; default no. Then all who
     /// reach it there are believed, or with a secret all who are on the way.
     pub is_exposed: bool,
-    /// Nodes with which there is no connection, whatever they show; default none.
+    /// Nodes with which there is no connection, whatever they show; default none. [`crate::TcpTransport::set_refused_nodes`]
+    /// replaces them.
     pub refused_nodes: Vec<NodeId>,
     /// Where peers can reach this node, as it tells them when it introduces itself
     /// ([`crate::introduce`]). An empty host stands for the address that they see it come from.
@@ -52,6 +53,9 @@ pub struct Config {
     /// A frame is closed at this many bytes; one larger message still goes in a frame of its own, up to
     /// the limits in [`crate::frame`].
     pub frame_bytes: usize,
+    /// Bytes of unfinished frames of all connections together; default 256 MiB. A connection that needs more is closed.
+    /// The first 256 KiB of each frame are free, so that heartbeats and votes always pass.
+    pub receive_bytes: usize,
     /// How long a peer may take to say who it is, and to be reached.
     pub handshake_timeout: Duration,
     /// A connection without other traffic carries an empty frame this often.
@@ -74,6 +78,8 @@ pub struct Config {
     /// Peers that are known only from their introductions; default 1,024. More are refused, until one
     /// of them is told with `set_peer`, or cannot be reached.
     pub introduced_peers: usize,
+    /// Connected peers that no group names; default 256. More are refused.
+    pub unnamed_peers: usize,
     /// How snapshots travel.
     pub snapshots: SnapshotLimits,
 }
@@ -91,7 +97,8 @@ pub struct SnapshotLimits {
     /// Transfers that may wait for one peer; default 1,024. One more is postponed at once.
     pub queued_sends: usize,
     /// Partial files here at once; default 16. Further senders are told to come again, unless there
-    /// is a file whose sender has gone: that is deleted in favour of the new one.
+    /// is a file whose sender has gone: that is deleted in favour of the new one. One peer is served on half as many
+    /// connections, at least two.
     pub parallel_receives: usize,
     /// A partial file that did not grow for so long is deleted; default 2 minutes, and not less than
     /// `stall_timeout`, so that a sender that still tries finds it.
@@ -187,6 +194,7 @@ impl Config {
             queue_bytes: 64 << 20,
             control_queue_bytes: 8 << 20,
             frame_bytes: 1 << 20,
+            receive_bytes: 256 << 20,
             handshake_timeout: Duration::from_secs(10),
             ping_period: Duration::from_secs(1),
             silence_timeout: Duration::from_secs(3),
@@ -195,6 +203,7 @@ impl Config {
             pending_handshakes: 64,
             introduce_after: Duration::from_millis(200),
             introduced_peers: 1024,
+            unnamed_peers: 256,
             snapshots: SnapshotLimits::default(),
         }
     }
@@ -210,6 +219,12 @@ impl Config {
                 "silence_timeout must be at least three ping periods"
             } else if self.backoff_min.is_zero() || self.backoff_max < self.backoff_min {
                 "backoff_min must be above zero and at most backoff_max"
+            } else if self.incarnation == 0 {
+                "incarnation must not be 0: take that of the log"
+            } else if self.receive_bytes
+                < crate::frame::MAX_META_BYTES + crate::frame::MAX_BLOCKS_BYTES
+            {
+                "receive_bytes must hold the largest frame, 80 MiB"
             } else if self.pending_handshakes == 0 {
                 "pending_handshakes must be at least 1"
             } else if self.hosts().any(|host| host.len() > MAX_HOST_BYTES) {

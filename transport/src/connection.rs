@@ -1,8 +1,10 @@
 //! A connection for messages: frames both ways until one end fails, or a newer connection comes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use multiraft_engine::budget::Budget;
 use multiraft_engine::raft::message::Envelope;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -17,14 +19,23 @@ use crate::stream::{Reader, Stream, Writer};
 const READ_BYTES: usize = 64 << 10;
 /// The receive buffer grows by at most this much ahead of what has arrived.
 const READ_AHEAD_BYTES: usize = 256 << 10;
+/// A sender gives a frame up after this many silence timeouts, and a receiver after twice as many.
+const FRAME_TIMEOUTS: u32 = 4;
 
 /// Carries messages both ways until the connection of this `generation` ends, and tells the link. It
 /// comes with what the peer's hello says.
 pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
-    let Stream { reader, writer, .. } = stream;
+    let Stream {
+        reader,
+        writer,
+        chain,
+        ..
+    } = stream;
+    let common = &link.common;
     let result = tokio::select! {
         result = read_frames(reader, link, peer.incarnation) => result,
         result = write_frames(writer, link, generation) => result,
+        error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
         () = link.replaced(generation) => Err(Error::Replaced(link.node)),
     };
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));
@@ -52,7 +63,7 @@ async fn write_frames(mut writer: Writer, link: &Link, generation: u64) -> Resul
             let bytes_sent = &metrics.bytes_sent;
             bytes_sent.get_or_create(&link.label).inc_by(bytes as u64);
             let sent = writer.send_pieces(frame);
-            tokio::time::timeout(config.silence_timeout * 4, sent)
+            tokio::time::timeout(config.silence_timeout * FRAME_TIMEOUTS, sent)
                 .await
                 .map_err(|_| Error::Silent)??;
         }
@@ -83,7 +94,10 @@ fn frames(items: &[Item], on_oversized: impl Fn(&Item)) -> Vec<Vec<Bytes>> {
 
 async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Result<(), Error> {
     let Common {
-        config, metrics, ..
+        config,
+        metrics,
+        receiving,
+        ..
     } = &*link.common;
     let silence = config.silence_timeout;
     let mut buffer = BytesMut::new();
@@ -91,12 +105,16 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
         if buffer.is_empty() {
             buffer = BytesMut::new(); // an idle connection does not keep its last large frame
         }
-        fill(&mut reader, &mut buffer, HEADER_BYTES, silence).await?;
+        fill(&mut reader, &mut buffer, HEADER_BYTES, silence, receiving).await?;
         let header = buffer.split_to(HEADER_BYTES);
         let header = header.first_chunk().expect("filled to this length");
         let header = frame::decode_header(header)?;
         let body_bytes = header.meta_bytes + header.block_bytes;
-        fill(&mut reader, &mut buffer, body_bytes, silence).await?;
+        if buffer.len() < body_bytes {
+            let filling = fill(&mut reader, &mut buffer, body_bytes, silence, receiving);
+            let filled = tokio::time::timeout(silence * 2 * FRAME_TIMEOUTS, filling).await;
+            filled.map_err(|_| Error::Silent)??;
+        }
         let body = buffer.split_to(body_bytes).freeze();
         let received = (HEADER_BYTES + body_bytes) as u64;
         let bytes_received = &metrics.bytes_received;
@@ -126,14 +144,20 @@ fn deliver(link: &Link, incarnation: u64, items: Vec<Item>) {
 }
 
 /// Reads until the buffer has `bytes`, with no pause longer than `silence` between two of them.
-/// Memory grows with what arrives, not with what is announced.
+/// Memory grows with what arrives, not with what is announced, and is charged to `budget`. A reader does not wait for
+/// the budget: unfinished frames would wait for each other.
 pub(crate) async fn fill(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
     bytes: usize,
     silence: Duration,
+    budget: &Arc<Budget>,
 ) -> Result<(), Error> {
+    let mut charges = Vec::new();
     while buffer.len() < bytes {
+        while charges.len() < buffer.len() / READ_AHEAD_BYTES {
+            charges.push(budget.take(READ_AHEAD_BYTES).ok_or(Error::Overloaded)?);
+        }
         let missing = (bytes - buffer.len()).min(READ_AHEAD_BYTES);
         // Not for the end of a long frame, which would be copied.
         let following = READ_BYTES.saturating_sub(buffer.len());
@@ -175,13 +199,46 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_buffer_grows_with_what_arrives_and_not_with_what_is_announced() {
+        let (mut reader, mut buffer) = (Arrived(vec![0; 1000], 0), BytesMut::new());
+        let filled = fill(
+            &mut reader,
+            &mut buffer,
+            80 << 20,
+            PATIENCE,
+            &Budget::new(0),
+        )
+        .await;
+        assert!(matches!(filled, Err(Error::Closed)));
+        assert!(buffer.capacity() <= 2 * READ_AHEAD_BYTES);
+    }
+
+    #[tokio::test]
+    async fn an_exhausted_budget_refuses_large_frames_only() {
+        let budget = Budget::new(4 << 20);
+        let receive = async |bytes| {
+            let mut reader = Arrived(vec![0; bytes], 0);
+            fill(&mut reader, &mut BytesMut::new(), bytes, PATIENCE, &budget).await
+        };
+        let others = budget.take(4 << 20);
+        assert!(matches!(receive(4 << 20).await, Err(Error::Overloaded)));
+        receive(READ_AHEAD_BYTES).await.expect("a small frame");
+        drop(others);
+        for _ in 0..4 {
+            receive(4 << 20)
+                .await
+                .expect("each frame gives its bytes back");
+        }
+    }
+
+    #[tokio::test]
     async fn one_read_takes_several_small_frames() {
         const FRAME_BYTES: usize = 1000;
         let mut reader = Arrived(vec![0; 10 * FRAME_BYTES], 0);
         let mut buffer = BytesMut::new();
         for _ in 0..10 {
             for bytes in [HEADER_BYTES, FRAME_BYTES - HEADER_BYTES] {
-                let filled = fill(&mut reader, &mut buffer, bytes, PATIENCE).await;
+                let filled = fill(&mut reader, &mut buffer, bytes, PATIENCE, &Budget::new(0)).await;
                 filled.expect("all is here");
                 drop(buffer.split_to(bytes));
             }

@@ -21,9 +21,8 @@ use tokio_rustls::rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::server::{
-    NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
-};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore, ServerConfig,
@@ -66,6 +65,20 @@ pub struct Ends {
     pub acceptor: TlsAcceptor,
     /// For those that it dials.
     pub connector: TlsConnector,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl Ends {
+    /// Checks that a peer's chain is of a trusted authority, valid now, and not revoked.
+    pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
+        let (own, others) = chain
+            .split_first()
+            .ok_or(TlsError::NoCertificatesPresented)?;
+        let verified = self
+            .verifier
+            .verify_client_cert(own, others, UnixTime::now());
+        verified.map(drop)
+    }
 }
 
 impl Credentials {
@@ -139,8 +152,9 @@ fn ends(
         chain,
         key,
         authorities,
+        verifier,
     } = found;
-    let authorities = authorities.ok_or_else(|| {
+    let (authorities, verifier) = authorities.zip(verifier).ok_or_else(|| {
         files
             .certificate
             .unusable("peers need an authority of their certificates beside it")
@@ -154,20 +168,14 @@ fn ends(
     let builder = builder
         .with_protocol_versions(&[&TLS13])
         .map_err(unusable)?;
-    let dialler = WebPkiClientVerifier::builder_with_provider(
-        Arc::clone(&authorities),
-        Arc::clone(&provider),
-    );
-    let dialler = dialler.build();
-    let dialler = dialler.map_err(|error| files.certificate.unusable(error))?;
     // Else it would replace a good one, and cut the node off at its next connection.
-    let own = dialler.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+    let own = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
     own.map_err(|error| {
         files
             .certificate
             .unusable(format!("the other nodes would refuse it: {error}"))
     })?;
-    let builder = builder.with_client_cert_verifier(dialler);
+    let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
     let mut server = builder
         .with_single_cert(chain.clone(), key.clone_key())
         .map_err(unusable)?;
@@ -181,6 +189,7 @@ fn ends(
     let builder = builder.dangerous();
     let builder = builder.with_custom_certificate_verifier(Arc::new(AnyNode {
         authorities,
+        revocations: Arc::clone(&verifier),
         algorithms,
     }));
     let mut client = builder
@@ -191,6 +200,7 @@ fn ends(
     Ok(Ends {
         acceptor: TlsAcceptor::from(Arc::new(server)),
         connector: TlsConnector::from(Arc::new(client)),
+        verifier,
     })
 }
 
@@ -199,6 +209,8 @@ fn ends(
 #[derive(Debug)]
 struct AnyNode {
     authorities: Arc<RootCertStore>,
+    /// Each node dials too, so its certificate is valid for a client as well.
+    revocations: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -220,6 +232,8 @@ impl ServerCertVerifier for AnyNode {
             now,
             algorithms,
         )?;
+        self.revocations
+            .verify_client_cert(certificate, intermediates, now)?;
         Ok(ServerCertVerified::assertion())
     }
 

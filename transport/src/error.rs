@@ -63,7 +63,9 @@ pub enum Error {
     #[error("damaged block in a frame: {0}")]
     Block(#[from] BlockError),
     /// The other end speaks no version of this protocol that we do.
-    #[error("the peer speaks protocol {theirs}, this node {ours}")]
+    #[error(
+        "the peer speaks protocol {theirs}, this node {ours}: upgrade the node with the lower version"
+    )]
     Version { theirs: u16, ours: u16 },
     /// Two clusters are wired together.
     #[error(
@@ -78,6 +80,14 @@ pub enum Error {
     /// The configuration keeps this node out.
     #[error("node {0} is among the refused nodes")]
     Banned(u32),
+    /// After a power loss the former process counts as connected until its silence is noticed.
+    #[error(
+        "another process is connected as node {0}: if this lasts, its id or its data directory was copied; stop the copy"
+    )]
+    Duplicate(NodeId),
+    /// See [`crate::Config::receive_bytes`].
+    #[error("unfinished frames of peers take all the memory that is set aside for them")]
+    Overloaded,
     /// The peer refused us; its own log says why.
     #[error("the peer refused the handshake: {0}")]
     Refused(&'static str),
@@ -111,14 +121,25 @@ fn advice(error: &TlsError) -> &'static str {
         TlsError::AlertReceived(AlertDescription::CertificateExpired) => {
             "; this node's certificate has expired: replace its file"
         }
+        TlsError::AlertReceived(AlertDescription::CertificateRevoked) => {
+            "; this node's certificate is revoked: replace its file"
+        }
         _ => "",
     }
 }
 
 impl Error {
-    /// Whether somebody has to change certificates or secrets before it gets better.
+    /// Whether an operator has to act before it gets better.
     pub(crate) fn needs_operator(&self) -> bool {
-        matches!(self, Self::Tls(_) | Self::Identity { .. } | Self::Secret(_))
+        matches!(
+            self,
+            Self::Tls(_)
+                | Self::Identity { .. }
+                | Self::Secret(_)
+                | Self::Version { .. }
+                | Self::Duplicate(_)
+                | Self::Overloaded
+        )
     }
 
     /// Whether the peer's process is surely gone or deaf, and not only some bytes wrong.

@@ -8,6 +8,10 @@
 //! blocks: back to back, verbatim; their own checksums cover them, so no byte is summed twice
 //! ```
 //! A frame without anything is a ping.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::MAX_BLOCK_BYTES;
@@ -94,6 +98,7 @@ impl FrameBuilder {
         )
     }
 
+    #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
     fn put(&mut self, item: &Item) {
         match item.message {
             Message::Heartbeat { commit, read_round } => {
@@ -129,6 +134,11 @@ impl FrameBuilder {
     }
 
     /// The frame in the pieces to be written, in order: header and meta, then each block.
+    #[expect(
+        clippy::indexing_slicing,
+        clippy::expect_used,
+        reason = "it encodes this node's own data"
+    )]
     pub fn finish(self) -> Vec<Bytes> {
         let meta_bytes = self.meta_bytes();
         let mut frame = BytesMut::with_capacity(HEADER_BYTES + meta_bytes);

@@ -22,9 +22,19 @@
 //!
 //! From minor version 4 on a group may rest, and from 5 on its preferred leader asks for its place (`codec.rs`).
 //!
+//! From minor version 6 on each end names its process by a random u64, the dialler first, behind the hellos and proofs and
+//! before any address. The acceptor answers 0 and closes if another process of that node is connected. Else: 1. a data
+//! directory is copied, and both copies run; 2. their connections replace each other; 3. both vote under one incarnation.
+//!
 //! Within TLS the certificate of each end has to be for the node that it says it is ([`crate::credentials`]). A node with a
 //! secret of its cluster sets the highest bit of the kind; then both ends prove that they know it, right behind the hellos
 //! ([`crate::secret`]).
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
+
+use std::num::NonZeroU64;
 
 use bytes::{Buf, BufMut};
 use multiraft_engine::traits::PeerAddress;
@@ -43,7 +53,7 @@ const MAGIC: &[u8; 4] = b"MRFT";
 /// With these bytes every connection within TLS begins.
 const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 const MAJOR: u16 = 2;
-const MINOR: u16 = 5;
+const MINOR: u16 = 6;
 const MESSAGES: u32 = 1;
 const SNAPSHOTS: u32 = 2;
 const INTRODUCTION: u32 = 3;
@@ -53,6 +63,8 @@ const KNOWS_INTRODUCTIONS: u16 = 1;
 const TELLS_ADDRESS: u16 = 2;
 /// From this minor version on both ends say where they serve clients.
 const TELLS_CLIENT_ADDRESS: u16 = 3;
+/// From this minor version on both ends name their process.
+const TELLS_PROCESS: u16 = 6;
 /// In a hello's kind: who says it has a secret to prove.
 const HAS_SECRET: u32 = 1 << 31;
 /// Bytes of a hello.
@@ -76,6 +88,7 @@ impl Hello {
             incarnation: self.incarnation,
             minor: self.minor,
             client_address: None,
+            process: None,
         }
     }
 }
@@ -89,6 +102,8 @@ pub struct Peer {
     pub minor: u16,
     /// Where it serves clients, if it does and its version says so.
     pub client_address: Option<PeerAddress>,
+    /// What its process drew at its start, if its version says so.
+    pub process: Option<NonZeroU64>,
 }
 
 /// What an accepted connection is.
@@ -120,17 +135,16 @@ pub async fn connect_for_messages(
     address: &PeerAddress,
 ) -> Result<(Stream, Peer), Error> {
     let connecting = async {
-        let (mut stream, theirs) = dial(common, peer, address, MESSAGES).await?;
+        let (mut stream, mut theirs) = dial(common, peer, address, MESSAGES).await?;
         if theirs.minor >= TELLS_ADDRESS {
             let own = introduce::encode(&common.own);
             stream.writer.send(&own).await?;
         }
-        let mut peer = theirs.peer();
         if theirs.minor >= TELLS_CLIENT_ADDRESS {
             tell_client_address(&mut stream, &common.config).await?;
-            peer.client_address = read_address(&mut stream).await?;
+            theirs.client_address = read_address(&mut stream).await?;
         }
-        Ok((stream, peer))
+        Ok((stream, theirs))
     };
     let result = tokio::time::timeout(common.config.handshake_timeout, connecting).await;
     result.unwrap_or(Err(Error::Silent))
@@ -167,12 +181,13 @@ async fn dial(
     peer: NodeId,
     address: &PeerAddress,
     kind: u32,
-) -> Result<(Stream, Hello), Error> {
+) -> Result<(Stream, Peer), Error> {
     let Common {
         config,
         credentials,
         ..
     } = common;
+    common.admission.check(peer)?;
     let mut stream = Stream::dial(address, credentials).await?;
     stream.check_identity(config.cluster_id, peer)?;
     let ours = hello(common, peer.get(), kind);
@@ -192,11 +207,26 @@ async fn dial(
     if let Some(secret) = credentials.secret() {
         prove_as_dialler(&mut stream, secret, [encode(ours), encode(theirs)]).await?;
     }
+    let mut theirs = theirs.peer();
+    if theirs.minor >= TELLS_PROCESS {
+        stream
+            .writer
+            .send(&common.process.get().to_le_bytes())
+            .await?;
+        let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
+        theirs.process = Some(process.ok_or(Error::Duplicate(config.node))?);
+    }
+    common.admission.on_authenticated(peer, stream.remote);
     Ok((stream, theirs))
 }
 
-/// Accepts: learns who dials and what for; answers before it refuses.
-pub async fn accept(stream: TcpStream, common: &Common) -> Result<(Stream, Accepted), Error> {
+/// Accepts: learns who dials and what for; answers before it refuses. `connected` gives the process of a node that
+/// has a connection for messages.
+pub async fn accept(
+    stream: TcpStream,
+    common: &Common,
+    connected: impl FnOnce(NodeId) -> Option<NonZeroU64>,
+) -> Result<(Stream, Accepted), Error> {
     let Common {
         config,
         credentials,
@@ -214,12 +244,27 @@ pub async fn accept(stream: TcpStream, common: &Common) -> Result<(Stream, Accep
     }
     check(config, theirs)?;
     let node = check_dialler(config, theirs)?;
+    common.admission.check(node)?;
     stream.check_identity(config.cluster_id, node)?;
     check_secrets(ours, theirs)?;
     if let Some(secret) = credentials.secret() {
         prove_as_acceptor(&mut stream, secret, [encode(theirs), answer], random).await?;
     }
     let mut peer = theirs.peer();
+    if theirs.minor >= TELLS_PROCESS {
+        let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
+        peer.process = Some(process.ok_or(Error::Malformed("process 0"))?);
+        if connected(node).is_some_and(|first| Some(first) != process) {
+            common.metrics.duplicates.inc();
+            stream.writer.send(&0_u64.to_le_bytes()).await?;
+            return Err(Error::Duplicate(node));
+        }
+        stream
+            .writer
+            .send(&common.process.get().to_le_bytes())
+            .await?;
+    }
+    common.admission.on_authenticated(node, stream.remote);
     let purpose = match theirs.kind {
         MESSAGES if theirs.minor >= TELLS_ADDRESS => {
             Purpose::Messages(Some(read_introduction(&mut stream).await?))
@@ -322,12 +367,9 @@ fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
             ours: config.cluster_id,
         });
     }
-    if config
-        .refused_nodes
-        .iter()
-        .any(|node| node.get() == theirs.from)
-    {
-        return Err(Error::Banned(theirs.from));
+    // The engine takes 0 for a transport without incarnations, and would check none.
+    if theirs.incarnation == 0 {
+        return Err(Error::Malformed("a hello without an incarnation"));
     }
     if theirs.to != config.node.get() {
         return Err(Error::Node {
@@ -374,7 +416,7 @@ fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, Error> {
     if crc.get_u32_le() != crc32fast::hash(body) {
         return Err(Error::Checksum);
     }
-    let mut fields = &body[4..];
+    let mut fields = &bytes[4..];
     let mut hello = Hello {
         major: fields.get_u16_le(),
         minor: fields.get_u16_le(),

@@ -22,6 +22,10 @@
 //!
 //! Invariants: an introduction never ends a connection; an introduction that fails is nobody's
 //! failure, and is told to nobody: it comes again, ever less often, until the lower id has dialled.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::traits::PeerAddress;
@@ -95,6 +99,7 @@ async fn introduce(common: &Common, peer: NodeId, address: &PeerAddress) -> Resu
 }
 
 /// What follows the hello of an introduction.
+#[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 pub fn encode(address: &PeerAddress) -> Bytes {
     let host = address.host.as_bytes();
     let host_bytes = u16::try_from(host.len()).expect("Config::validate checks the length");
@@ -119,7 +124,7 @@ pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<PeerAddress, 
     let mut host = vec![0; host_bytes];
     reader.read_exact(&mut host).await?;
     let crc = reader.read_u32_le().await?;
-    if crc != crc32fast::hash(&[&head[..], &host].concat()) {
+    if crc != crc32fast::hash(&[head.as_slice(), &host].concat()) {
         return Err(Error::Checksum);
     }
     let host = String::from_utf8(host)

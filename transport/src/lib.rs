@@ -21,10 +21,11 @@
 //!
 //! Read [`codec`], [`frame`], [`mod@handshake`], [`address`], [`queue`], [`link`],
 //! [`connection`], [`mod@introduce`], [`links`], [`tcp`]; then [`credentials`], [`certificates`], [`secret`], [`stream`],
-//! [`pending`]; then [`snapshot`], [`snapshot_net`].
+//! [`pending`], [`admission`]; then [`snapshot`], [`snapshot_net`].
 #![forbid(unsafe_code)]
 
 pub mod address;
+pub mod admission;
 pub mod certificates;
 pub mod codec;
 pub mod config;

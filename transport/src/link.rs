@@ -12,8 +12,10 @@
 //! A link is there as long as an address is known or a connection is up; who makes one ends it, see
 //! [`crate::links`].
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use multiraft_engine::budget::Budget;
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::traits::{
     ConnectionKind, ConnectionState, PeerAddress, TransportObserver, Unsent,
@@ -23,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::address::Addresses;
+use crate::admission::Admission;
 use crate::codec::{self, Item, weight};
 use crate::config::Config;
 use crate::credentials::Credentials;
@@ -46,9 +49,29 @@ pub struct Common {
     pub metrics: Metrics,
     /// `None` before the start and after the end: nothing is delivered then.
     pub observer: ObserverSlot,
+    /// Which nodes may connect.
+    pub admission: Admission,
+    /// Drawn at each start: it tells two processes apart that run on copies of one data directory.
+    pub process: NonZeroU64,
+    /// See [`Config::receive_bytes`].
+    pub receiving: Arc<Budget>,
 }
 
 impl Common {
+    /// For a node that is reached at `own`, still without an observer.
+    pub fn new(config: Config, credentials: Credentials, own: PeerAddress) -> Self {
+        Self {
+            admission: Admission::new(&config.refused_nodes),
+            process: rand::random(),
+            receiving: Budget::new(config.receive_bytes),
+            config,
+            credentials,
+            own,
+            metrics: Metrics::default(),
+            observer: ObserverSlot::default(),
+        }
+    }
+
     /// Who is told, if anybody is.
     pub fn observer(&self) -> Option<Arc<dyn TransportObserver>> {
         self.observer.lock().clone()
@@ -155,6 +178,16 @@ impl Link {
     /// Whether the peer is known only from an introduction.
     pub fn is_only_introduced(&self) -> bool {
         self.state.lock().addresses.is_only_introduced()
+    }
+
+    /// Whether no address of the peer is known, so that the link exists only because the peer has dialled.
+    pub fn is_unnamed(&self) -> bool {
+        self.state.lock().addresses.next().is_none()
+    }
+
+    /// The peer's process, if it is connected and its version names it.
+    pub fn process(&self) -> Option<NonZeroU64> {
+        self.state.lock().connection.as_ref()?.peer.process
     }
 
     /// Where to dial next. `None`: nowhere, and the task that asks has to end.
@@ -438,17 +471,12 @@ mod tests {
             incarnation: 0,
             minor,
             client_address: None,
+            process: None,
         }
     }
 
     fn link() -> Link {
-        let common = Common {
-            config: Config::new(1, id(1), 1),
-            credentials: Credentials::None,
-            own: at(1),
-            metrics: Metrics::default(),
-            observer: ObserverSlot::default(),
-        };
+        let common = Common::new(Config::new(1, id(1), 1), Credentials::None, at(1));
         Link::new(id(2), Arc::new(common))
     }
 

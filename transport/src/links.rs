@@ -142,15 +142,30 @@ impl Links {
     }
 
     /// Serves a connection for messages that a peer has dialled, to its end.
-    pub async fn serve(&self, node: NodeId, reached: Reached, connection: (Stream, Peer)) {
+    ///
+    /// # Errors
+    /// Too many peers are connected that no group names.
+    pub async fn serve(
+        &self,
+        node: NodeId,
+        reached: Reached,
+        connection: (Stream, Peer),
+    ) -> Result<(), Error> {
         let (link, generation) = {
             let mut links = self.known.lock();
+            let unnamed = links.values().filter(|link| link.is_unnamed());
+            if !links.contains_key(&node) && unnamed.count() >= self.common.config.unnamed_peers {
+                return Err(Error::Refused(
+                    "too many peers are connected that no group names",
+                ));
+            }
             let link = self.known_or_new(&mut links, node);
             let generation = link.connect(reached, connection.1.clone());
             (link, generation)
         };
         connection::run(&link, generation, connection).await;
         self.remove_idle(node);
+        Ok(())
     }
 
     /// Whoever can make peers up must not fill memory: of one that is gone nothing stays, no figure either.

@@ -35,6 +35,8 @@ pub struct Metrics {
     pub failures: Family<PeerLabel, Counter>,
     /// Handshakes refused, of anybody.
     pub refused: Counter,
+    /// Those of them that came from a second process of a connected node.
+    pub duplicates: Counter,
     /// Of snapshots.
     pub snapshots: SnapshotMetrics,
 }
@@ -124,6 +126,11 @@ impl Metrics {
             "refused_handshakes",
             "Handshakes refused",
             self.refused.clone(),
+        );
+        registry.register(
+            "duplicate_nodes",
+            "Handshakes of a second process of a connected node",
+            self.duplicates.clone(),
         );
         self.snapshots.register(registry);
     }

@@ -5,15 +5,19 @@
 //! comes back waits behind them, and the groups without it.
 //!
 //! A peer says hello within a few round trips. So it loses its place only to a stranger of its own address, who opens as many
-//! connections in that time as there are places, or to one with as many addresses.
+//! connections in that time as there are places, or to one with as many addresses. Against the latter, the address of a known
+//! peer keeps a few places that strangers cannot take.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
+
+/// Places that the address of a known peer keeps: its messages, an introduction and its snapshots need fewer.
+const PROTECTED_PLACES: usize = 8;
 
 /// Who has a place.
 pub struct Pending {
@@ -28,6 +32,8 @@ struct State {
     count: usize,
     /// By address, the oldest first.
     waiting: BTreeMap<IpAddr, VecDeque<(u64, oneshot::Sender<()>)>>,
+    /// Those of these addresses that belong to known peers.
+    known: BTreeSet<IpAddr>,
 }
 
 /// The place of one connection, given back when it is dropped.
@@ -49,9 +55,18 @@ impl Pending {
 
     /// A place for a connection from there, at once; another may lose its own.
     pub fn admit(self: &Arc<Self>, from: IpAddr) -> Place {
-        let address = holder(from);
-        let (keep, lost) = oneshot::channel();
+        self.enter(self.state.lock(), holder(from))
+    }
+
+    /// The same for an address at which a peer has authenticated before.
+    pub fn admit_known(self: &Arc<Self>, from: IpAddr) -> Place {
         let mut state = self.state.lock();
+        state.known.insert(holder(from));
+        self.enter(state, holder(from))
+    }
+
+    fn enter(self: &Arc<Self>, mut state: MutexGuard<'_, State>, address: IpAddr) -> Place {
+        let (keep, lost) = oneshot::channel();
         let number = state.next;
         state.next += 1;
         state.count += 1;
@@ -74,14 +89,15 @@ impl Pending {
 }
 
 impl State {
-    /// The oldest connection of the address with most of them loses its place.
+    /// The oldest connection of the address with most of them loses its place; protected addresses come last.
     fn evict(&mut self) {
         let waiting = self.waiting.iter();
         let oldest = waiting.filter_map(|(&address, waiting)| {
             let &(oldest, _) = waiting.front()?;
-            Some((waiting.len(), Reverse(oldest), address))
+            let is_protected = self.known.contains(&address) && waiting.len() <= PROTECTED_PLACES;
+            Some((!is_protected, waiting.len(), Reverse(oldest), address))
         });
-        if let Some((_, Reverse(oldest), address)) = oldest.max() {
+        if let Some((_, _, Reverse(oldest), address)) = oldest.max() {
             self.remove(address, oldest);
         }
     }
@@ -96,6 +112,7 @@ impl State {
         }
         if waiting.is_empty() {
             self.waiting.remove(&address);
+            self.known.remove(&address);
         }
     }
 }

@@ -127,3 +127,24 @@ fn check(right: &Hmac<Sha256>, proof: &[u8; PROOF_BYTES]) -> Result<(), Error> {
     let verified = right.clone().verify_slice(proof);
     verified.map_err(|_| Error::Secret("the peer has another one: give all nodes the same"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_proofs_stay_as_they_are() {
+        let secret = Secret::new(&[7; 32]).expect("long enough");
+        let greeting = Greeting {
+            hellos: [[1; HELLO_BYTES], [2; HELLO_BYTES]],
+            random: [[3; RANDOM_BYTES], [4; RANDOM_BYTES]],
+        };
+        for (prover, start) in [
+            (Prover::Dialler, [86, 70, 115, 5, 137, 4, 235, 179]),
+            (Prover::Acceptor, [23, 182, 114, 50, 250, 195, 156, 43]),
+        ] {
+            let proof = secret.proof(prover, &greeting).finalize().into_bytes();
+            assert_eq!(proof[..8], start);
+        }
+    }
+}

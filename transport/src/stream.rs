@@ -41,7 +41,8 @@ pub struct Stream {
     pub writer: Writer,
     /// Where the other end is.
     pub remote: IpAddr,
-    certificate: Option<CertificateDer<'static>>,
+    /// The certificates that it has shown, its own first.
+    pub(crate) chain: Vec<CertificateDer<'static>>,
 }
 
 /// What comes.
@@ -95,19 +96,19 @@ impl Stream {
             reader: Reader::Plain(reader),
             writer: Writer::Plain(writer),
             remote,
-            certificate: None,
+            chain: Vec::new(),
         })
     }
 
     fn tls(stream: Socket, remote: IpAddr) -> Self {
         let shown = stream.get_ref().1.peer_certificates();
-        let certificate = shown.and_then(|chain| chain.first().cloned());
+        let chain = shown.unwrap_or_default().to_vec();
         let (reader, writer) = split(stream);
         Self {
             reader: Reader::Tls(reader),
             writer: Writer::Tls(writer),
             remote,
-            certificate,
+            chain,
         }
     }
 
@@ -116,7 +117,7 @@ impl Stream {
     /// # Errors
     /// Its certificate is for another.
     pub fn check_identity(&self, cluster_id: u64, node: NodeId) -> Result<(), Error> {
-        match (&self.reader, &self.certificate) {
+        match (&self.reader, self.chain.first()) {
             (Reader::Plain(_), _) => Ok(()),
             (Reader::Tls(_), Some(certificate)) => check_identity(certificate, cluster_id, node),
             (Reader::Tls(_), None) => Err(Error::Refused("it has shown no certificate")),

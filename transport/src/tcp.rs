@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::credentials::{Authentication, Credentials};
 use crate::error::Error;
 use crate::handshake::{self, Accepted, Purpose};
-use crate::link::{Common, ObserverSlot, Reached};
+use crate::link::{Common, Reached};
 use crate::links::Links;
 use crate::metrics::Metrics;
 use crate::pending::{Pending, Place};
@@ -65,13 +65,8 @@ impl TcpTransport {
         }
         let credentials =
             Credentials::open(&config.authentication, config.cluster_id, config.node)?;
-        let common = Arc::new(Common {
-            own: config.own_address(local),
-            config,
-            credentials,
-            metrics: Metrics::default(),
-            observer: ObserverSlot::default(),
-        });
+        let own = config.own_address(local);
+        let common = Arc::new(Common::new(config, credentials, own));
         let shared = Arc::new(Shared {
             links: Links::new(Arc::clone(&common), runtime.clone()),
             snapshots: Snapshots::new(Arc::clone(&common), snapshots, runtime),
@@ -101,6 +96,12 @@ impl TcpTransport {
             Credentials::Certificates(certificates) => Some(certificates.shown()),
             Credentials::None | Credentials::Secret(_) => None,
         }
+    }
+
+    /// Replaces [`Config::refused_nodes`], and ends all connections with these nodes.
+    pub fn set_refused_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        let admission = &self.shared.common.admission;
+        admission.set_refused(nodes.into_iter().collect());
     }
 
     /// Its figures.
@@ -166,7 +167,8 @@ impl Shared {
         stream: TcpStream,
         mut place: Place,
     ) -> Result<(Stream, Accepted), Error> {
-        let hello = handshake::accept(stream, &self.common);
+        let connected = |node| self.links.get(node)?.process();
+        let hello = handshake::accept(stream, &self.common, connected);
         let hello = tokio::time::timeout(self.common.config.handshake_timeout, hello);
         tokio::select! {
             result = hello => result.unwrap_or(Err(Error::Silent)),
@@ -189,14 +191,14 @@ impl Shared {
         match purpose {
             Purpose::Messages(Some(address)) => {
                 let reached = Reached::Told(address);
-                self.links.serve(node, reached, connection).await;
+                self.links.serve(node, reached, connection).await?;
             }
             Purpose::Messages(None) => {
                 let reached = Reached::Unknown(PeerAddress {
                     host: from.ip().to_canonical().to_string(),
                     port: from.port(),
                 });
-                self.links.serve(node, reached, connection).await;
+                self.links.serve(node, reached, connection).await?;
             }
             Purpose::Snapshots => {
                 let (stream, peer) = connection;
@@ -226,7 +228,12 @@ async fn accept_forever(shared: Arc<Shared>, listener: TcpListener) {
                 continue;
             }
         };
-        let (shared, place) = (Arc::clone(&shared), pending.admit(from.ip()));
+        let place = if shared.common.admission.is_known(from.ip()) {
+            pending.admit_known(from.ip())
+        } else {
+            pending.admit(from.ip())
+        };
+        let shared = Arc::clone(&shared);
         let warnings = Arc::clone(&warnings);
         connections.spawn(async move {
             let result = match shared.greet(stream, place).await {

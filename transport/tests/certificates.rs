@@ -14,8 +14,7 @@ use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::certificates::{Certificates, Renewed};
 use multiraft_transport::credentials::{Credentials, node_uri};
 use multiraft_transport::handshake::connect_for_messages;
-use multiraft_transport::link::{Common, ObserverSlot};
-use multiraft_transport::metrics::Metrics;
+use multiraft_transport::link::Common;
 use multiraft_transport::{Authentication, CertificateFiles, Config, Error};
 use support::certificates::{Age, Authority, dial, show};
 use support::node::{End, arrived, end, local, wait_until};
@@ -153,13 +152,8 @@ async fn a_dialler_needs_a_certificate_for_the_node_that_it_says_it_is() {
 /// What node 1 gets when it dials node 2 there.
 async fn dialled(authority: &Authority, address: &PeerAddress) -> Result<(), Error> {
     let authentication = authority.authentication(1);
-    let common = Common {
-        credentials: Credentials::open(&authentication, 1, id(1)).unwrap(),
-        config: Config::new(1, id(1), 1),
-        own: local(1),
-        metrics: Metrics::default(),
-        observer: ObserverSlot::default(),
-    };
+    let credentials = Credentials::open(&authentication, 1, id(1)).unwrap();
+    let common = Common::new(Config::new(1, id(1), 1), credentials, local(1));
     let connected = connect_for_messages(&common, id(2), address).await;
     connected.map(drop)
 }
@@ -216,7 +210,9 @@ async fn new_certificates_are_used_without_a_restart_and_end_no_connection() {
     std::fs::copy(authority.path(), former.path()).unwrap();
     let old = authority.sign("old", Some(&node_uri(1, id(1))), Age::Valid);
 
-    authority.replace();
+    let before = two.transport.certificate();
+    // The former authority stays trusted.
+    authority.rotate();
     for node in [1, 2, 3] {
         authority.node(node);
     }
@@ -228,6 +224,7 @@ async fn new_certificates_are_used_without_a_restart_and_end_no_connection() {
     }
     exchange((1, &one), (3, &three), 1);
     exchange((1, &one), (2, &two), 2);
+    wait_until("renewed", || two.transport.certificate() != before).await;
     let shown = dial(&local(two.port()), &former.path(), Some(&old)).await;
     assert!(shown.is_err(), "the old certificate is gone");
     for (end, peer) in [(&one, 2), (&two, 1)] {
@@ -243,7 +240,7 @@ fn files_that_cannot_be_used_change_nothing_until_they_can() {
     let path = files.certificate.path.clone();
     let shown = |_: &CertificateFiles, found: Certificates| Ok(found.chain[0].to_vec());
     let renewed = Renewed::open(files, shown).unwrap();
-    let first = renewed.current();
+    let (first, renewals) = (renewed.current(), renewed.subscribe());
     for change in [&|| std::fs::write(&path, "-----BEGIN"), &|| {
         std::fs::remove_file(&path)
     }] as [&dyn Fn() -> std::io::Result<()>; 2]
@@ -251,10 +248,12 @@ fn files_that_cannot_be_used_change_nothing_until_they_can() {
         change().unwrap();
         renewed.renew();
         assert_eq!(renewed.current(), first);
+        assert!(!renewals.has_changed().unwrap());
     }
     authority.node(1);
     renewed.renew();
     assert_ne!(renewed.current(), first);
+    assert!(renewals.has_changed().unwrap());
 }
 
 #[tokio::test]

@@ -10,16 +10,14 @@ mod support;
 use std::sync::{Arc, mpsc};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use multiraft_engine::block::{Block, EntryKind};
-use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
-use multiraft_engine::raft::effects::{Refusal, Snapshot};
-use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::raft::message::{AppendResponse, Envelope, Message, VoteRequest};
+use multiraft_engine::raft::effects::Refusal;
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress, Transport};
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_transport::codec::{self, Item};
-use multiraft_transport::frame::{FrameBuilder, HEADER_BYTES, decode_body, decode_header};
+use multiraft_transport::frame::decode_header;
 use multiraft_transport::{Config, Error, TcpTransport};
+use support::messages::{decode, every_item, frame};
 use support::store::MemoryStore;
 use support::{Observer, PATIENCE, Seen, id};
 use tokio::runtime::Handle;
@@ -169,120 +167,9 @@ async fn another_cluster_and_a_wrong_address_are_refused() {
     assert!(matches!(refused, Err(Error::Bind { .. })));
 }
 
-fn every_message() -> Vec<Message> {
-    let vote = VoteRequest {
-        last_index: Index(9),
-        last_term: Term(3),
-        transfer: true,
-        configuration: Index(3),
-    };
-    let entries = [
-        (EntryKind::Normal, Bytes::from_static(b"set x")),
-        (EntryKind::Noop, Bytes::new()),
-    ];
-    let blocks = vec![Block::encode(Index(5), Term(2), &entries)];
-    let rejected = AppendResponse::Rejected {
-        prev: Index(1),
-        hint_index: Index(2),
-        hint_term: Term(3),
-        last: Index(4),
-    };
-    vec![
-        Message::Heartbeat {
-            commit: Index(4),
-            read_round: 2,
-        },
-        Message::HeartbeatResponse { read_round: 3 },
-        Message::PreVote(vote),
-        Message::PreVoteResponse { granted: true },
-        Message::RequestVote(vote),
-        Message::RequestVoteResponse {
-            granted: false,
-            last_index: Index(4),
-            last_term: Term(2),
-        },
-        Message::AppendEntries {
-            prev_index: Index(4),
-            prev_term: Term(2),
-            commit: Index(3),
-            blocks,
-        },
-        Message::AppendEntriesResponse(AppendResponse::Accepted { last: Index(6) }),
-        Message::AppendEntriesResponse(rejected),
-        Message::TimeoutNow,
-        Message::TransferLeadership { to: id(3) },
-        Message::WantLeadership,
-        Message::InstallSnapshot {
-            snapshot: Snapshot {
-                index: Index(9),
-                term: Term(3),
-                membership: Box::new(Membership::default()),
-            },
-        },
-        Message::ProposeConfChange {
-            request: 4,
-            change: Box::new(ConfChange::new(
-                Transition::Explicit,
-                vec![Change::Learner(id(3))],
-            )),
-        },
-        Message::Propose {
-            first_request: 8,
-            payloads: vec![Bytes::from_static(b"p"), Bytes::new()],
-        },
-        Message::ProposeResponse {
-            first_request: 8,
-            count: 2,
-            outcome: Ok(Index(7)),
-        },
-        Message::ProposeResponse {
-            first_request: 8,
-            count: 2,
-            outcome: Err(Refusal::Busy),
-        },
-        Message::ReadIndex { request: 5 },
-        Message::ReadIndexResponse {
-            request: 5,
-            index: Some(Index(1)),
-        },
-        Message::ReadIndexResponse {
-            request: 5,
-            index: None,
-        },
-    ]
-}
-
-fn frame(items: &[Item]) -> Vec<u8> {
-    let mut builder = FrameBuilder::default();
-    for item in items {
-        builder.push(item).unwrap();
-    }
-    builder.finish().concat()
-}
-
-fn decode(frame: &[u8]) -> Result<Vec<Item>, Error> {
-    let header = frame.first_chunk::<HEADER_BYTES>().ok_or(Error::Closed)?;
-    decode_body(
-        decode_header(header)?,
-        Bytes::copy_from_slice(&frame[HEADER_BYTES..]),
-    )
-}
-
 #[test]
 fn every_message_comes_back_and_no_changed_frame_does() {
-    let items: Vec<Item> = every_message()
-        .into_iter()
-        .map(|message| Item {
-            group: GroupId(3),
-            term: match &message {
-                Message::ProposeResponse {
-                    outcome: Err(_), ..
-                } => Term::ZERO, // it belongs to none
-                _ => Term(11),
-            },
-            message,
-        })
-        .collect();
+    let items = every_item();
     let whole = frame(&items);
     assert_eq!(decode(&whole).unwrap(), items);
     for cut in 0..whole.len() {

@@ -16,6 +16,7 @@ use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress, Transport};
 use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::{Config, TcpTransport};
+use support::messages::{decode, every_item, frame};
 use support::raw::rest;
 use support::store::MemoryStore;
 use support::{Observer, PATIENCE, Seen, id};
@@ -119,7 +120,11 @@ async fn a_wrong_hello_is_refused_and_the_next_good_one_is_served() {
     let five = five(|_| {}).await;
     let mut torn = hello(2, 1, 2, 5, MESSAGES);
     torn[9] ^= 1;
+    let mut lifeless = hello(2, 1, 2, 5, MESSAGES)[..36].to_vec();
+    lifeless[24..32].fill(0);
+    lifeless.put_u32_le(crc32fast::hash(&lifeless));
     let wrong = [
+        ("incarnation 0", lifeless),
         ("another version", hello(3, 1, 2, 5, MESSAGES)),
         ("another cluster", hello(2, 9, 2, 5, MESSAGES)),
         ("meant for another node", hello(2, 1, 2, 6, MESSAGES)),
@@ -268,4 +273,113 @@ async fn failing_connections_are_tried_ever_less_often() {
     let _elapsed = tokio::time::timeout(Duration::from_millis(1400), calling).await;
     assert!((1..=4).contains(&calls), "{calls} calls");
     five.next_is(6, ConnectionState::Failed);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ten_thousand_connections_from_many_addresses_do_not_displace_a_known_peer() {
+    let five = five(|config| {
+        config.handshake_timeout = 10 * PATIENCE;
+        config.silence_timeout = 10 * PATIENCE;
+        config.pending_handshakes = 8;
+    })
+    .await;
+    let _known = five.met(2).await;
+    let mut slow = five.call().await;
+    let mut held = Vec::new();
+    for round in 1..=100 {
+        let previous = std::mem::take(&mut held);
+        for host in 1..=100 {
+            held.push(silent([127, 1, round, host], five.transport.local_addr()).await);
+        }
+        five.wait_refused(100 * u64::from(round) - 7).await;
+        drop(previous);
+    }
+    slow.write_all(&hello(2, 1, 2, 5, MESSAGES)).await.unwrap();
+    slow.read_exact(&mut [0; HELLO_BYTES])
+        .await
+        .expect("it has kept its place");
+}
+
+/// The header of a frame with this many bytes of blocks.
+fn announce(block_bytes: u32) -> Vec<u8> {
+    [12, block_bytes, 0, 1].map(u32::to_le_bytes).concat()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frame_that_trickles_in_is_given_up() {
+    let five = five(|config| config.silence_timeout = Duration::from_millis(150)).await;
+    let mut stream = five.met(2).await;
+    let trickle = async {
+        let mut bytes = announce(1 << 20);
+        while stream.write_all(&bytes).await.is_ok() {
+            bytes = vec![0];
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, trickle)
+        .await
+        .expect("closed");
+    five.next_is(2, ConnectionState::Broken);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unfinished_frames_of_all_peers_share_one_budget() {
+    let five = five(|config| {
+        config.silence_timeout = 10 * PATIENCE;
+        config.handshake_timeout = PATIENCE;
+        config.receive_bytes = 80 << 20;
+    })
+    .await;
+    let mut greedy = [five.met(1).await, five.met(2).await];
+    let mut healthy = five.met(3).await;
+    let part = vec![0; 45 << 20];
+    for stream in &mut greedy {
+        stream.write_all(&announce(70 << 20)).await.unwrap();
+        drop(stream.write_all(&part).await); // one of them is cut off
+    }
+    assert!(
+        matches!(five.next(), Seen::Connection(node, _, ConnectionState::Broken) if node < id(3))
+    );
+    healthy.write_all(&frame(&every_item())).await.unwrap();
+    while !matches!(five.next(), Seen::Messages(_)) {}
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forged_frame_with_a_good_checksum_delivers_nothing() {
+    let five = five(|config| config.silence_timeout = 10 * PATIENCE).await;
+    // Before any hello, a frame is no proof of anything.
+    let mut stranger = five.call().await;
+    stranger.write_all(&frame(&every_item())).await.unwrap();
+    five.wait_refused(1).await;
+    let mut forged = frame(&every_item()[..1]);
+    forged[16..20].fill(0xFF); // four billion heartbeats
+    let crc = crc32fast::hash(&[&forged[..8], &forged[16..]].concat());
+    forged[8..12].copy_from_slice(&crc.to_le_bytes());
+    assert!(
+        decode(&forged)
+            .unwrap_err()
+            .to_string()
+            .contains("a count beyond")
+    );
+    let mut peer = five.met(2).await;
+    peer.write_all(&forged).await.unwrap();
+    five.next_is(2, ConnectionState::Broken);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_so_many_peers_connect_that_no_group_names() {
+    let five = five(|config| {
+        config.silence_timeout = 10 * PATIENCE;
+        config.introduce_after = 10 * PATIENCE;
+        config.handshake_timeout = PATIENCE;
+        config.unnamed_peers = 2;
+    })
+    .await;
+    let _held = [five.met(1).await, five.met(2).await];
+    let mut third = five.call().await;
+    third.write_all(&hello(2, 1, 3, 5, MESSAGES)).await.unwrap();
+    five.wait_refused(1).await;
+    five.transport
+        .set_peer(id(3), vec![support::node::local(1)]);
+    five.met(3).await;
 }

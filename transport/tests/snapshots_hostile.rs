@@ -19,7 +19,7 @@ use multiraft_transport::metrics::PeerLabel;
 use multiraft_transport::snapshot::{Frame, Offer, Refusal, wire};
 use support::node::{CHUNK, End, arrived, end, local, two_nodes, wait_until};
 use support::raw::rest;
-use support::{PATIENCE, file, id, install};
+use support::{CLOSED_GROUP, PATIENCE, file, id, install};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -152,5 +152,36 @@ async fn too_many_connections_are_told_to_come_again() {
     let answer = rest(late).await;
     let busy = Frame::Refuse(Refusal::Busy);
     assert_eq!(wire::decode(answer.into()).unwrap(), busy);
+    assert_eq!(receiver.store.inner().most_partial, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_peer_cannot_take_all_connections() {
+    let patient = |config: &mut Config| {
+        config.snapshots.parallel_receives = 4;
+        config.snapshots.stall_timeout = 3 * PATIENCE;
+        config.silence_timeout = 3 * PATIENCE;
+    };
+    let (sender, receiver) = two_nodes(1, CHUNK, |_| {}, patient).await;
+    let mut idle = tokio::task::JoinSet::new();
+    for _ in 0..40 {
+        idle.spawn(rest(call(&receiver, 3).await));
+    }
+    // Two are served, and two wait to be told to come again.
+    for _ in 0..36 {
+        assert_eq!(idle.join_next().await.unwrap().unwrap(), []);
+    }
+    sender.transport.send_snapshot(install(1, 2, 1, 7));
+    assert_eq!(sender.wait_ended(1), [Started, Completed]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_the_engine_does_not_admit_never_reaches_the_disk() {
+    let (sender, receiver) = two_nodes(0, 0, |_| {}, |_| {}).await;
+    sender.store.put(CLOSED_GROUP, 7, file(CHUNK));
+    sender
+        .transport
+        .send_snapshot(install(CLOSED_GROUP, 2, 1, 7));
+    assert_eq!(sender.wait_ended(CLOSED_GROUP), [Aborted]);
     assert_eq!(receiver.store.inner().most_partial, 0);
 }

@@ -1,6 +1,7 @@
 //! What log and transport tell a host.
 
-use std::sync::Weak;
+use std::sync::{Weak, mpsc};
+use std::time::Duration;
 
 use super::Inner;
 use crate::mailbox::{Lane, Weight};
@@ -12,6 +13,9 @@ use crate::traits::{
     ConnectionKind, ConnectionState, LogError, LogObserver, PeerAddress, TransportObserver,
 };
 use crate::types::{GroupId, Index, NodeId};
+
+/// How long the offer of a snapshot waits for its shard. After a refusal the leader offers it again.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What log and transport tell goes to the shards' mailboxes. Weak, so that they do not keep a host
 /// alive that they belong to.
@@ -102,6 +106,25 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
                 tracing::debug!(group = %snapshot.group, "a snapshot sent while stopping");
             }
         }
+    }
+
+    /// Only members and the replica's leader may. Else: 1. a stranger stores a file under the index and term of a true
+    /// entry; 2. the core drops its message; 3. a later start restores the state from that file.
+    fn admits_snapshot(&self, group: GroupId, from: NodeId) -> bool {
+        let (sender, answer) = mpsc::channel();
+        let reply = Box::new(move |status| drop(sender.send(status)));
+        let question = ShardInput::Status(vec![group], reply);
+        if self
+            .0
+            .upgrade()
+            .is_none_or(|inner| inner.push(group, question).is_err())
+        {
+            return false;
+        }
+        let replicas = answer.recv_timeout(ADMISSION_TIMEOUT).unwrap_or_default();
+        replicas.iter().any(|replica| {
+            replica.leader == Some(from) || replica.membership.members.contains_key(&from)
+        })
     }
 
     fn on_snapshot_received(&self, envelope: Envelope) {

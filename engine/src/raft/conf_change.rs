@@ -11,6 +11,10 @@
 //!
 //! The no-op that a leader commits first closes the hole of the thesis' first version (Ongaro,
 //! raft-dev 2015): a new leader takes no change before an entry of its own term is applied.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -130,6 +134,7 @@ impl ConfChange {
     }
 
     /// The payload of its entry.
+    #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(if self.formats.is_empty() {

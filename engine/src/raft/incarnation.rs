@@ -10,7 +10,7 @@
 //! has to leave the group and join it again, best as a learner without a vote at first.
 //!
 //! A replica that lags behind may hold the old life for the member when the new one has long joined.
-//! So it follows any leader: the others elected it. And where a candidate has applied a newer
+//! So it follows any life of a leader: the others elected it. And where a candidate has applied a newer
 //! configuration than the voter, the candidate's counts: configurations are committed in one order,
 //! and in a newer one it would know by itself that it is not the member, or who else is not.
 //!
@@ -54,6 +54,10 @@ impl Group {
     pub(super) fn is_admitted(&mut self, envelope: &Envelope) -> bool {
         let (from, incarnation) = (envelope.from, envelope.incarnation);
         let is_trusted = match &envelope.message {
+            // A joiner names the incarnation of its connection, and not 0 or that of its former life.
+            Message::Join(request) if request.node == from => {
+                return incarnation == 0 || request.incarnation == incarnation;
+            }
             Message::AppendEntries { .. }
             | Message::Heartbeat { .. }
             | Message::Rest { .. }

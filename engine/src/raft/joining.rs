@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 use super::conf_change::{Change, ChangeError, ConfChange, Transition};
 use super::membership::{Member, MemberRole};
 use super::message::{JoinRefusal, JoinRequest, Message};
-use super::{Group, Role};
+use super::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
 /// What this node wants of its membership, until it is so or the caller drops it.
@@ -249,6 +249,9 @@ impl Group {
             return Err(JoinRefusal::AddressTaken);
         }
         let Some(present) = self.membership.members.get(&node) else {
+            if self.limits.joins == Joins::Invited {
+                return Err(JoinRefusal::NotInvited);
+            }
             return Ok(Some(match member.role {
                 MemberRole::Voter | MemberRole::Learner => Change::Learner(node),
                 MemberRole::Witness if self.asks_again(node) => Change::Witness(node),

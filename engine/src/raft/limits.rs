@@ -47,6 +47,8 @@ pub struct Limits {
     pub election_priority: u32,
     /// What a leader does that a configuration change removes or demotes.
     pub on_removal: OnRemoval,
+    /// Which nodes a leader lets join.
+    pub joins: Joins,
     /// Log configuration changes without checking that none is under way: for tests of what the
     /// check prevents.
     #[cfg(feature = "scenarios")]
@@ -76,6 +78,7 @@ impl Default for Limits {
             reads: ReadMode::Index,
             election_priority: 0,
             on_removal: OnRemoval::StepDown,
+            joins: Joins::Open,
             #[cfg(feature = "scenarios")]
             unchecked_conf_changes: false,
         }
@@ -100,4 +103,15 @@ pub enum CommitNotice {
     /// At once where a proposal or a read of the follower waits for it, or a change of the configuration. Else with
     /// the next append or heartbeat, so that a follower's state may be two heartbeat periods behind.
     OnDemand,
+}
+
+/// Which nodes a leader lets join its group. All nodes of a cluster should have the same setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Joins {
+    /// Every node of the cluster that asks.
+    #[default]
+    Open,
+    /// Only a node that a member has added by a configuration change, usually as a learner. A replica that has lost its
+    /// log leaves the group first, so it has to be added again.
+    Invited,
 }

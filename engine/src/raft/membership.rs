@@ -1,6 +1,10 @@
 //! Who belongs to a group, in which role, and where (Raft §6, thesis §4).
 //!
 //! A [`Membership`] is what is stored and shown; a [`Configuration`] is what the rules count with.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +21,7 @@ const ENCODING_VERSION: u8 = 3;
 /// The same with formats behind it, where members know more than the first.
 const WITH_FORMATS: u8 = 4;
 
+#[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 fn put_members(out: &mut BytesMut, members: &BTreeMap<NodeId, Member>) {
     out.put_u16_le(u16::try_from(members.len()).expect("checked: few members"));
     for (id, member) in members {
@@ -48,6 +53,7 @@ fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, Membershi
     Ok(members)
 }
 
+#[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 pub(super) fn put_incarnations(out: &mut BytesMut, incarnations: &BTreeMap<NodeId, u64>) {
     out.put_u16_le(u16::try_from(incarnations.len()).expect("checked: few members"));
     for (id, incarnation) in incarnations {
@@ -74,6 +80,7 @@ pub(super) fn take_incarnations(
     Ok(incarnations)
 }
 
+#[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 pub(super) fn put_formats(out: &mut BytesMut, formats: &BTreeMap<NodeId, u32>) {
     out.put_u16_le(u16::try_from(formats.len()).expect("checked: few members"));
     for (id, format) in formats {
@@ -95,6 +102,7 @@ pub(super) fn take_formats(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, u32>, M
 }
 
 /// Port, length of the host, host.
+#[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 pub(super) fn put_address(out: &mut BytesMut, address: &PeerAddress) {
     out.put_u16_le(address.port);
     let host = address.host.as_bytes();

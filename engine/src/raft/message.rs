@@ -189,6 +189,9 @@ pub enum JoinRefusal {
     /// Its former life is the last voter with data: recover the group instead.
     #[error("the data that was lost here was that of the group's last voter")]
     LastVoter,
+    /// See [`super::Joins::Invited`].
+    #[error("the group takes only invited nodes: add this node at a member first")]
+    NotInvited,
 }
 
 /// How a message is bound to the term in its envelope.

@@ -37,6 +37,7 @@ pub mod rest;
 #[cfg(feature = "scenarios")]
 pub mod scenarios;
 pub mod stateless;
+mod strangers;
 mod terms;
 
 use std::collections::VecDeque;
@@ -45,7 +46,7 @@ use std::sync::Arc;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-pub use self::limits::{CommitNotice, Limits, OnRemoval};
+pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
 
 use self::candidate::{Candidate, OwnVote};
 use self::effects::{Effects, Input, Refusal, Source};

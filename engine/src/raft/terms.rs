@@ -37,31 +37,12 @@ impl Group {
             message,
             ..
         } = envelope;
-        if !self.configuration.contains(from) && self.refuses_stranger(from, &message) {
+        if !self.configuration.contains(from) && self.refuses_stranger(from, term, &message) {
             return;
         }
         if message.scope() == Scope::AnyTerm || self.check_term(from, term, &message) {
             self.dispatch(from, term, message);
         }
-    }
-
-    /// A node that is no member proposes nothing, moves no leadership, and asks to join only for itself. Leaders and
-    /// candidates that this replica does not know are heard: its own membership may be out of date (thesis §4.1).
-    fn refuses_stranger(&mut self, from: NodeId, message: &Message) -> bool {
-        match message {
-            Message::Propose {
-                first_request,
-                payloads,
-            } => self.refuse_forwarded(from, *first_request, payloads.len(), Refusal::NoLeader),
-            Message::ProposeConfChange { request, .. } => {
-                self.refuse_forwarded(from, *request, 1, Refusal::NoLeader);
-            }
-            Message::TransferLeadership { .. } => {}
-            Message::TimeoutNow if self.leader != Some(from) => {}
-            Message::Join(request) if request.node != from => {}
-            _ => return false,
-        }
-        true
     }
 
     /// The rules that all servers follow (Raft Figure 2): newer terms rule, older ones are told so. Returns whether

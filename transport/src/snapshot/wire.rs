@@ -12,6 +12,10 @@
 //!          7 Alive    -                      nothing new: a disk is at work
 //! ```
 //! Little endian. A chunk's checksum is that of its frame: it covers the offset too.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::raft::effects::Snapshot;
@@ -95,8 +99,8 @@ pub enum Refusal {
     /// The whole file is not what was offered; nothing is kept of it.
     #[error("the file is damaged")]
     Damaged,
-    /// Its disk fails.
-    #[error("the file cannot be written there")]
+    /// Its disk fails, or it has no replica that knows the sender.
+    #[error("the file cannot be written there, or no replica there knows this node")]
     Failed,
 }
 
@@ -243,6 +247,7 @@ pub fn encode(frame: &Frame) -> Bytes {
 ///
 /// # Errors
 /// What `fill` said.
+#[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
 pub fn encode_chunk(
     offset: u64,
     bytes: usize,
@@ -254,6 +259,11 @@ pub fn encode_chunk(
     Ok(seal(out, CHUNK))
 }
 
+#[expect(
+    clippy::indexing_slicing,
+    clippy::expect_used,
+    reason = "it encodes this node's own data"
+)]
 fn seal(mut out: BytesMut, kind: u8) -> Bytes {
     let body_bytes = u32::try_from(out.len() - HEADER_BYTES).expect("a few MiB at most");
     out[4..8].copy_from_slice(&body_bytes.to_le_bytes());

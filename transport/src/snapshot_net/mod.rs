@@ -17,6 +17,7 @@ mod line;
 mod receive;
 mod send;
 mod sends;
+mod slots;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,6 @@ use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::snapshot::SnapshotStore;
 use multiraft_engine::types::NodeId;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::connection::fill;
@@ -37,6 +37,7 @@ use crate::snapshot::wire::{self, Frame, Taken};
 use crate::snapshot::{Ends, Receiver};
 use crate::stream::{Reader, Stream};
 use sends::Sends;
+use slots::Slots;
 
 /// Connections of senders that may be open for each place of a partial file: who finds no place
 /// learns that on a connection too.
@@ -47,7 +48,9 @@ pub struct Snapshots {
     shared: Arc<Shared>,
     sends: Arc<Sends>,
     receiver: Arc<Receiver>,
-    connections: Semaphore,
+    served: Slots,
+    /// Connections that are told to come again. Any further one is closed at once.
+    postponed: Slots,
 }
 
 /// What all transfers of a node use.
@@ -69,7 +72,8 @@ impl Snapshots {
     pub fn new(common: Arc<Common>, store: Arc<dyn SnapshotStore>, runtime: Handle) -> Self {
         let limits = &common.config.snapshots;
         let receiver = Receiver::new(Arc::clone(&store), limits);
-        let connections = Semaphore::new(CONNECTIONS_PER_PLACE * limits.parallel_receives);
+        let places = limits.parallel_receives;
+        let slots = || Slots::new(CONNECTIONS_PER_PLACE * places, (places / 2).max(2));
         let shared = Arc::new(Shared {
             common,
             store,
@@ -79,7 +83,8 @@ impl Snapshots {
             sends: Sends::new(Arc::clone(&shared), runtime),
             shared,
             receiver,
-            connections,
+            served: slots(),
+            postponed: slots(),
         }
     }
 
@@ -113,9 +118,12 @@ impl Snapshots {
             incarnation,
             to: self.shared.common.config.node,
         };
-        let error = match self.connections.try_acquire() {
-            Ok(_place) => receive::serve(&self.shared, &self.receiver, stream, ends).await,
-            Err(_) => receive::refuse(&self.shared, stream).await,
+        let error = if let Some(_slot) = self.served.take(node) {
+            receive::serve(&self.shared, &self.receiver, stream, ends).await
+        } else if let Some(_slot) = self.postponed.take(node) {
+            receive::refuse(&self.shared, stream).await
+        } else {
+            Error::Busy
         };
         tracing::debug!(%node, %error, "a connection for snapshots ended");
         if !matches!(error, Error::Closed | Error::Busy) {
@@ -133,6 +141,7 @@ impl Snapshots {
 
 /// The next frame, if it is here as a whole in time.
 async fn next_frame(
+    shared: &Shared,
     reader: &mut Reader,
     buffer: &mut BytesMut,
     within: Duration,
@@ -141,7 +150,9 @@ async fn next_frame(
         loop {
             match wire::take(buffer)? {
                 Taken::Frame(frame) => return Ok(frame),
-                Taken::Needs(bytes) => fill(reader, buffer, bytes, within).await?,
+                Taken::Needs(bytes) => {
+                    fill(reader, buffer, bytes, within, &shared.common.receiving).await?;
+                }
             }
         }
     };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use multiraft_engine::raft::message::Envelope;
+use multiraft_engine::types::{GroupId, NodeId};
 use tokio::sync::Mutex;
 
 use super::{Shared, next_frame};
@@ -21,11 +22,18 @@ pub async fn serve(
     ends: Ends,
 ) -> Error {
     let incoming = receiver.connection(ends);
-    let Stream { reader, writer, .. } = stream;
+    let Stream {
+        reader,
+        writer,
+        chain,
+        ..
+    } = stream;
+    let common = &shared.common;
     let writer = Mutex::new(writer);
     let result = tokio::select! {
         result = take_frames(shared, reader, &writer, incoming, ends) => result,
         result = show_life(shared, &writer) => result,
+        error = common.admission.revoked(&common.credentials, ends.from, &chain) => Err(error),
     };
     result.err().unwrap_or(Error::Closed)
 }
@@ -37,7 +45,7 @@ pub async fn refuse(shared: &Shared, stream: Stream) -> Error {
         mut reader, writer, ..
     } = stream;
     let (mut buffer, patience) = (BytesMut::new(), shared.common.config.silence_timeout);
-    if let Err(error) = next_frame(&mut reader, &mut buffer, patience).await {
+    if let Err(error) = next_frame(shared, &mut reader, &mut buffer, patience).await {
         return error;
     }
     let busy = Frame::Refuse(Refusal::Busy);
@@ -57,7 +65,15 @@ async fn take_frames(
     let mut buffer = BytesMut::new();
     loop {
         let patience = shared.common.config.snapshots.stall_timeout;
-        let frame = next_frame(&mut reader, &mut buffer, patience).await?;
+        let frame = next_frame(shared, &mut reader, &mut buffer, patience).await?;
+        if let Frame::Offer(offer) = &frame
+            && !is_admitted(shared, offer.group, ends.from).await
+        {
+            say(shared, writer, &Frame::Refuse(Refusal::Failed)).await?;
+            return Err(Error::Refused(
+                "no replica here knows the sender of this snapshot",
+            ));
+        }
         let bytes = match &frame {
             Frame::Chunk { bytes, .. } => bytes.len() as u64,
             Frame::Offer(_)
@@ -80,6 +96,12 @@ async fn take_frames(
             (incoming, answer) = on_blocking_thread(shared, incoming, Incoming::finish).await?;
         }
     }
+}
+
+async fn is_admitted(shared: &Shared, group: GroupId, from: NodeId) -> bool {
+    let observer = shared.common.observer();
+    let ask = move || observer.is_some_and(|observer| observer.admits_snapshot(group, from));
+    tokio::task::spawn_blocking(ask).await.unwrap_or(false)
 }
 
 /// The disk's part. A message is delivered right there: the connection may break meanwhile, and the

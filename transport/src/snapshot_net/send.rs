@@ -167,13 +167,18 @@ impl Transfer {
         *self.contact.lock() = Contact::Made;
         let mut connection = Connection::new(self, address);
         let Stream {
-            reader, mut writer, ..
+            reader,
+            mut writer,
+            chain,
+            ..
         } = stream;
+        let common = &self.shared.common;
         let offer = self.sender.lock().connect();
         writer.send(&offer).await?;
         let result = tokio::select! {
             result = self.read_answers(reader) => result,
             result = self.write_chunks(writer) => result,
+            error = common.admission.revoked(&common.credentials, self.link.node, &chain) => Err(error),
         };
         if matches!(result, Ok(()) | Err(Error::Busy)) {
             connection.end = ConnectionState::Closed;
@@ -185,7 +190,7 @@ impl Transfer {
         let silence = self.shared.common.config.silence_timeout;
         let mut buffer = BytesMut::new();
         loop {
-            let frame = next_frame(&mut reader, &mut buffer, silence).await?;
+            let frame = next_frame(&self.shared, &mut reader, &mut buffer, silence).await?;
             let now = self.shared.now();
             let mut sender = self.sender.lock();
             sender.on_frame(frame, now)?;

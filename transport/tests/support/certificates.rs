@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_transport::credentials::node_uri;
@@ -29,6 +30,8 @@ pub struct Authority {
 pub enum Age {
     Valid,
     Expired,
+    /// Valid for this long from now.
+    Expiring(Duration),
 }
 
 impl Authority {
@@ -43,6 +46,15 @@ impl Authority {
         self.issuer = issuer(self.dir.path());
     }
 
+    /// The same, but the file names the former authority too.
+    pub fn rotate(&mut self) {
+        let next = Self::new();
+        let both = [next.path(), self.path()].map(|path| std::fs::read(path).unwrap());
+        std::fs::write(next.path(), both.concat()).unwrap();
+        std::fs::rename(next.path(), self.path()).unwrap();
+        self.issuer = next.issuer;
+    }
+
     /// Files of a certificate for such a URI, or none.
     pub fn sign(&self, name: &str, uri: Option<&str>, age: Age) -> CertificateFiles {
         let mut params = CertificateParams::new([HOST.to_owned()]).unwrap();
@@ -54,12 +66,36 @@ impl Authority {
             params.not_after = rcgen::date_time_ymd(2001, 1, 1);
             params.not_before = rcgen::date_time_ymd(2000, 1, 1);
         }
+        if let Age::Expiring(rest) = age {
+            params.not_after = (SystemTime::now() + rest).into();
+        }
+        params.serial_number = Some(name.as_bytes().to_vec().into());
         let key = KeyPair::generate().unwrap();
         let signed = params.signed_by(&key, &self.issuer).unwrap();
         let path = |end: &str| self.dir.path().join(format!("{name}.{end}"));
         std::fs::write(path("pem"), signed.pem()).unwrap();
         std::fs::write(path("key"), key.serialize_pem()).unwrap();
         CertificateFiles::new(path("pem"), path("key"), self.path())
+    }
+
+    /// A list that revokes the certificates of these names.
+    pub fn revoke(&self, names: &[&str]) -> rcgen::CertificateRevocationList {
+        let then = rcgen::date_time_ymd(2020, 1, 1);
+        let revoked = names.iter().map(|name| rcgen::RevokedCertParams {
+            serial_number: name.as_bytes().to_vec().into(),
+            revocation_time: then,
+            reason_code: None,
+            invalidity_date: None,
+        });
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: then,
+            next_update: rcgen::date_time_ymd(2021, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.collect(),
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.issuer).unwrap()
     }
 
     pub fn path(&self) -> PathBuf {

@@ -7,6 +7,7 @@
 )]
 
 pub mod certificates;
+pub mod messages;
 pub mod node;
 pub mod pair;
 pub mod proxy;
@@ -25,6 +26,9 @@ use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
 /// Long beyond anything that works.
 pub const PATIENCE: Duration = Duration::from_secs(30);
+
+/// No replica of this group knows any sender.
+pub const CLOSED_GROUP: u32 = 999_999;
 
 #[derive(Debug, PartialEq)]
 pub enum Seen {
@@ -54,6 +58,10 @@ impl TransportObserver for Observer {
 
     fn on_snapshot_sending(&self, snapshot: Travelling, sending: SnapshotSending) {
         drop(self.0.send(Seen::Sending(snapshot, sending)));
+    }
+
+    fn admits_snapshot(&self, group: GroupId, _: NodeId) -> bool {
+        group.0 != CLOSED_GROUP
     }
 
     fn on_snapshot_received(&self, envelope: Envelope) {

@@ -1,0 +1,92 @@
+//! Which nodes may connect, and stay connected.
+//!
+//! A handshake proves an identity at one moment. So each connection for messages or snapshots also waits for
+//! [`Admission::revoked`]. An introduction does not need to: it ends with its handshake.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use multiraft_engine::types::NodeId;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+
+use crate::credentials::Credentials;
+use crate::error::Error;
+
+/// How often the certificates of a connection are verified again. A timer for their expiry would miss a step of the clock.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
+/// The most peers whose address is remembered.
+const MAX_KNOWN_PEERS: usize = 1024;
+
+/// The nodes that are refused, and the addresses of those that were admitted.
+pub struct Admission {
+    refused: watch::Sender<BTreeSet<NodeId>>,
+    known: Mutex<BTreeMap<NodeId, IpAddr>>,
+}
+
+impl Admission {
+    pub(crate) fn new(refused: &[NodeId]) -> Self {
+        Self {
+            refused: watch::Sender::new(refused.iter().copied().collect()),
+            known: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn set_refused(&self, nodes: BTreeSet<NodeId>) {
+        self.known.lock().retain(|node, _| !nodes.contains(node));
+        self.refused.send_replace(nodes);
+    }
+
+    pub(crate) fn check(&self, node: NodeId) -> Result<(), Error> {
+        if self.refused.borrow().contains(&node) {
+            return Err(Error::Banned(node.get()));
+        }
+        Ok(())
+    }
+
+    /// A handshake with `node` at this address has succeeded.
+    pub(crate) fn on_authenticated(&self, node: NodeId, address: IpAddr) {
+        let mut known = self.known.lock();
+        if known.len() < MAX_KNOWN_PEERS || known.contains_key(&node) {
+            known.insert(node, address.to_canonical());
+        }
+    }
+
+    /// Whether the last handshake of some peer was at this address.
+    pub(crate) fn is_known(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        self.known.lock().values().any(|known| *known == address)
+    }
+
+    /// Waits until `node` is refused or its `chain` no longer verifies, and returns the reason.
+    pub async fn revoked(
+        &self,
+        credentials: &Credentials,
+        node: NodeId,
+        chain: &[CertificateDer<'_>],
+    ) -> Error {
+        let mut refused = self.refused.subscribe();
+        tokio::select! {
+            _ = refused.wait_for(|nodes| nodes.contains(&node)) => Error::Banned(node.get()),
+            error = invalid(credentials, chain) => error,
+        }
+    }
+}
+
+async fn invalid(credentials: &Credentials, chain: &[CertificateDer<'_>]) -> Error {
+    let Credentials::Certificates(certificates) = credentials else {
+        return std::future::pending().await;
+    };
+    let mut renewals = certificates.subscribe();
+    loop {
+        if let Err(error) = certificates.current().verify(chain) {
+            return Error::Tls(error);
+        }
+        tokio::select! {
+            _ = renewals.changed() => {}
+            () = tokio::time::sleep(VERIFY_INTERVAL) => {}
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! Bounds the snapshot connections of all peers together, and of each one.
+
+use multiraft_engine::types::NodeId;
+use parking_lot::Mutex;
+
+pub struct Slots {
+    total: usize,
+    per_peer: usize,
+    /// The peer of each connection.
+    taken: Mutex<Vec<NodeId>>,
+}
+
+/// Given back when it is dropped.
+pub struct Slot<'a>(&'a Slots, NodeId);
+
+impl Slots {
+    pub fn new(total: usize, per_peer: usize) -> Self {
+        Self {
+            total,
+            per_peer,
+            taken: Mutex::default(),
+        }
+    }
+
+    pub fn take(&self, peer: NodeId) -> Option<Slot<'_>> {
+        let mut taken = self.taken.lock();
+        let own = taken.iter().filter(|&&other| other == peer).count();
+        (taken.len() < self.total && own < self.per_peer).then(|| {
+            taken.push(peer);
+            Slot(self, peer)
+        })
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        let mut taken = self.0.taken.lock();
+        if let Some(at) = taken.iter().position(|&peer| peer == self.1) {
+            taken.swap_remove(at);
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! A peer loses its connections when it is no longer trusted, and a copy of a connected peer gets none.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod support;
+
+use std::time::Duration;
+
+use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
+use multiraft_engine::traits::{ConnectionKind, Transport};
+use multiraft_transport::credentials::{Credentials, node_uri};
+use multiraft_transport::handshake::{connect_for_messages, connect_for_snapshot};
+use multiraft_transport::link::Common;
+use multiraft_transport::stream::Stream;
+use multiraft_transport::{Authentication, CertificateFiles, Config, Error};
+use support::certificates::{Age, Authority};
+use support::node::{End, end, local};
+use support::raw::{Place, rest};
+use support::{PATIENCE, Seen, file, id, install};
+use tokio::io::AsyncReadExt;
+
+/// A node that ends no connection for its silence.
+async fn node(node: u32, authentication: Authentication) -> End {
+    end(node, |config| {
+        config.authentication = authentication;
+        config.silence_timeout = 3 * PATIENCE;
+        config.snapshots.stall_timeout = 3 * PATIENCE;
+    })
+    .await
+}
+
+/// A process of node 1 that makes handshakes and nothing else.
+fn dialler(authentication: &Authentication) -> Option<Common> {
+    let credentials = Credentials::open(authentication, 1, id(1)).ok()?;
+    Some(Common::new(
+        Config::new(1, id(1), 71),
+        credentials,
+        local(1),
+    ))
+}
+
+/// A connection for messages and one for snapshots.
+async fn connect(one: &Common, two: &End) -> Result<[Stream; 2], Error> {
+    let address = local(two.port());
+    let (messages, _) = connect_for_messages(one, id(2), &address).await?;
+    Ok([messages, connect_for_snapshot(one, id(2), &address).await?])
+}
+
+/// The connections end, and no new one is accepted.
+async fn shut_out(streams: [Stream; 2], one: &Common, two: &End) {
+    for mut stream in streams {
+        let mut pings = Vec::new();
+        let ended = tokio::time::timeout(PATIENCE, stream.reader.read_to_end(&mut pings)).await;
+        assert!(ended.is_ok(), "still connected");
+    }
+    assert!(connect(one, two).await.is_err());
+}
+
+fn messages(node: u32, state: ConnectionState) -> Seen {
+    Seen::Connection(id(node), ConnectionKind::Messages, state)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revoked_certificate_ends_accepted_and_dialled_connections() {
+    let authority = Authority::new();
+    let crl = authority.dir.path().join("crl");
+    std::fs::write(&crl, authority.revoke(&["other"]).der()).unwrap();
+    let two = node(
+        2,
+        Authentication::Certificates(authority.node(2).with_crl(&crl)),
+    )
+    .await;
+    let mut others = Vec::new();
+    for other in [3, 4] {
+        let end = node(other, authority.authentication(other)).await;
+        two.transport.set_peer(id(other), vec![local(end.port())]);
+        assert_eq!(two.next(), messages(other, Established));
+        others.push(end);
+    }
+    let one = dialler(&authority.authentication(1)).unwrap();
+    let streams = connect(&one, &two).await.unwrap();
+    std::fs::write(&crl, authority.revoke(&["node-1", "node-3"]).pem().unwrap()).unwrap();
+    shut_out(streams, &one, &two).await;
+    loop {
+        let seen = two.next();
+        assert!(
+            ![messages(4, Broken), messages(3, Established)].contains(&seen),
+            "{seen:?}"
+        );
+        if seen == messages(3, Failed) {
+            break;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_end_when_their_certificate_expires() {
+    let authority = Authority::new();
+    // A slow machine needs a certificate that lasts longer.
+    for seconds in [1, 4, 16] {
+        let two = node(2, authority.authentication(2)).await;
+        let age = Age::Expiring(Duration::from_secs(seconds));
+        let files = authority.sign("brief", Some(&node_uri(1, id(1))), age);
+        if let Some(one) = dialler(&Authentication::Certificates(files))
+            && let Ok(streams) = connect(&one, &two).await
+        {
+            return shut_out(streams, &one, &two).await;
+        }
+    }
+    panic!("never connected");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_end_when_their_authority_is_no_longer_trusted() {
+    let mut authority = Authority::new();
+    let two = node(2, authority.authentication(2)).await;
+    let one = dialler(&authority.authentication(1)).unwrap();
+    let streams = connect(&one, &two).await.unwrap();
+    authority.replace();
+    authority.node(2);
+    shut_out(streams, &one, &two).await;
+}
+
+#[test]
+fn a_revocation_list_that_cannot_work_is_refused() {
+    let authority = Authority::new();
+    let path = authority.dir.path().join("crl");
+    let files = authority.node(1).with_crl(&path);
+    let list = |names| authority.revoke(names).pem().unwrap();
+    let alone = CertificateFiles {
+        authority: None,
+        ..files.clone()
+    };
+    for (files, content, says) in [
+        (&files, String::new(), "expected a revocation list"),
+        (&files, list(&[]) + &list(&["node-2"]), "the same issuer"),
+        (&files, list(&["node-1"]), "Revoked"),
+        (
+            &files,
+            Authority::new().revoke(&[]).pem().unwrap(),
+            "BadSignature",
+        ),
+        (&alone, list(&[]), "needs its authority"),
+    ] {
+        std::fs::write(&path, content).unwrap();
+        let opened = Credentials::open(&Authentication::Certificates(files.clone()), 1, id(1));
+        let error = opened.err().expect(says).to_string();
+        assert!(error.contains(says), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_refused_nodes_change_while_the_transport_runs() {
+    let two = node(2, Authentication::None).await;
+    let one = dialler(&Authentication::None).unwrap();
+    let place = Place::new().await;
+    two.store.put(1, 7, file(100));
+    two.transport.set_peer(id(1), vec![local(place.port)]);
+    two.transport.send_snapshot(install(1, 2, 1, 7));
+    let (mut outgoing, _) = place.answered().await;
+    outgoing.read_u8().await.expect("the offer");
+    let streams = connect(&one, &two).await.unwrap();
+    two.transport.set_refused_nodes([id(1)]);
+    shut_out(streams, &one, &two).await;
+    rest(outgoing).await;
+    two.transport.set_refused_nodes([]);
+    connect(&one, &two).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_a_node_is_refused_until_the_connected_process_has_gone() {
+    let two = node(2, Authentication::None).await;
+    let [first, copy] = [(); 2].map(|()| dialler(&Authentication::None).unwrap());
+    let streams = connect(&first, &two).await.unwrap();
+    assert_eq!(two.next(), messages(1, Established));
+    assert!(matches!(
+        connect(&copy, &two).await,
+        Err(Error::Duplicate(_))
+    ));
+    let snapshot = connect_for_snapshot(&copy, id(2), &local(two.port())).await;
+    assert!(matches!(snapshot, Err(Error::Duplicate(_))));
+    assert_eq!(two.transport.metrics().duplicates.get(), 2);
+    assert!(two.seen.try_recv().is_err(), "the connection has stayed");
+    // The first process may replace its own connection, which may be half-open.
+    let newer = connect(&first, &two).await.unwrap();
+    while two.next() != messages(1, Established) {}
+    drop((streams, newer));
+    assert_eq!(two.next(), messages(1, Broken));
+    connect(&copy, &two).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_a_dialled_node_cannot_introduce_itself() {
+    let (one, two) = (node(1, Authentication::None).await, end(2, |_| {}).await);
+    one.transport.set_peer(id(2), vec![local(two.port())]);
+    assert_eq!(one.next(), messages(2, Established));
+    let copy = end(2, |config| config.introduce_after = Duration::ZERO).await;
+    copy.transport.set_peer(id(1), vec![local(one.port())]);
+    support::node::wait_until("noticed", || one.transport.metrics().duplicates.get() > 0).await;
+    assert!(copy.seen.try_recv().is_err());
+}
