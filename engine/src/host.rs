@@ -16,7 +16,9 @@ mod patience;
 mod places;
 mod requests;
 mod saves;
+mod status;
 mod threads;
+mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,17 +39,19 @@ use self::places::Places;
 pub use self::requests::Pending;
 use self::saves::{Saves, Work};
 use self::threads::Thread;
+use self::timeline::Timelines;
+pub use self::timeline::{Stage, Timeline};
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::description::{Description, Standing};
-use crate::error::{ChangeMembershipError, ProposeError, ReadError, StartError};
+use crate::error::{ChangeMembershipError, ReadError, StartError};
 use crate::events::{EventSink, GroupEvent};
 use crate::leading::Leading;
 use crate::mailbox::{IDLE_ITEMS, Mailbox};
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
-use crate::shard::{Fetch, GroupStatus, Shard, ShardInput, TurnEffects};
+use crate::shard::{Fetch, Shard, ShardInput, TurnEffects};
 use crate::snapshot::{SnapshotStore, forget};
 use crate::start::{forget_left, load};
 use crate::state_machine::{GroupError, StateMachine};
@@ -61,7 +65,7 @@ use crate::types::{GroupId, Index, Moment, NodeId};
 const STUCK_ELECTIONS: u32 = 5;
 
 /// The client that waits for a proposal's result; one that has left needs none.
-type Proposal<M> = oneshot::Sender<Result<<M as StateMachine>::Output, ProposeError>>;
+type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
 type Read = oneshot::Sender<Result<Index, ReadError>>;
 type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 
@@ -254,42 +258,6 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// The state of these groups, or of all if none is named, by rising id.
-    pub async fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
-        loop {
-            let moves = self.inner.places.moves();
-            let all = self.status_once(groups).await;
-            if moves == self.inner.places.moves() {
-                return all;
-            }
-        }
-    }
-
-    /// May miss a group that is on its way from one shard to another.
-    async fn status_once(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
-        let mut by_shard = vec![Vec::new(); self.inner.shards.len()];
-        for &group in groups {
-            by_shard[self.inner.shard_of(group)].push(group);
-        }
-        let mut answers = Vec::new();
-        for (shard, named) in self.inner.shards.iter().zip(by_shard) {
-            if named.is_empty() && !groups.is_empty() {
-                continue; // it has none of them
-            }
-            let (sender, receiver) = oneshot::channel();
-            let reply = Box::new(move |status| drop(sender.send(status)));
-            if shard.push(ShardInput::Status(named, reply)).is_ok() {
-                answers.push(receiver);
-            }
-        }
-        let mut all = Vec::new();
-        for answer in answers {
-            all.extend(answer.await.unwrap_or_default());
-        }
-        all.sort_by_key(|status: &GroupStatus| status.group);
-        all
-    }
-
     /// The state machine.
     pub fn machine(&self) -> &Arc<M> {
         &self.inner.parts.machine
@@ -397,13 +365,16 @@ impl<M: StateMachine> Inner<M> {
         let mut now = Instant::now();
         let mut next_tick = now + self.config.tick;
         let mut unsent = Vec::new();
+        let mut timelines = Timelines::default();
         loop {
+            timelines.on_inputs(&inputs, now);
             self.metrics.turns.inc();
             let time = ShardInput::Time(moment(now - self.begin, self.config.tick));
             // Before all else: a leader must not go on behind a gap. Dropped appends cause no turn of their own.
             let first = [time, ShardInput::Unsent(unsent)];
             let effects = shard.turn(first.into_iter().chain(inputs.drain(..)));
             self.metrics.visits.inc_by(effects.visits);
+            timelines.on_effects(&effects, now);
             let wants_turn = effects.wants_turn;
             unsent = self.carry_out(at, effects);
             self.worked[at].add(now.elapsed());
@@ -420,6 +391,7 @@ impl<M: StateMachine> Inner<M> {
             if now >= next_tick {
                 inputs.push(ShardInput::Tick);
                 inputs.shrink_to(IDLE_ITEMS);
+                timelines.tend();
                 self.shards[at].tend();
                 self.appliers[at].mailbox.tend();
                 // A pause is one tick, however long: time we did not see must not make us campaign. And two
@@ -490,7 +462,7 @@ impl<M: StateMachine> Inner<M> {
             self.parts.events.on_events(effects.events);
         }
         for (waiter, error) in effects.refused {
-            drop(waiter.send(Err(error)));
+            drop(waiter.answer.send(Err(error)));
         }
         self.tell(effects.reads);
         for answer in effects.answers {

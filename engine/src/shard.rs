@@ -42,7 +42,7 @@ use self::removal::{Forgetting, Removing};
 use self::replica::Replica;
 use self::replicas::Replicas;
 use self::run_queue::{RunQueue, Step};
-pub use self::status::{FollowerStatus, GroupStatus};
+pub use self::status::{FollowerStatus, GroupStatus, GroupSummary};
 use self::turn::Turn;
 use crate::apply::Halted;
 use crate::config::Config;
@@ -233,6 +233,7 @@ impl<P, R> Shard<P, R> {
         match input {
             ShardInput::Time(now) => self.turn.now = now,
             ShardInput::Status(groups, reply) => reply(self.status(&groups)),
+            ShardInput::Survey(reached, reply) => reply(self.survey(&reached)),
             ShardInput::Fence(error) => self.on_fence(error),
             ShardInput::Propose(group, payload, waiter) => self.on_propose(group, payload, waiter),
             ShardInput::Read(group, waiter) => self.on_read(group, waiter),

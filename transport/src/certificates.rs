@@ -136,6 +136,8 @@ pub struct Certificates {
     pub authorities: Option<Arc<RootCertStore>>,
     /// Verifies the other ends against the authorities and their revocation lists.
     pub verifier: Option<Arc<dyn ClientCertVerifier>>,
+    /// The same, but an end without a certificate passes.
+    pub optional_verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl CertificateFiles {
@@ -180,7 +182,7 @@ impl CertificateFiles {
             }
             lists = file.revocation_lists(bytes)?;
         }
-        let (mut authorities, mut verifier) = (None, None);
+        let (mut authorities, mut verifier, mut optional_verifier) = (None, None, None);
         if let (Some(file), Some(pem)) = (&self.authority, &contents.authority) {
             let mut roots = RootCertStore::empty();
             let (usable, _) = roots.add_parsable_certificates(file.certificates(pem)?);
@@ -192,6 +194,13 @@ impl CertificateFiles {
             // An authority without a list has revoked nothing.
             let builder = builder.with_crls(lists).allow_unknown_revocation_status();
             let suspect = self.crl.as_ref().unwrap_or(file);
+            optional_verifier = Some(
+                builder
+                    .clone()
+                    .allow_unauthenticated()
+                    .build()
+                    .map_err(|error| suspect.unusable(error))?,
+            );
             verifier = Some(builder.build().map_err(|error| suspect.unusable(error))?);
         }
         Ok(Certificates {
@@ -199,6 +208,7 @@ impl CertificateFiles {
             key: key.map_err(|error| self.key.unusable(error))?,
             authorities,
             verifier,
+            optional_verifier,
         })
     }
 }

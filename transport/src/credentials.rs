@@ -153,6 +153,7 @@ fn ends(
         key,
         authorities,
         verifier,
+        ..
     } = found;
     let (authorities, verifier) = authorities.zip(verifier).ok_or_else(|| {
         files

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! hello: "MRFT" | u16 major | u16 minor | u64 cluster | u32 from | u32 to | u64 incarnation
-//!        | u32 kind: 1 messages, 2 snapshots, 3 introduction | u32 crc32
+//!        | u32 kind: 1 messages, 2 snapshots, 3 introduction, 4 inquiry | u32 crc32
 //! ```
 //! The dialler says hello, the acceptor answers with its own, even when it refuses, so that both
 //! logs can say why. Another major version is refused, and the hello keeps its length within one; a
@@ -57,6 +57,9 @@ const MINOR: u16 = 6;
 const MESSAGES: u32 = 1;
 const SNAPSHOTS: u32 = 2;
 const INTRODUCTION: u32 = 3;
+const INQUIRY: u32 = 4;
+/// From this minor version on ([`crate::inquiry`]).
+const KNOWS_INQUIRIES: u16 = 6;
 /// From this minor version on.
 const KNOWS_INTRODUCTIONS: u16 = 1;
 /// From this minor version on the dialler of a connection for messages says where it is reached.
@@ -126,6 +129,13 @@ pub enum Purpose {
     Snapshots,
     /// It has told where who dialled can be reached.
     Introduction(PeerAddress),
+    /// It carries a question and its answer.
+    Inquiry,
+}
+
+/// The version of this protocol.
+pub fn version() -> String {
+    format!("{MAJOR}.{MINOR}")
 }
 
 /// Connects to a peer for messages; returns once the other end agreed.
@@ -174,6 +184,18 @@ pub(crate) async fn connect_to_introduce(
         return Err(Error::Refused("its version knows no introductions"));
     }
     Ok(stream)
+}
+
+/// Connects to a peer to ask it something. Takes as long as the peer likes.
+pub(crate) async fn connect_to_inquire(
+    common: &Common,
+    peer: NodeId,
+    address: &PeerAddress,
+) -> Result<Stream, Error> {
+    let (stream, theirs) = dial(common, peer, address, INQUIRY).await?;
+    (theirs.minor >= KNOWS_INQUIRIES)
+        .then_some(stream)
+        .ok_or(Error::Refused("its version knows no inquiries"))
 }
 
 async fn dial(
@@ -271,6 +293,7 @@ pub async fn accept(
         }
         MESSAGES => Purpose::Messages(None),
         SNAPSHOTS => Purpose::Snapshots,
+        INQUIRY => Purpose::Inquiry,
         INTRODUCTION => Purpose::Introduction(read_introduction(&mut stream).await?),
         _ => return Err(Error::Malformed("an unknown kind of connection")),
     };

@@ -141,6 +141,15 @@ impl Links {
             .collect()
     }
 
+    /// The peers that groups name, each with its first address.
+    pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
+        let links = self.known.lock();
+        let named = links.iter().filter(|(_, link)| !link.is_unnamed());
+        named
+            .filter_map(|(&node, link)| Some((node, link.addresses().into_iter().next()?)))
+            .collect()
+    }
+
     /// Serves a connection for messages that a peer has dialled, to its end.
     ///
     /// # Errors

@@ -3,19 +3,22 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use multiraft_engine::raft::message::Envelope;
-use multiraft_engine::snapshot::SnapshotStore;
+use multiraft_engine::snapshot::{SnapshotStore, Travelling};
 use multiraft_engine::traits::{PeerAddress, Transport, TransportObserver, Unsent};
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 
 use crate::config::Config;
 use crate::credentials::{Authentication, Credentials};
 use crate::error::Error;
 use crate::handshake::{self, Accepted, Purpose};
+use crate::inquiry::{self, Inquiries, Inquiry};
 use crate::link::{Common, Reached};
 use crate::links::Links;
 use crate::metrics::Metrics;
@@ -35,6 +38,7 @@ struct Shared {
     common: Arc<Common>,
     links: Arc<Links>,
     snapshots: Snapshots,
+    inquiries: Inquiries,
 }
 
 impl TcpTransport {
@@ -70,6 +74,7 @@ impl TcpTransport {
         let shared = Arc::new(Shared {
             links: Links::new(Arc::clone(&common), runtime.clone()),
             snapshots: Snapshots::new(Arc::clone(&common), snapshots, runtime),
+            inquiries: Inquiries::new(),
             common,
         });
         let listener = Mutex::new(Some(listener));
@@ -102,6 +107,35 @@ impl TcpTransport {
     pub fn set_refused_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
         let admission = &self.shared.common.admission;
         admission.set_refused(nodes.into_iter().collect());
+    }
+
+    /// The other members of this node's groups, and where they are reached.
+    pub fn peers(&self) -> BTreeMap<NodeId, PeerAddress> {
+        self.shared.links.named()
+    }
+
+    /// The snapshots on their way from here: the bytes that each receiver has, and all.
+    pub fn transfers(&self) -> BTreeMap<Travelling, (u64, u64)> {
+        self.shared.snapshots.transfers()
+    }
+
+    /// Asks a node of the cluster something, and waits so long for its answer.
+    pub async fn inquire(
+        &self,
+        peer: NodeId,
+        address: &PeerAddress,
+        question: &[u8],
+        patience: Duration,
+    ) -> Result<Vec<u8>, Error> {
+        let asking = inquiry::inquire(&self.shared.common, peer, address, question);
+        tokio::time::timeout(patience, asking)
+            .await
+            .unwrap_or(Err(Error::Silent))
+    }
+
+    /// The questions of other nodes from now on. Without a call of this they are refused.
+    pub fn inquiries(&self) -> mpsc::Receiver<Inquiry> {
+        self.shared.inquiries.listen()
     }
 
     /// Its figures.
@@ -205,6 +239,7 @@ impl Shared {
                 let sender = (node, peer.incarnation);
                 self.snapshots.receive(stream, sender).await;
             }
+            Purpose::Inquiry => self.inquiries.serve(node, connection.0).await?,
             Purpose::Introduction(address) => self.links.introduce(node, address)?,
         }
         Ok(())

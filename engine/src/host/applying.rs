@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::saves::Work;
-use super::{Inner, Proposal};
+use super::{Inner, Proposal, Stage};
 use crate::apply::{Applied, Applier};
 use crate::mailbox::Mailbox;
 use crate::shard::{ApplyTask, ShardInput};
@@ -141,11 +141,16 @@ impl<M: StateMachine> Inner<M> {
         *stage.since.lock() = None;
         let goes_on = match round {
             Some(Ok(round)) => {
-                if let Some(each) = begin
-                    .elapsed()
-                    .as_nanos()
-                    .checked_div(round.entries as u128)
+                let end = Instant::now();
+                for (client, _) in round
+                    .completions
+                    .iter()
+                    .filter(|(_, result)| result.is_ok())
                 {
+                    client.stamp(Stage::Apply, begin);
+                    client.stamp(Stage::Store, end);
+                }
+                if let Some(each) = (end - begin).as_nanos().checked_div(round.entries as u128) {
                     let fit = (self.config.tick / TICK_SHARE).as_nanos() / each.max(1);
                     stage
                         .inline_entries
@@ -180,7 +185,12 @@ impl<M: StateMachine> Inner<M> {
         let detached = round.detached.into_iter();
         news.extend(detached.map(|(group, place)| ShardInput::Detached(group, place)));
         let is_open = self.shards[at].push_all(news).is_ok();
-        self.tell(round.completions);
+        let completions = round.completions.into_iter();
+        self.tell(
+            completions
+                .map(|(client, result)| (client.answer, result))
+                .collect(),
+        );
         let mut snapshots = round.snapshots.into_iter();
         is_open && snapshots.all(|task| self.push_snapshot_task(task))
     }

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::Inner;
 use super::balance::Balance;
+use super::requests::Client;
 use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 
@@ -27,7 +28,10 @@ impl<M: StateMachine> Inner<M> {
                 continue;
             }
             for (group, command) in self.parts.machine.on_time(&self.leading) {
-                let (unheard, _) = oneshot::channel();
+                let unheard = Client {
+                    answer: oneshot::channel().0,
+                    timeline: None,
+                };
                 let input = ShardInput::Propose(group, command, unheard);
                 if self.push_request(group, input).is_err() {
                     tracing::debug!(%group, "a busy node takes no command of its state machine");

@@ -1,11 +1,12 @@
 //! Requests that wait while a group elects a leader, or its leader hands over.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
-use super::Host;
+use super::{Host, Timeline};
 use crate::backoff::Backoff;
 use crate::error::{ProposeError, ReadError};
 use crate::raft::effects::Refusal;
@@ -34,10 +35,21 @@ impl<M: StateMachine> Host<M> {
         command: Bytes,
         patience: Duration,
     ) -> Result<M::Output, ProposeError> {
+        self.propose_timed(group, command, patience, None).await
+    }
+
+    /// As [`Host::propose_within`]; the timeline learns where the time goes.
+    pub async fn propose_timed(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        patience: Duration,
+        timeline: Option<&Arc<Timeline>>,
+    ) -> Result<M::Output, ProposeError> {
         let deadline = after(patience);
         let mut backoff = Backoff::between(RETRY_MIN, RETRY_MAX);
         loop {
-            let proposal = self.propose(group, command.clone());
+            let proposal = self.propose_once(group, command.clone(), timeline.cloned());
             match timeout_at(deadline, proposal).await {
                 Ok(Err(
                     ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)

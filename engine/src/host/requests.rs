@@ -1,12 +1,14 @@
 //! Proposals and reads: into the mailbox of their shard at once, answered later.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{Host, Inner, Proposal, Read};
+use super::{Host, Inner, Proposal, Read, Stage, Timeline};
 use crate::budget::Charge;
 use crate::error::{ProposeError, ReadError};
 use crate::mailbox::{Lane, Weight};
@@ -15,6 +17,20 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::traits::Room;
 use crate::types::{GroupId, Index};
+
+/// The client of a proposal.
+pub(super) struct Client<O> {
+    pub answer: oneshot::Sender<Result<O, ProposeError>>,
+    pub timeline: Option<Arc<Timeline>>,
+}
+
+impl<O> Client<O> {
+    pub fn stamp(&self, stage: Stage, at: Instant) {
+        if let Some(timeline) = &self.timeline {
+            timeline.stamp(stage, at);
+        }
+    }
+}
 
 /// The result of a request. The request is on its way as soon as there is this, whether anybody waits for it or not: so one
 /// task can have many under way, and proposals made at a group's leader are logged in the order of the calls. Those that a follower
@@ -74,19 +90,30 @@ impl<M: StateMachine> Host<M> {
     /// the leader. Whether it took effect is unknown after [`ProposeError::Unknown`],
     /// [`ProposeError::Stopped`], and when the result is dropped.
     pub fn propose(&self, group: GroupId, command: Bytes) -> Pending<M::Output, ProposeError> {
+        self.propose_once(group, command, None)
+    }
+
+    pub(super) fn propose_once(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        timeline: Option<Arc<Timeline>>,
+    ) -> Pending<M::Output, ProposeError> {
         if command.len() > self.inner.config.limits.proposal_bytes {
             return Pending::refused(Refusal::TooLarge.into());
         }
-        self.send_proposal(group, command).unwrap_or_else(|error| {
-            self.inner.metrics.refused.inc();
-            Pending::refused(error)
-        })
+        self.send_proposal(group, command, timeline)
+            .unwrap_or_else(|error| {
+                self.inner.metrics.refused.inc();
+                Pending::refused(error)
+            })
     }
 
     fn send_proposal(
         &self,
         group: GroupId,
         command: Bytes,
+        timeline: Option<Arc<Timeline>>,
     ) -> Result<Pending<M::Output, ProposeError>, ProposeError> {
         let inner = &self.inner;
         match inner.parts.log.room() {
@@ -96,7 +123,14 @@ impl<M: StateMachine> Host<M> {
         }
         let charge = inner.budget.take(command.len()).ok_or(Refusal::Busy)?;
         let (sender, receiver) = oneshot::channel();
-        let input = ShardInput::Propose(group, command, sender);
+        let input = ShardInput::Propose(
+            group,
+            command,
+            Client {
+                answer: sender,
+                timeline,
+            },
+        );
         inner.push_request(group, input)?;
         inner.metrics.proposals.inc();
         Ok(Pending::new(receiver, ProposeError::Stopped, Some(charge)))

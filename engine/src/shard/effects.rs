@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::fetches::{Fetch, Fetched};
 use super::moving::Moved;
-use super::status::GroupStatus;
+use super::status::{GroupStatus, GroupSummary};
 use crate::apply::{Halted, Place};
 use crate::block::Block;
 use crate::error::{
@@ -108,6 +108,8 @@ pub enum ShardInput<P, R> {
     SnapshotReceived(Envelope),
     /// Tell the state of these groups; of all if empty.
     Status(Vec<GroupId>, StatusReply),
+    /// Tell a few figures of all groups, given that these peers are reached.
+    Survey(Vec<NodeId>, Box<dyn FnOnce(Vec<GroupSummary>) + Send>),
     /// The log or the state machine failed: stop serving, for good.
     Fence(LogError),
 }
@@ -165,6 +167,7 @@ impl<P, R> ShardInput<P, R> {
             | Self::Detached(..)
             | Self::Adopt(_)
             | Self::Status(..)
+            | Self::Survey(..)
             | Self::Fence(_) => None,
         }
     }

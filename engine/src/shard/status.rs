@@ -63,7 +63,60 @@ pub struct FollowerStatus {
     pub is_reached: bool,
 }
 
+/// What a monitor needs of one replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is so or not, apart from the others"
+)]
+pub struct GroupSummary {
+    /// Which.
+    pub group: GroupId,
+    /// The leader it knows.
+    pub leader: Option<NodeId>,
+    /// A majority of the voters is reached.
+    pub has_quorum: bool,
+    /// Every member is reached.
+    pub is_complete: bool,
+    /// The group has no work.
+    pub is_resting: bool,
+    /// The replica's state or log has failed.
+    pub is_halted: bool,
+    /// Entries that are committed and not applied here.
+    pub unapplied: u64,
+    /// At the leader: the most committed entries that a reached member lacks. `u64::MAX` if it needs a snapshot.
+    pub lag: u64,
+}
+
 impl<P, R> Shard<P, R> {
+    pub(super) fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
+        let is_reached = |node: &NodeId| *node == self.turn.config.node || reached.contains(node);
+        let is_silent = self.turn.fenced.is_some();
+        let summary = |(group, replica): (GroupId, &Replica<P, R>)| {
+            let raft = &replica.raft;
+            let (voters, commit) = (&raft.configuration().voters, raft.log().commit());
+            let followers = raft.progress().filter(|(node, _)| is_reached(node));
+            let lags = followers.map(|(_, progress)| match progress.state {
+                ProgressState::Snapshot(_) => u64::MAX,
+                ProgressState::Probe | ProgressState::Replicate => {
+                    commit.0.saturating_sub(progress.matched.0)
+                }
+            });
+            GroupSummary {
+                group,
+                leader: raft.leader().filter(|_| !is_silent),
+                has_quorum: voters.iter().filter(|node| is_reached(node)).count()
+                    > voters.len() / 2,
+                is_complete: raft.membership().members.keys().all(is_reached),
+                is_resting: raft.is_resting() && !is_silent,
+                is_halted: replica.failure().is_some(),
+                unapplied: commit.0.saturating_sub(raft.log().applied().0),
+                lag: lags.max().unwrap_or(0),
+            }
+        };
+        self.groups.iter().map(summary).collect()
+    }
+
     /// The state of these groups, or of all if none is named.
     pub(super) fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
         if groups.is_empty() {

@@ -367,6 +367,11 @@ impl SendingSnapshot {
         self.acked
     }
 
+    /// Bytes of the file.
+    pub fn bytes(&self) -> u64 {
+        self.file.bytes()
+    }
+
     /// What happened since the last call, for watchers.
     pub fn take_events(&mut self) -> Vec<SnapshotSending> {
         std::mem::take(&mut self.events)

@@ -17,15 +17,16 @@ mod line;
 mod receive;
 mod send;
 mod sends;
-mod slots;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use multiraft_engine::raft::message::Envelope;
-use multiraft_engine::snapshot::SnapshotStore;
+use multiraft_engine::snapshot::{SnapshotStore, Travelling};
 use multiraft_engine::types::NodeId;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -33,11 +34,11 @@ use crate::connection::fill;
 use crate::error::Error;
 use crate::link::{Common, Link};
 use crate::metrics::label;
+use crate::slots::Slots;
 use crate::snapshot::wire::{self, Frame, Taken};
 use crate::snapshot::{Ends, Receiver};
 use crate::stream::{Reader, Stream};
 use sends::Sends;
-use slots::Slots;
 
 /// Connections of senders that may be open for each place of a partial file: who finds no place
 /// learns that on a connection too.
@@ -58,6 +59,8 @@ struct Shared {
     common: Arc<Common>,
     store: Arc<dyn SnapshotStore>,
     began: Instant,
+    /// Of each transfer under way: the bytes that its receiver has, and all.
+    progress: Mutex<BTreeMap<Travelling, (u64, u64)>>,
 }
 
 impl Shared {
@@ -78,6 +81,7 @@ impl Snapshots {
             common,
             store,
             began: Instant::now(),
+            progress: Mutex::default(),
         });
         Self {
             sends: Sends::new(Arc::clone(&shared), runtime),
@@ -91,6 +95,11 @@ impl Snapshots {
     /// Queues a snapshot for a peer; without an address for it, it is aborted.
     pub fn send(&self, envelope: Envelope, link: Option<Arc<Link>>) {
         self.sends.send(envelope, link);
+    }
+
+    /// See [`crate::TcpTransport::transfers`].
+    pub fn transfers(&self) -> BTreeMap<Travelling, (u64, u64)> {
+        self.shared.progress.lock().clone()
     }
 
     /// Sends what is queued, and deletes partial files that nobody goes on with; ends when dropped.

@@ -32,6 +32,15 @@ struct Transfer {
     contact: Mutex<Contact>,
 }
 
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.shared
+            .progress
+            .lock()
+            .remove(&self.sender.get_mut().travelling());
+    }
+}
+
 /// Whether the peer can be reached, as far as the last attempt showed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Contact {
@@ -197,6 +206,10 @@ impl Transfer {
             if sender.has_ended() {
                 return Ok(());
             }
+            self.shared
+                .progress
+                .lock()
+                .insert(sender.travelling(), (sender.acked(), sender.bytes()));
             drop(sender);
             self.window.notify_one();
         }

@@ -1,4 +1,4 @@
-//! Bounds the snapshot connections of all peers together, and of each one.
+//! Bounds one kind of connections, of all peers together, and of each one.
 
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;

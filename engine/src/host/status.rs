@@ -1,0 +1,60 @@
+//! The state of groups, gathered from all shards.
+
+use tokio::sync::oneshot;
+
+use super::{Host, Proposal, Read};
+use crate::shard::{GroupStatus, GroupSummary, ShardInput};
+use crate::state_machine::StateMachine;
+use crate::types::{GroupId, NodeId};
+
+type Reply<T> = Box<dyn FnOnce(Vec<T>) + Send>;
+
+impl<M: StateMachine> Host<M> {
+    /// The state of these groups, or of all if none is named, by id.
+    pub async fn status(&self, groups: &[GroupId]) -> Vec<GroupStatus> {
+        let question = |shard, reply| {
+            let named = groups.iter().copied();
+            let named: Vec<_> = named
+                .filter(|group| self.inner.shard_of(*group) == shard)
+                .collect();
+            (groups.is_empty() || !named.is_empty()).then(|| ShardInput::Status(named, reply))
+        };
+        let mut all = self.gather(question).await;
+        all.sort_by_key(|status| status.group);
+        all
+    }
+
+    /// A few figures of every group, by id: cheap enough for a monitor. The caller says which peers are reached.
+    pub async fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
+        let mut all = self
+            .gather(|_, reply| Some(ShardInput::Survey(reached.to_vec(), reply)))
+            .await;
+        all.sort_by_key(|summary| summary.group);
+        all
+    }
+
+    /// Asks the shards, and again if a group has moved between them meanwhile.
+    async fn gather<T: Send + 'static>(
+        &self,
+        question: impl Fn(usize, Reply<T>) -> Option<ShardInput<Proposal<M>, Read>>,
+    ) -> Vec<T> {
+        loop {
+            let moves = self.inner.places.moves();
+            let mut answers = Vec::new();
+            for (at, shard) in self.inner.shards.iter().enumerate() {
+                let (sender, receiver) = oneshot::channel();
+                let input = question(at, Box::new(move |found| drop(sender.send(found))));
+                if input.is_some_and(|input| shard.push(input).is_ok()) {
+                    answers.push(receiver);
+                }
+            }
+            let mut all = Vec::new();
+            for answer in answers {
+                all.extend(answer.await.unwrap_or_default());
+            }
+            if moves == self.inner.places.moves() {
+                return all;
+            }
+        }
+    }
+}
