@@ -3,17 +3,24 @@
 //! That one takes 8 KiB for each request and again for each answer, whatever is in them. Most have a few hundred bytes,
 //! and a thousand calls under way keep all of it.
 
+use std::any::TypeId;
 use std::marker::PhantomData;
 
 use prost::Message;
+use prost::bytes::Buf;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder};
+
+use crate::etcdserverpb::TxnRequest;
 
 /// What a message has at first; a longer one gets what it needs.
 const USUAL_BYTES: usize = 512;
 /// Bytes of a stream's messages that are sent together.
 const SENT_TOGETHER: usize = 32 << 10;
+/// A transaction with more parts is not decoded: two bytes of it can take a hundred in memory. No valid one has so many.
+const MOST_TXN_PARTS: usize = 16 << 10;
 
 fn buffers() -> BufferSettings {
     BufferSettings::new(USUAL_BYTES, SENT_TOGETHER)
@@ -37,14 +44,14 @@ where
     type Encode = T;
     type Decode = U;
     type Encoder = MessageEncoder<T>;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = MessageDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
         MessageEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstCodec::<T, U>::raw_decoder(buffers())
+        MessageDecoder(ProstCodec::<T, U>::raw_decoder(buffers()))
     }
 }
 
@@ -65,4 +72,50 @@ impl<T: Message> Encoder for MessageEncoder<T> {
     fn buffer_settings(&self) -> BufferSettings {
         buffers()
     }
+}
+
+/// The half of [`MessageCodec`] that reads.
+#[derive(Debug, Clone)]
+pub struct MessageDecoder<U>(ProstDecoder<U>);
+
+impl<U: Message + Default + 'static> Decoder for MessageDecoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        let is_txn = TypeId::of::<U>() == TypeId::of::<TxnRequest>();
+        if is_txn && buffer.remaining() > MOST_TXN_PARTS && count_parts(buffer.chunk()).is_none() {
+            return Err(Status::invalid_argument(
+                "etcdserver: too many operations in txn request",
+            ));
+        }
+        self.0.decode(buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}
+
+/// Counts the comparisons and operations of an encoded transaction, with those of the transactions in it. `None`: they are
+/// too many, or a field is malformed, and could hide some.
+fn count_parts(txn: &[u8]) -> Option<usize> {
+    let (mut open, mut parts) = (vec![(txn, true)], 0);
+    while let Some((mut bytes, is_txn)) = open.pop() {
+        while !bytes.is_empty() {
+            let (field, kind) = decode_key(&mut bytes).ok()?;
+            if kind != WireType::LengthDelimited {
+                skip_field(kind, field, &mut bytes, DecodeContext::default()).ok()?;
+                continue;
+            }
+            let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+            let inner = bytes.split_off(..length)?;
+            // `success` and `failure` hold operations, and an operation's `request_txn` holds a transaction.
+            if matches!((is_txn, field), (true, 2 | 3) | (false, 4)) {
+                open.push((inner, !is_txn));
+            }
+            parts = Some(parts + 1).filter(|parts| *parts <= MOST_TXN_PARTS)?;
+        }
+    }
+    Some(parts)
 }

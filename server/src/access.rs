@@ -1,27 +1,29 @@
 //! Who may do what with the node itself, and the audit of what was done. Keys are a matter of each group's `Auth`.
 
+mod guard;
+
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
 
-use axum::body::{Body, to_bytes};
-use axum::extract::{Request, State};
-use axum::middleware::Next;
-use axum::response::Response;
-use multiraft_proto::descriptor_pool;
-use prost_reflect::{DynamicMessage, MessageDescriptor};
-use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
+use axum::http::{Request, header};
+use multiraft_transport::PemFile;
+use multiraft_transport::certificates::CertificateError;
+use parking_lot::RwLock;
+use sha2::{Digest, Sha256};
+use tonic::Status;
 
-use crate::backend::HostBackend;
-use crate::etcd::Gate;
-use crate::etcd::certificate::ClientNames;
-use crate::uploads::PREFIX_BYTES;
+pub(crate) use self::guard::guard;
+use crate::config::Config;
+use crate::etcd::certificate::ClientCertificate;
+use crate::front::is_grpc;
 
 const NODE: &str = "atomix.multiraft.v1.Node";
 const ADMIN: &str = "multiraft.admin.v1.Admin";
 const CLUSTER: &str = "etcdserverpb.Cluster";
-/// The largest request that a service takes.
-const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
+const CONSOLE: &str = "multiraft.console.v1.Console";
+/// A shorter token could be guessed.
+const SHORTEST_TOKEN: usize = 24;
 
 /// What a client may do with the node. Each role includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +36,7 @@ pub enum Role {
     Operate,
 }
 
-/// The roles, by the common names of certificates.
+/// The roles, by the names that certificates and tokens give.
 pub type Roles = BTreeMap<String, Role>;
 
 impl Role {
@@ -50,128 +52,115 @@ impl Role {
     /// The role that a call needs. A new call of the node's own services is for operators until it is listed.
     fn needed_for(service: &str, method: &str) -> Option<Self> {
         match (service, method) {
-            (NODE, "Watch") | (ADMIN, "Status") => Some(Self::Read),
-            (ADMIN, "TransferLeadership" | "Drain" | "MakeSnapshot" | "CompactLog") => {
-                Some(Self::Write)
+            (NODE, "Watch") | (ADMIN, "Status") | (CONSOLE, "Overview" | "Group") => {
+                Some(Self::Read)
             }
+            (ADMIN, "TransferLeadership" | "Drain" | "MakeSnapshot" | "CompactLog")
+            | (CONSOLE, "Upkeep") => Some(Self::Write),
             (CLUSTER, "MemberList") => None,
-            (NODE | ADMIN | CLUSTER, _) => Some(Self::Operate),
+            (NODE | ADMIN | CONSOLE | CLUSTER, _) => Some(Self::Operate),
             _ => None,
         }
     }
 }
 
-/// Stands before all services: refuses a call for which its client lacks the role, and audits all that change something.
-pub(crate) async fn guard(
-    State(gate): State<Gate<HostBackend>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let uri = request.uri().clone();
-    let (service, method) = uri
-        .path()
-        .trim_start_matches('/')
-        .split_once('/')
-        .unwrap_or_default();
-    let Some(role) = Role::needed_for(service, method) else {
-        return next.run(request).await;
-    };
-    let extensions = request.extensions();
-    if let Err(refusal) = gate.check_role(extensions, role) {
-        let advice = if service == CLUSTER {
-            "; only operators change members: ask one"
-        } else {
-            ""
-        };
-        return Status::new(refusal.code(), format!("{}{advice}", refusal.message())).into_http();
+/// The rules in force; a reload replaces them.
+pub type Guarded = Arc<RwLock<Access>>;
+
+/// Which names there are, and what they open.
+pub struct Access {
+    /// Every call needs a certificate or a token. Else only those that need a role do.
+    pub needs_identity: bool,
+    roles: Roles,
+    clients: Vec<String>,
+    /// Names by the hashes of tokens: the time of a look-up tells nothing of a token.
+    tokens: BTreeMap<[u8; 32], ClientCertificate>,
+}
+
+impl Access {
+    /// `None`: the node has neither an authority nor tokens, and every client may do everything.
+    pub fn load(config: &Config) -> Result<Option<Self>, CertificateError> {
+        let needs_identity = config
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.authority.is_some());
+        let tokens = config.token_file.as_deref().map(read_tokens).transpose()?;
+        Ok((needs_identity || tokens.is_some()).then(|| Self {
+            needs_identity,
+            roles: config.roles.clone(),
+            clients: config.clients.clone(),
+            tokens: tokens.unwrap_or_default(),
+        }))
     }
-    if role == Role::Read {
-        return next.run(request).await;
-    }
-    let names = ClientNames::of(extensions).ok().flatten();
-    let metadata = MetadataMap::from_headers(request.headers().clone());
-    let group = (service == CLUSTER).then(|| gate.group_of(&metadata, extensions).ok());
-    let mut audit = Audit {
-        call: method,
-        client: names.and_then(|names| names.common.clone()),
-        from: extensions.get::<SocketAddr>().map(ToString::to_string),
-        group: group.flatten().map(|group| group.0),
-        request: String::new(),
-        code: Code::Cancelled,
-    };
-    let response = match audit.read(request, input_of(service, method)).await {
-        Ok(request) => {
-            audit.write("begun"); // also for a call whose end this process does not see
-            next.run(request).await
+
+    /// Puts the name of a request's token in the place of its certificate. Any other token may be one of a group's `Auth`.
+    /// A stranger's call is refused before its message is read.
+    pub(crate) fn identify<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+        let token = request.headers().get(header::AUTHORIZATION);
+        let token = token.and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+        if let Some(named) = token.and_then(|token| self.tokens.get(&hash(token))) {
+            request.headers_mut().remove(header::AUTHORIZATION);
+            request.extensions_mut().insert(named.clone());
         }
-        Err(status) => status.into_http(),
+        let is_stranger =
+            self.needs_identity && request.extensions().get::<ClientCertificate>().is_none();
+        if is_stranger && is_grpc(request) {
+            Err(unknown())
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) fn role(&self, name: Option<&str>) -> Option<Role> {
+        self.roles.get(name?).copied()
+    }
+
+    /// Whether a name that is bound to no group reaches the keys of all.
+    pub(crate) fn check_keys(&self, name: Option<&str>) -> Result<(), Status> {
+        let is_listed = |name: &str| self.clients.iter().any(|client| client == name);
+        match self.role(name) {
+            Some(Role::Operate) => Ok(()),
+            _ if name.is_some_and(is_listed) => Ok(()),
+            None if is_listed("*") => Ok(()),
+            Some(Role::Read | Role::Write) | None => Err(Status::permission_denied(
+                "the client's name opens no group: a certificate for a group's host name opens that one, and `serve --client NAME` all",
+            )),
+        }
+    }
+}
+
+/// The refusal of a client without a name.
+pub(crate) fn unknown() -> Status {
+    Status::unauthenticated(
+        "the client has shown neither a certificate nor a token that this node knows",
+    )
+}
+
+fn hash(token: &[u8]) -> [u8; 32] {
+    Sha256::digest(token).into()
+}
+
+/// An error names the line, and never quotes it.
+fn read_tokens(path: &Path) -> Result<BTreeMap<[u8; 32], ClientCertificate>, CertificateError> {
+    let file = PemFile {
+        name: "--token-file",
+        path: path.to_owned(),
     };
-    audit.code =
-        Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
-    response
-}
-
-/// The type of a call's one request; `None` of a stream, which carries data.
-fn input_of(service: &str, method: &str) -> Option<MessageDescriptor> {
-    let service = descriptor_pool().get_service_by_name(service)?;
-    let method = service.methods().find(|known| known.name() == method)?;
-    (!method.is_client_streaming()).then(|| method.input())
-}
-
-/// A call in the audit. Its end is written when this is dropped, also where its client has gone.
-struct Audit<'a> {
-    call: &'a str,
-    client: Option<String>,
-    from: Option<String>,
-    /// The group of a call of etcd's, which names it outside of the request.
-    group: Option<u32>,
-    request: String,
-    code: Code,
-}
-
-impl Audit<'_> {
-    /// Notes what a request says, and gives it back.
-    async fn read(
-        &mut self,
-        request: Request,
-        input: Option<MessageDescriptor>,
-    ) -> Result<Request, Status> {
-        let Some(input) = input else {
-            return Ok(request);
+    let mut tokens = BTreeMap::new();
+    for (line, number) in String::from_utf8_lossy(&file.read()?).lines().zip(1..) {
+        let is_good = match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [] => true,
+            [first, ..] if first.starts_with('#') => true,
+            [name, token] if token.len() >= SHORTEST_TOKEN => tokens
+                .insert(hash(token.as_bytes()), ClientCertificate::named(name))
+                .is_none(),
+            _ => false,
         };
-        let (head, body) = request.into_parts();
-        let body = to_bytes(body, REQUEST_BYTES).await;
-        let body = body.map_err(|error| Status::from_error(error.into_inner()))?;
-        // Bytes behind the message would hide it from the audit, and not from the service.
-        let message = DynamicMessage::decode(input, body.get(PREFIX_BYTES..).unwrap_or_default());
-        let length = body
-            .first_chunk()
-            .map(|&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length));
-        let is_one = length.is_some_and(|length| PREFIX_BYTES + length as usize == body.len());
-        let message = message.ok().filter(|_| is_one).ok_or_else(|| {
-            Status::invalid_argument(
-                "the request must be one message of its type, without compression",
-            )
-        })?;
-        self.request = serde_json::to_string(&message).unwrap_or_default();
-        Ok(Request::from_parts(head, Body::from(body)))
+        if !is_good {
+            return Err(file.unusable(format!(
+                "line {number}: write NAME TOKEN, with a token of its own of {SHORTEST_TOKEN} characters or more (`openssl rand -hex 16`)"
+            )));
+        }
     }
-
-    fn write(&self, outcome: &str) {
-        let Self {
-            call,
-            client,
-            from,
-            group,
-            request,
-            ..
-        } = self;
-        tracing::info!(target: "audit", call, outcome, client, from, group, %request);
-    }
-}
-
-impl Drop for Audit<'_> {
-    fn drop(&mut self) {
-        self.write(&format!("{:?}", self.code));
-    }
+    Ok(tokens)
 }

@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use multiraft_engine::error::{ProposeError, ReadError};
-use multiraft_engine::host::Host;
+use multiraft_engine::host::{Host, Timeline};
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
+use parking_lot::RwLock;
 
-use crate::access::Roles;
+use crate::access::Guarded;
 use crate::api::admin::About;
-use crate::config::Config;
+use crate::config::{Config, Quotas};
 use crate::etcd::route::{Routes, host_of};
 use crate::etcd::{Backend, BackendError, HeaderInfo};
 use crate::events::EventHub;
@@ -33,8 +34,8 @@ pub struct HostBackend {
     events: Arc<EventHub>,
     about: About,
     routes: Routes,
-    roles: Option<Roles>,
-    group_quota: u64,
+    access: Option<Guarded>,
+    quotas: RwLock<Quotas>,
     patience: Duration,
 }
 
@@ -44,10 +45,10 @@ impl HostBackend {
         host: Arc<Host<KvMachine>>,
         events: Arc<EventHub>,
         about: About,
+        access: Option<Guarded>,
         config: &Config,
     ) -> Self {
         let patience = PATIENCE_ELECTIONS * config.election_timeout.max(Duration::from_secs(1));
-        let authority = (config.tls.as_ref()).and_then(|tls| tls.authority.as_ref());
         Self {
             host,
             events,
@@ -57,10 +58,15 @@ impl HostBackend {
                 own: host_of(&about.api_address).to_owned(),
             },
             about,
-            roles: authority.map(|_| config.roles.clone()),
-            group_quota: config.group_quota,
+            access,
+            quotas: RwLock::new(config.quotas.clone()),
             patience,
         }
+    }
+
+    /// These quotas hold from now on.
+    pub fn set_quotas(&self, quotas: Quotas) {
+        *self.quotas.write() = quotas;
     }
 
     /// Another node may have a group that is not here.
@@ -75,14 +81,21 @@ impl HostBackend {
 }
 
 impl Backend for HostBackend {
-    async fn propose(&self, group: GroupId, command: Bytes) -> Result<ApplyOutcome, BackendError> {
+    async fn propose(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        timeline: Option<&Arc<Timeline>>,
+    ) -> Result<ApplyOutcome, BackendError> {
         if self.host.machine().lacks_room() {
             return Err(BackendError::DiskFull);
         }
         if self.host.machine().is_stopped() {
             return Err(BackendError::Unavailable(StoreError::Stopped.to_string()));
         }
-        let proposal = self.host.propose_within(group, command, self.patience);
+        let proposal = self
+            .host
+            .propose_timed(group, command, self.patience, timeline);
         let outcome = proposal.await;
         outcome.map_err(|error| self.placed(propose_error(error)))
     }
@@ -148,8 +161,18 @@ impl Backend for HostBackend {
         self.host.machine().lacks_room_to_grow()
     }
 
-    fn group_quota(&self) -> u64 {
-        self.group_quota
+    fn group_quota(&self, group: GroupId) -> u64 {
+        self.quotas
+            .read()
+            .bytes
+            .of(group, || self.machine().name(group))
+    }
+
+    fn group_rate(&self, group: GroupId) -> u32 {
+        self.quotas
+            .read()
+            .rate
+            .of(group, || self.machine().name(group))
     }
 
     fn led(&self) -> Vec<GroupId> {
@@ -193,8 +216,8 @@ impl Backend for HostBackend {
         &self.routes
     }
 
-    fn roles(&self) -> Option<&Roles> {
-        self.roles.as_ref()
+    fn access(&self) -> Option<&Guarded> {
+        self.access.as_ref()
     }
 }
 

@@ -5,8 +5,10 @@
 //!                                       client-alice.pem  what a client shows the nodes
 //! peer-ca.pem   peer-ca.key      signs  node-1-peer.pem   what a node shows the other nodes, and nothing else
 //! ```
-//! Two authorities, so that nobody who signs for clients can let a node in. Each certificate has its key beside it. No file is
-//! ever written over, and only its owner can read it.
+//! Two authorities, so that nobody who signs for clients can let a node in. Each certificate has its key beside it. No key or
+//! certificate is ever written over, and only its owner can read it.
+
+mod revoke;
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -43,6 +45,7 @@ pub fn run(command: &CertsCommand) -> Result<(), Failure> {
         CertsCommand::Init(args) => init(args),
         CertsCommand::Node(args) => node(args),
         CertsCommand::Client(args) => client(args),
+        CertsCommand::Revoke(args) => revoke::run(args),
     }
 }
 

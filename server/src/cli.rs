@@ -17,6 +17,7 @@ mod follow;
 mod group_args;
 mod kv_args;
 mod kv_verbs;
+mod limit_args;
 mod logging;
 mod member_verbs;
 mod new_member;
@@ -28,19 +29,25 @@ mod source;
 mod status_table;
 mod status_verbs;
 mod tls_args;
+mod top_verb;
 mod txn_verb;
 mod upkeep_verbs;
 mod values;
+mod version_verb;
 mod watch_verb;
 
 use clap::{Parser, Subcommand};
+
+use crate::config::Given;
 
 pub use bench_args::{
     AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, BenchPlaceArgs, CompactBenchArgs,
     GroupsBenchArgs, GroupsCommand, GroupsWorkload, LoadArgs, LoadBenchArgs, LogWorkload,
     ReadBenchArgs, RecoverBenchArgs, Variant, WritesArg,
 };
-pub use certs_args::{CertsArgs, CertsCommand, ClientCertArgs, InitCertsArgs, NodeCertArgs};
+pub use certs_args::{
+    CertsArgs, CertsCommand, ClientCertArgs, InitCertsArgs, NodeCertArgs, RevokeArgs,
+};
 pub use client::ANSWER_BYTES;
 pub use client_args::{ConnectionArgs, NodeArgs};
 pub use event_line::{EventText, Tone, coloured_line, describe, plain_line};
@@ -52,7 +59,7 @@ pub use group_args::{
 pub use kv_args::{
     DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, KvCommand, PutArgs, TxnArgs,
 };
-pub use logging::start_logging;
+pub use logging::{Logging, start_logging};
 pub use new_member::NewMember;
 pub use node_args::{
     DevArgs, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, LogFormat, LoggingArgs, Quarantine,
@@ -66,6 +73,8 @@ pub use output::{escape, json_line, print_line, printable};
 pub use source::SourceArgs;
 pub use status_table::{node_table, summary_table};
 pub use tls_args::{PeerArgs, TlsArgs};
+pub use top_verb::TopArgs;
+pub(crate) use values::parse_host;
 pub use watch_verb::WatchArgs;
 
 /// A storage node for thousands of Raft groups over one shared log.
@@ -93,7 +102,10 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Runs one storage node until it is told to stop.
-    Serve(Box<ServeArgs>),
+    Serve(Given),
+    /// Shows the settings of `serve`.
+    #[command(subcommand)]
+    Config(ConfigCommand),
     /// Runs a whole cluster in this process, to try things out.
     Dev(Box<DevArgs>),
     /// What is done with running nodes.
@@ -119,6 +131,25 @@ pub enum ClientCommand {
     /// Shows nodes, watches them, and prepares them for maintenance.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Shows the cluster as a whole.
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
+    /// Shows whether the cluster is well, and if not, where: the console's first screen, until Ctrl-C.
+    Top(TopArgs),
+}
+
+/// The verbs about all nodes.
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Shows the versions of these nodes and their peers, and whether an upgrade is complete.
+    Version(ConnectionArgs),
+}
+
+/// The verbs about settings.
+#[derive(Debug, Subcommand)]
+pub enum ConfigCommand {
+    /// Checks the settings that `serve` would have with these flags, and prints them as a file, each with its source.
+    Print(Given),
 }
 
 /// Does what a client verb asks for.
@@ -154,6 +185,8 @@ pub async fn run_client(command: ClientCommand) -> Result<(), Failure> {
             GroupCommand::CompactLog(args) => upkeep_verbs::compact_log(args).await,
             GroupCommand::RecoverQuorum(args) => recover_verb::recover_quorum(args).await,
         },
+        ClientCommand::Cluster(ClusterCommand::Version(args)) => version_verb::version(&args).await,
+        ClientCommand::Top(args) => top_verb::top(&args).await,
         ClientCommand::Node(command) => match command {
             NodeCommand::Status(args) => status_verbs::nodes(args).await,
             NodeCommand::Watch(args) => watch_verb::watch(args).await,

@@ -12,7 +12,8 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -24,6 +25,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_stream::StreamExt;
 use tonic::transport::server::TcpIncoming;
 
@@ -69,6 +71,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 pub(crate) struct Connection {
     pub from: SocketAddr,
     pub certificate: Option<ClientCertificate>,
+    /// Bytes that were sent since this was last reset.
+    pub written: Arc<AtomicU64>,
+    chain: Vec<CertificateDer<'static>>,
     /// What the greeting has read of HTTP.
     head: Bytes,
     stream: Box<dyn Io>,
@@ -120,6 +125,26 @@ impl Port {
         }
     }
 
+    /// Returns when a connection's certificate expires or is revoked.
+    pub fn lapse(&self, connection: &mut Connection) -> impl Future<Output = ()> + use<> {
+        let valid_for = connection
+            .certificate
+            .as_ref()
+            .map(ClientCertificate::valid_for);
+        let (shown, chain) = (
+            self.certificates.clone().zip(valid_for),
+            std::mem::take(&mut connection.chain),
+        );
+        async move {
+            match shown {
+                Some((certificates, valid_for)) => {
+                    drop(timeout(valid_for, certificates.revoked(chain)).await);
+                }
+                None => std::future::pending().await,
+            }
+        }
+    }
+
     fn begin_greeting(&mut self, stream: TcpStream) {
         let Ok(from) = stream.peer_addr() else {
             return; // the client has gone
@@ -153,17 +178,17 @@ async fn greet(
     tls: Option<TlsAcceptor>,
 ) -> io::Result<Connection> {
     let socket = Socket::new(stream);
-    let (mut stream, certificate): (Box<dyn Io>, _) = match tls {
-        None => (Box::new(socket), None),
+    let (mut stream, chain): (Box<dyn Io>, _) = match tls {
+        None => (Box::new(socket), Vec::new()),
         Some(acceptor) => {
             let stream = acceptor.accept(socket).await?;
-            let shown = stream
+            let chain = stream
                 .get_ref()
                 .1
                 .peer_certificates()
-                .and_then(<[_]>::first);
-            let certificate = shown.map(|shown| ClientCertificate::read(shown));
-            (Box::new(stream), certificate)
+                .unwrap_or_default()
+                .to_vec();
+            (Box::new(stream), chain)
         }
     };
     let mut head = BytesMut::with_capacity(PREFACE.len());
@@ -174,7 +199,9 @@ async fn greet(
     }
     Ok(Connection {
         from,
-        certificate,
+        certificate: chain.first().map(|own| ClientCertificate::read(own)),
+        chain,
+        written: Arc::default(),
         head: head.freeze(),
         stream,
     })
@@ -201,7 +228,9 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf))?;
+        self.written.fetch_add(written as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

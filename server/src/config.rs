@@ -1,10 +1,10 @@
 //! One checked [`Config`] for a node: defaults < configuration file < environment < flags.
 //!
-//! The file holds the message `atomix.multiraft.v1.MultiRaftConfig` ([`file`] reads it); flags and
-//! environment are [`ServeArgs`]. A `Config` from [`Config::load`] has passed
-//! [`Config::validate`].
+//! [`Given::load`] gathers the settings. Its `Config` has passed [`Config::validate`].
 
 mod file;
+mod limits;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +17,8 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::{Compression, DEFAULT_SPARES, Identity, Options};
 use multiraft_transport::{CertificateFiles, SnapshotLimits};
 
+pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
+pub use self::settings::{Given, Settings};
 use crate::access::{Role, Roles};
 use crate::cli::{SegmentArgs, ServeArgs, SnapshotArgs};
 use crate::etcd::auto_compaction::Retention;
@@ -73,10 +75,20 @@ pub struct Config {
     pub insecure_clients: bool,
     /// Nodes that are not let in, whatever they show.
     pub refused_nodes: Vec<NodeId>,
-    /// Where clients must have a certificate: who may do what with the node.
+    /// With certificates or tokens: who may do what with the node.
     pub roles: Roles,
-    /// Calls that one connection to the API may have open; default as in etcd, no limit.
-    pub concurrent_streams: u32,
+    /// The names that reach the keys of all groups; `*` stands for all without a role.
+    pub clients: Vec<String>,
+    /// The file of tokens and their names.
+    pub token_file: Option<PathBuf>,
+    /// Whether a connection needs a certificate even where there are tokens.
+    pub client_cert_auth: bool,
+    /// What clients may take.
+    pub limits: ClientLimits,
+    /// A request that takes so long is traced; zero: none is.
+    pub slow_request: Duration,
+    /// The URL of a collector for those traces.
+    pub otlp_endpoint: Option<String>,
     /// The directory of all that the node stores.
     pub data_dir: PathBuf,
     /// The time between two heartbeats of a leader; default 100 ms.
@@ -86,8 +98,8 @@ pub struct Config {
     pub election_timeout: Duration,
     /// Bytes of writes that wait for their results, in all groups together; default 256 MiB.
     pub queue_bytes: u64,
-    /// Bytes that a group's history may take; 0: as many as there are.
-    pub group_quota: u64,
+    /// What each group may take.
+    pub quotas: Quotas,
     /// How often the members of a group that changes compare what they have; default zero, never.
     pub corrupt_check_time: Duration,
     /// How much history is kept where no client compacts it; default all.
@@ -153,12 +165,13 @@ pub enum ConfigError {
     #[error("{}: must be one object, {{\"dataDir\": …}}", path.display())]
     NoObject { path: PathBuf },
     /// The file has a field that means nothing.
-    #[error("{}: there is no field `{field}`; the fields are {known}", path.display())]
-    UnknownField {
-        path: PathBuf,
-        field: String,
-        known: String,
-    },
+    #[error("{}: there is no field `{field}`; the fields are the flags of `serve`, as `multiraft config print --node 1` lists them", path.display())]
+    UnknownField { path: PathBuf, field: String },
+    #[error("{}: field `{field}`: write text, a number, true or false, or a list of these", path.display())]
+    Nested { path: PathBuf, field: String },
+    /// What the parser of the flags says.
+    #[error("{0}")]
+    Flags(String),
     /// The same field twice, as `dataDir` and `data_dir`.
     #[error("{}: field `{field}` is there twice; leave one out", path.display())]
     DuplicateField { path: PathBuf, field: String },
@@ -177,8 +190,8 @@ pub enum ConfigError {
         field: &'static str,
         seconds: i64,
     },
-    #[error("--queue-size is {0}: give at least 16MiB, or large writes could not pass")]
-    SmallQueue(ByteSize),
+    #[error("{0} is {1}: give at least 16MiB, or large values could not pass")]
+    SmallBudget(&'static str, ByteSize),
     #[error("--auto-compaction-retention: {0}")]
     Retention(String),
     #[error("node 0 is no node: give this node an id from 1 with --node or MULTIRAFT_NODE")]
@@ -271,12 +284,17 @@ impl Config {
             insecure_clients: false,
             refused_nodes: Vec::new(),
             roles: [(OPERATOR.to_owned(), Role::Operate)].into(),
-            concurrent_streams: u32::MAX,
+            clients: Vec::new(),
+            token_file: None,
+            client_cert_auth: false,
+            limits: ClientLimits::default(),
+            slow_request: Duration::from_millis(100),
+            otlp_endpoint: None,
             data_dir: PathBuf::from(format!("data/node-{node}")),
             heartbeat_period: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             queue_bytes: 256 << 20,
-            group_quota: 2 << 30,
+            quotas: Quotas::default(),
             corrupt_check_time: Duration::ZERO,
             retention: None,
             snapshot_entry_threshold: 100_000,
@@ -293,16 +311,9 @@ impl Config {
         }
     }
 
-    /// The configuration that flags, environment, file and defaults make, checked.
-    ///
-    /// # Errors
-    /// The first thing that is wrong, naming the file and field, or the flag.
-    pub fn load(args: &ServeArgs) -> Result<Self, ConfigError> {
+    fn of(args: &ServeArgs) -> Result<Self, ConfigError> {
         let node = NodeId::new(args.node).ok_or(ConfigError::NodeZero)?;
         let mut config = Self::new(node);
-        if let Some(path) = &args.config {
-            file::apply(path, &mut config)?;
-        }
         config.apply_args(args);
         config.retention = args.history.retention().map_err(ConfigError::Retention)?;
         config.validate()?;
@@ -318,7 +329,11 @@ impl Config {
         self.metrics_port = args.metrics_port;
         self.default_group = GroupId(args.default_group);
         self.queue_bytes = args.queue_size.as_u64();
-        self.group_quota = args.group_quota.as_u64();
+        self.quotas = args.limits.quotas();
+        self.heartbeat_period = args.heartbeat_period;
+        self.election_timeout = args.election_timeout;
+        self.slow_request = args.slow_request;
+        self.otlp_endpoint.clone_from(&args.otlp_endpoint);
         self.corrupt_check_time = args.corrupt_check_time;
         self.raft_advertise.clone_from(&args.raft_advertise);
         self.api_advertise.clone_from(&args.api_advertise);
@@ -334,7 +349,10 @@ impl Config {
             .filter_map(NodeId::new)
             .collect();
         self.roles = args.tls.roles();
-        self.concurrent_streams = args.max_concurrent_streams;
+        self.clients.clone_from(&args.tls.client);
+        self.token_file.clone_from(&args.tls.token_file);
+        self.client_cert_auth = args.tls.client_cert_auth;
+        self.limits = args.limits.clients();
         let domains = args.group_domain.iter();
         let given = domains.map(|domain| domain.trim().trim_matches('.').to_ascii_lowercase());
         self.group_domains.extend(given);
@@ -360,19 +378,9 @@ impl Config {
         self.spare_segments = spare_segments;
         self.preallocated_segments = preallocated_segments;
         self.entry_compression = entry_compression.into();
-        for (setting, flag) in [
-            (&mut self.snapshot_entry_threshold, snapshot_entry_threshold),
-            (
-                &mut self.snapshot_bytes,
-                snapshot_byte_threshold.map(|b| b.as_u64()),
-            ),
-            (
-                &mut self.compaction_retain_entries,
-                compaction_retain_entries,
-            ),
-        ] {
-            *setting = flag.unwrap_or(*setting);
-        }
+        self.snapshot_entry_threshold = snapshot_entry_threshold;
+        self.snapshot_bytes = snapshot_byte_threshold.as_u64();
+        self.compaction_retain_entries = compaction_retain_entries;
     }
 
     /// Checks what the types cannot.
@@ -384,9 +392,10 @@ impl Config {
         for (field, value) in [
             ("snapshot_entry_threshold", self.snapshot_entry_threshold),
             ("--snapshot-byte-threshold", self.snapshot_bytes),
+            ("--max-calls", self.limits.calls as u64),
             (
                 "--max-concurrent-streams",
-                u64::from(self.concurrent_streams),
+                u64::from(self.limits.concurrent_streams),
             ),
         ] {
             if value == 0 {
@@ -394,8 +403,14 @@ impl Config {
             }
         }
         let minimum = SnapshotLimits::default().min_bytes_per_second();
-        if self.queue_bytes < MIN_QUEUE_BYTES {
-            return Err(ConfigError::SmallQueue(ByteSize(self.queue_bytes)));
+        for (flag, bytes) in [
+            ("--queue-size", self.queue_bytes),
+            ("--request-memory", self.limits.request_bytes as u64),
+            ("--answer-memory", self.limits.answer_bytes as u64),
+        ] {
+            if bytes < MIN_QUEUE_BYTES {
+                return Err(ConfigError::SmallBudget(flag, ByteSize(bytes)));
+            }
         }
         if self.snapshot_rate != 0 && self.snapshot_rate < minimum {
             return Err(ConfigError::SlowSnapshots {

@@ -165,6 +165,7 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
             .collect(),
         failure: (status.failure.as_ref()).map_or_else(String::new, ToString::to_string),
         name,
+        command_format: status.membership.formats.in_force(),
     }
 }
 

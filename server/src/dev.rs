@@ -364,7 +364,8 @@ fn greet(args: &DevArgs, nodes: &[StatusResponse], took: Duration) -> Result<(),
     let api = |id: u16| format!("127.0.0.1:{}", args.base_port + id);
     let (first, last) = (api(1), api(args.nodes));
     print_line(&format!(
-        "try, in another terminal:\n  \
+        "see it: http://{first}/\n\n\
+         try, in another terminal:\n  \
          {program} kv put --endpoint {first} greeting hello\n  \
          {program} kv get --endpoint {last} greeting\n  \
          {program} group create orders --endpoint {first}\n  \

@@ -16,6 +16,7 @@ use multiraft_engine::host::ConnectionSink;
 use multiraft_engine::raft::membership::{DataMembers, MemberRole, Membership};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress};
 use multiraft_engine::types::{GroupId, NodeId, Term};
+use multiraft_proto::console::Leadership;
 use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::{
     ConnectionEstablishedEvent, ConnectionFailedEvent, ConnectionInfo, Event, LeaderUpdatedEvent,
@@ -26,6 +27,9 @@ use multiraft_proto::node::{
 use parking_lot::Mutex;
 
 use feed::{Feed, Watcher};
+
+/// Leaders that are remembered of a group.
+const MOST_LEADERS: usize = 16;
 
 /// See the module's documentation.
 pub struct EventHub {
@@ -65,6 +69,29 @@ struct PresentGroup {
     members: Vec<Event>,
     membership: Arc<Membership>,
     leader: Option<(Term, Option<NodeId>, Event)>,
+    /// The newest first.
+    leaders: Vec<Leadership>,
+}
+
+impl PresentGroup {
+    /// Elections in a row that bring no leader are one entry.
+    fn note_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
+        if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
+            return;
+        }
+        let since = now
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        self.leaders.truncate(MOST_LEADERS - 1);
+        self.leaders.insert(
+            0,
+            Leadership {
+                since_millis: u64::try_from(since.as_millis()).unwrap_or_default(),
+                term: term.0,
+                node_id: leader.map_or(0, NodeId::get),
+            },
+        );
+    }
 }
 
 impl EventHub {
@@ -129,6 +156,21 @@ impl EventHub {
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
         let present = self.present.lock();
         present.groups.get(&group)?.leader.as_ref()?.1
+    }
+
+    /// The last leaders of a group, the newest first.
+    pub fn leaders(&self, group: GroupId) -> Vec<Leadership> {
+        self.present
+            .lock()
+            .groups
+            .get(&group)
+            .map(|group| group.leaders.clone())
+            .unwrap_or_default()
+    }
+
+    /// So many of the events, the newest first.
+    pub fn newest(&self, most: usize) -> Vec<Event> {
+        self.feed.newest(most)
     }
 
     /// The groups that this node leads.
@@ -263,8 +305,12 @@ impl EventSink for EventHub {
                     term,
                     leader,
                 } => {
-                    let known = &mut present.groups.entry(group).or_default().leader;
-                    if known.as_ref().is_some_and(|k| (k.0, k.1) == (term, leader)) {
+                    let known = present.groups.entry(group).or_default();
+                    if known
+                        .leader
+                        .as_ref()
+                        .is_some_and(|k| (k.0, k.1) == (term, leader))
+                    {
                         continue;
                     }
                     let updated = LeaderUpdatedEvent {
@@ -273,7 +319,8 @@ impl EventSink for EventHub {
                         leader: leader.map_or(0, |node| u64::from(node.get())),
                     };
                     let event = stamped(now, Kind::LeaderUpdated(updated));
-                    *known = Some((term, leader, event.clone()));
+                    known.note_leader(term, leader, now);
+                    known.leader = Some((term, leader, event.clone()));
                     self.feed.publish(event);
                 }
                 GroupEvent::Left { group } => {

@@ -13,14 +13,14 @@
 //! libraries send such a call again at once, by another connection. The same where a group is on other nodes now.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{HeaderMap, Request, Response, Version, header};
+use axum::http::{HeaderMap, Request, Response, StatusCode, Version, header};
 use h2::Reason;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -34,21 +34,26 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
+use crate::access::Guarded;
+use crate::account::{Account, Budgets, OpenCall, Verdict};
 use crate::clients::Port;
+use crate::config::ClientLimits;
 use crate::convert;
 use crate::etcd::BackendError;
-use crate::etcd::answers::{Held, HeldBody};
 use crate::etcd::backend::ELSEWHERE;
 use crate::etcd::certificate::ClientCertificate;
 use crate::etcd::route::keep_authority;
 use crate::requests::{Call, Requests};
-use crate::shares::Shares;
-use crate::uploads::{self, Upload};
+use crate::uploads::Upload;
 
 /// The paths of the calls that a [`Front`] hands on by itself.
 const KEYS_PATH: &str = "/etcdserverpb.KV/";
 /// After so much silence a client is asked whether it is still there.
 const KEEPALIVE: Duration = Duration::from_secs(60);
+/// Bytes of a stream that HTTP/2 takes while its client does not read.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
+/// The longest head of a request in HTTP/1.1, as in HTTP/2.
+const HEAD_BYTES: usize = 16 << 10;
 /// Where the calls of this API begin; all others are those of etcd, and of everybody.
 const OWN_PATH: &str = "/atomix.";
 /// What any node can do for a client that has the group.
@@ -72,6 +77,8 @@ pub(crate) struct Front<K> {
     pub requests: Arc<Requests>,
     /// Not zero: log or store have failed.
     pub failed: Gauge,
+    /// `None`: no client is asked who it is.
+    pub access: Option<Guarded>,
 }
 
 impl<K> Front<K>
@@ -83,7 +90,11 @@ where
             Future = BoxFuture<Response<Body>, Infallible>,
         > + Clone,
 {
-    fn answer(&self, mut request: Request<Upload>) -> Answering {
+    fn answer(&self, mut request: Request<Incoming>, open: Option<Arc<OpenCall>>) -> Answering {
+        let known = self
+            .access
+            .as_ref()
+            .map_or(Ok(()), |access| access.read().identify(&mut request));
         keep_authority(&mut request);
         let path = request.uri().path();
         let is_call = is_grpc(&request);
@@ -96,16 +107,26 @@ where
         let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_call && path.starts_with(KEYS_PATH));
-        let answer = if let Some(keys) = keys {
-            keys.clone().call(request)
-        } else {
-            let answer = self.others.clone().call(request);
-            Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
+        let admitted = known.and_then(|()| open.clone().ok_or_else(|| BackendError::Busy.into()));
+        let answer: BoxFuture<_, _> = match (admitted.map(|open| Upload::of(request, open)), keys) {
+            (Ok(request), Some(keys)) => keys.clone().call(request),
+            (Ok(request), None) => {
+                let answer = self.others.clone().call(request);
+                Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
+            }
+            (Err(status), _) => {
+                let mut refusal = status.into_http();
+                if !is_call {
+                    *refusal.status_mut() = StatusCode::TOO_MANY_REQUESTS;
+                }
+                Box::pin(async { Ok(refusal) })
+            }
         };
         let time = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         Answering {
             answer,
             call,
+            open,
             time,
             is_own,
             is_refused,
@@ -124,6 +145,7 @@ fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
 struct Answering {
     answer: BoxFuture<Response<Body>, Infallible>,
     call: Option<Call>,
+    open: Option<Arc<OpenCall>>,
     /// Its caller waits no longer. A connection that is lost may not tell that.
     time: Option<Pin<Box<Sleep>>>,
     /// No call of etcd's.
@@ -161,8 +183,8 @@ impl Future for Answering {
             Some(call) => call.follow(response),
             None => response,
         };
-        if let Some(held) = response.extensions_mut().remove::<Held>() {
-            response = response.map(|body| Body::new(HeldBody::new(body, held)));
+        if let Some(open) = self.open.take() {
+            response = open.follow(response);
         }
         Poll::Ready(Ok(response))
     }
@@ -180,7 +202,7 @@ struct Client<K> {
     front: Arc<Front<K>>,
     certificate: Option<ClientCertificate>,
     from: SocketAddr,
-    uploads: Arc<Shares<IpAddr>>,
+    account: Arc<Account>,
 }
 
 impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
@@ -203,8 +225,7 @@ where
         if !request.uri().path().starts_with(KEYS_PATH) {
             request.extensions_mut().insert(self.from); // for the audit
         }
-        let upload = Upload::of(request, Arc::clone(&self.uploads), holder(self.from.ip()));
-        self.front.answer(upload)
+        self.front.answer(request, self.account.open())
     }
 }
 
@@ -212,7 +233,7 @@ where
 pub(crate) async fn serve<K>(
     mut port: Port,
     front: Front<K>,
-    concurrent_streams: u32,
+    limits: ClientLimits,
     until: impl Future<Output = ()>,
 ) where
     K: Service<
@@ -226,33 +247,36 @@ pub(crate) async fn serve<K>(
         + 'static,
 {
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .max_buf_size(HEAD_BYTES);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(concurrent_streams)
+        .max_concurrent_streams(limits.concurrent_streams)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
         .keep_alive_interval(KEEPALIVE);
     let front = Arc::new(front);
     let (stop, stopping) = watch::channel(());
     let mut until = pin!(until);
     let mut clients = JoinSet::new(); // whoever ends this task ends them
-    let uploads = Shares::new(uploads::MOST_BYTES);
+    let budgets = Budgets::new(&limits);
     loop {
-        let (connection, place) = tokio::select! {
+        let (mut connection, place) = tokio::select! {
             () = &mut until => break,
             Some(_) = clients.join_next() => continue,
             next = port.next() => next,
         };
-        let valid_for = connection
-            .certificate
-            .as_ref()
-            .map_or(Duration::MAX, ClientCertificate::valid_for);
+        let lapse = port.lapse(&mut connection);
         let client = Client {
             front: Arc::clone(&front),
             certificate: connection.certificate.clone(),
             from: connection.from,
-            uploads: Arc::clone(&uploads),
+            account: budgets.account(holder(connection.from.ip())),
         };
+        let judged =
+            Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
         let (builder, mut stopping) = (builder.clone(), stopping.clone());
         clients.spawn(async move {
             let _place = place;
@@ -260,7 +284,14 @@ pub(crate) async fn serve<K>(
             let mut served = pin!(served);
             let ended = tokio::select! {
                 ended = served.as_mut() => ended,
-                () = tokio::time::sleep(valid_for) => Err("its certificate has expired".into()),
+                () = lapse => Err("its certificate has expired, or is revoked".into()),
+                verdict = judged => {
+                    if verdict == Verdict::Idle {
+                        served.as_mut().graceful_shutdown();
+                        drop(tokio::time::timeout(limits.timeout, served).await);
+                    }
+                    Err(verdict.into())
+                }
                 _ = stopping.changed() => {
                     served.as_mut().graceful_shutdown();
                     served.await
@@ -301,6 +332,7 @@ mod tests {
             keys: None,
             others: Router::new(),
             requests: Arc::default(),
+            access: None,
             failed: failed.clone(),
         };
         serve_front(listener, front);
@@ -327,6 +359,7 @@ mod tests {
             keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
             others: Router::new(),
             requests: Arc::default(),
+            access: None,
             failed: Gauge::default(),
         };
         serve_front(listener, front);
@@ -350,6 +383,7 @@ mod tests {
         let answering = |answer, millis, is_own| Answering {
             answer,
             call: None,
+            open: None,
             time: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
             is_own,
             is_refused: false,

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+mod account;
 pub mod api;
 pub mod backend;
 pub mod bench;
@@ -11,6 +12,7 @@ pub mod cli;
 mod clients;
 pub mod condition;
 pub mod config;
+mod console;
 pub mod convert;
 pub mod dev;
 pub mod etcd;
@@ -20,6 +22,7 @@ pub mod log_repair;
 pub mod log_tool;
 pub mod metrics_http;
 pub mod node;
+mod process;
 pub mod program;
 pub mod requests;
 pub mod serve;
@@ -27,5 +30,7 @@ mod services;
 mod shares;
 mod socket;
 pub mod stop;
+pub mod tenants;
 pub mod tls;
+pub mod traces;
 mod uploads;

@@ -9,25 +9,24 @@ use axum::response::{IntoResponse, Response};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use multiraft_engine::host::Host;
-use multiraft_engine::raft::RoleName;
-use multiraft_engine::shard::GroupStatus;
-use multiraft_kv::KvMachine;
-use multiraft_transport::TcpTransport;
+use multiraft_engine::shard::GroupSummary;
+use multiraft_proto::admin::NodeCondition;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use rustix::time::ClockId;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+use crate::api::admin::NodeParts;
 use crate::clients::Port;
-use crate::etcd::certificate::expiry;
-use crate::tls::Certificates;
+use crate::condition::condition;
+use crate::config::is_near_quota;
+use crate::etcd::Backend;
+use crate::process;
 
 /// The format's media type.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -42,10 +41,7 @@ const COUNT_PERIOD: Duration = Duration::from_secs(2);
 pub struct Metrics {
     /// What is counted as it happens.
     pub(crate) registry: Registry,
-    pub(crate) host: Arc<Host<KvMachine>>,
-    pub(crate) transport: Arc<TcpTransport>,
-    pub(crate) certificates: Option<Certificates>,
-    pub(crate) group_quota: u64,
+    pub(crate) node: NodeParts,
     /// The figures of the groups, and when they were counted.
     pub(crate) counted: Mutex<Option<(Instant, Registry)>>,
 }
@@ -58,7 +54,7 @@ impl Metrics {
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() >= COUNT_PERIOD)
         {
-            let groups = timeout(COUNT_PERIOD, self.host.status(&[])).await;
+            let groups = timeout(COUNT_PERIOD, self.node.host.survey(&[])).await;
             let groups = groups
                 .map(|groups| self.groups(&groups))
                 .unwrap_or_default();
@@ -77,16 +73,31 @@ impl Metrics {
         }
     }
 
-    fn groups(&self, groups: &[GroupStatus]) -> Registry {
+    /// A node is alive unless it needs a restart, and ready while it takes writes. No single group decides that.
+    async fn answer(&self, path: &str) -> Response {
+        match (path, condition(&self.node.host, &self.node.log)) {
+            ("/metrics", _) => self.page().await,
+            (
+                "/healthz",
+                NodeCondition::Serving | NodeCondition::DiskFull | NodeCondition::Stuck,
+            )
+            | ("/readyz", NodeCondition::Serving) => "ok\n".into_response(),
+            ("/healthz" | "/readyz", condition) => {
+                (StatusCode::SERVICE_UNAVAILABLE, condition.as_str_name()).into_response()
+            }
+            _ => StatusCode::NOT_FOUND.into_response(),
+        }
+    }
+
+    fn groups(&self, groups: &[GroupSummary]) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
-        let mut sum = |name, help, of: &dyn Fn(&GroupStatus) -> u64| {
+        let mut sum = |name, help, of: &dyn Fn(&GroupSummary) -> u64| {
             registry.register(name, help, gauge(groups.iter().map(of).sum()));
         };
-        let bytes = |status: &GroupStatus| self.host.machine().bytes_now(status.group);
-        let near_quota = self.group_quota - self.group_quota / 5;
+        let bytes = |status: &GroupSummary| self.node.host.machine().bytes_now(status.group);
         sum("groups", "Groups with a replica here", &|_| 1);
         sum("groups_led", "Groups that this node leads", &|s| {
-            (s.role == RoleName::Leader).into()
+            (s.leader == Some(self.node.about.node)).into()
         });
         sum(
             "groups_without_leader",
@@ -99,12 +110,12 @@ impl Metrics {
         sum(
             "groups_halted",
             "Replicas that serve nothing until they have their state again",
-            &|s| s.failure.is_some().into(),
+            &|s| s.is_halted.into(),
         );
         sum(
             "groups_near_quota",
             "Groups that take four fifths of their quota or more",
-            &|s| (near_quota > 0 && bytes(s) >= near_quota).into(),
+            &|s| is_near_quota(bytes(s), self.node.gate.backend().group_quota(s.group)).into(),
         );
         sum(
             "groups_bytes",
@@ -114,7 +125,7 @@ impl Metrics {
         sum(
             "unapplied_entries",
             "Entries that are committed and not applied here",
-            &|s| s.commit.0.saturating_sub(s.applied.0),
+            &|s| s.unapplied,
         );
         registry
     }
@@ -123,7 +134,7 @@ impl Metrics {
         let mut registry = Registry::with_prefix("multiraft");
         let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "The program", build);
-        let is_full = !self.host.has_room() || self.host.machine().lacks_room();
+        let is_full = !self.node.host.has_room() || self.node.host.machine().lacks_room();
         registry.register(
             "disk_full",
             "1 while writes are refused for lack of room",
@@ -132,19 +143,26 @@ impl Metrics {
         registry.register(
             "store_stalled",
             "1 while the store applies nothing",
-            gauge(self.host.is_stuck().into()),
+            gauge(self.node.host.is_stuck().into()),
         );
-        for (name, shown) in [
-            (
-                "api_certificate_expiry_seconds",
-                self.certificates.as_ref().map(Certificates::shown),
-            ),
-            (
-                "peer_certificate_expiry_seconds",
-                self.transport.certificate(),
-            ),
-        ] {
-            if let Some(end) = shown.as_deref().and_then(expiry) {
+        if let Ok(disk) = rustix::fs::statvfs(&self.node.about.data_dir) {
+            registry.register(
+                "disk_free_bytes",
+                "Free bytes of the data directory's file system",
+                gauge(disk.f_bavail.saturating_mul(disk.f_frsize)),
+            );
+            registry.register(
+                "disk_bytes",
+                "All bytes of that file system",
+                gauge(disk.f_blocks.saturating_mul(disk.f_frsize)),
+            );
+        }
+        let names = [
+            "api_certificate_expiry_seconds",
+            "peer_certificate_expiry_seconds",
+        ];
+        for (name, end) in names.into_iter().zip(self.node.expiries()) {
+            if let Some(end) = end {
                 registry.register(
                     name,
                     "When the certificate in use expires, since 1970",
@@ -163,18 +181,14 @@ fn gauge(value: u64) -> ConstGauge {
 /// What Prometheus knows of each process, by the names that it has everywhere; `etcdctl check datascale` reads them.
 fn process() -> Registry {
     let mut registry = Registry::with_prefix("process");
-    let resident_bytes = std::fs::read_to_string("/proc/self/status").ok();
-    let resident_bytes = resident_bytes.and_then(|status| {
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        line?.split_whitespace().next()?.parse::<i64>().ok()
-    });
-    if let Some(kib) = resident_bytes {
-        let bytes = ConstGauge::new(kib * 1024);
-        registry.register("resident_memory_bytes", "Memory in use", bytes);
+    if let Some(bytes) = process::resident_bytes() {
+        registry.register("resident_memory_bytes", "Memory in use", gauge(bytes));
     }
-    let time = rustix::time::clock_gettime(ClockId::ProcessCPUTime);
-    let seconds = ConstCounter::new(Duration::try_from(time).unwrap_or_default().as_secs_f64());
+    let seconds = ConstCounter::new(process::cpu_time().as_secs_f64());
     registry.register("cpu_seconds", "Processor time", seconds);
+    if let Some(most) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+        registry.register("max_fds", "Files that may be open", gauge(most));
+    }
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
         let open = i64::try_from(files.count()).unwrap_or(i64::MAX);
         registry.register("open_fds", "Open files", ConstGauge::new(open));
@@ -182,7 +196,7 @@ fn process() -> Registry {
     registry
 }
 
-/// Serves `GET /metrics` until the task is dropped: one request on each connection.
+/// Serves `/metrics`, `/healthz` and `/readyz` until the task is dropped: one request on each connection.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
     let mut port = Port::new(listener, None, PORT_FILES);
     let mut connections = JoinSet::new();
@@ -191,14 +205,8 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
         while connections.try_join_next().is_some() {}
         let metrics = Arc::clone(&metrics);
         let answer = service_fn(move |request: hyper::Request<_>| {
-            let (is_page, metrics) = (request.uri().path() == "/metrics", Arc::clone(&metrics));
-            async move {
-                Ok::<_, Infallible>(if is_page {
-                    metrics.page().await
-                } else {
-                    StatusCode::NOT_FOUND.into_response()
-                })
-            }
+            let (uri, metrics) = (request.uri().clone(), Arc::clone(&metrics));
+            async move { Ok::<_, Infallible>(metrics.answer(uri.path()).await) }
         });
         let served = http1::Builder::new()
             .keep_alive(false)

@@ -14,27 +14,31 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::command::FORMAT;
 use multiraft_kv::{KvConfig, KvError, KvMachine};
-use multiraft_logdb::{Access, Disk, FsDisk, LogDb, SnapshotDir};
+use multiraft_logdb::{Disk, FsDisk, LogDb, SnapshotDir};
 use multiraft_transport::certificates::CertificateError;
 use multiraft_transport::{Authentication, PemFile, Secret, SnapshotLimits, TcpTransport};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
+use tonic::transport::Channel;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::api::admin::{About, NodeParts};
+use crate::access::Access;
+use crate::api::admin::{About, AdminService, NodeParts};
 use crate::backend::HostBackend;
 use crate::clients::{Port, files_for_clients};
 use crate::condition;
 use crate::config::{Config, PeerIdentity};
-use crate::etcd::{Gate, auto_compaction, corruption};
+use crate::console::ConsoleService;
+use crate::etcd::{Backend, Gate, auto_compaction, corruption};
 use crate::events::EventHub;
 use crate::metrics_http::{self, Metrics};
 use crate::requests::Requests;
 use crate::services::{Figures, serve};
-use crate::tls::Certificates;
+use crate::tls::{Certificates, Uncertified};
+use crate::traces::otlp;
 
 /// How long a node that stops waits for the next leaders of what it leads.
 const HAND_OVER: Duration = Duration::from_secs(5);
@@ -85,6 +89,10 @@ pub enum NodeError {
     /// The certificates of the API or of the Raft port cannot be used, or the secret.
     #[error(transparent)]
     Certificates(#[from] CertificateError),
+    #[error("--otlp-endpoint: {0}")]
+    Collector(#[from] tonic::transport::Error),
+    #[error("whether clients need certificates or tokens changes only with a restart")]
+    NeedsRestart,
     /// The reflection service could not be made.
     #[error("the reflection service: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
@@ -95,9 +103,7 @@ pub enum NodeError {
 
 /// A node that serves.
 pub struct Node {
-    about: About,
-    log: Arc<LogDb>,
-    host: Arc<Host<KvMachine>>,
+    parts: NodeParts,
     health: HealthReporter,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
@@ -111,7 +117,7 @@ pub struct Node {
 impl Node {
     /// Opens the data directory, starts all groups in it and serves.
     pub async fn start(config: &Config) -> Result<Self, NodeError> {
-        let disk = FsDisk::new(&log_dir(config), Access::ReadWrite);
+        let disk = FsDisk::new(&log_dir(config), multiraft_logdb::Access::ReadWrite);
         Self::start_on(Arc::new(disk), config).await
     }
 
@@ -121,7 +127,13 @@ impl Node {
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
         check_exposure(config, &api)?;
-        let tls = config.tls.clone().map(Certificates::open).transpose()?;
+        let tls = certificates(config)?;
+        let access = Access::load(config)?.map(|access| Arc::new(access.into()));
+        let collector = config
+            .otlp_endpoint
+            .as_deref()
+            .map(otlp::connect)
+            .transpose()?;
         let clients = client_address(config, &api);
         let transport = bind_transport(config, &log, &snapshots, clients.clone()).await?;
         let about = about(config, &log, &clients, transport.local_addr());
@@ -141,60 +153,47 @@ impl Node {
             engine_config(config, log.incarnation()),
             parts,
         )?);
-        let requests = Arc::<Requests>::default();
-        let registry = registry(&log, &snapshots, &transport, &host, &requests);
-        let page = Arc::new(Metrics {
-            registry,
-            host: host.clone(),
-            transport: transport.clone(),
+        wait_for_groups(&host).await;
+        let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
+        let gate = Gate::with_limits(Arc::new(backend), &config.limits);
+        let parts = NodeParts {
+            about,
+            host,
+            log,
+            events,
+            transport,
+            gate,
             certificates: tls.clone(),
-            group_quota: config.group_quota,
+        };
+        set_limits(&parts, config);
+        let requests = Arc::<Requests>::default();
+        let page = Arc::new(Metrics {
+            registry: registry(&parts, &snapshots, &requests),
+            node: parts.clone(),
             counted: None.into(),
         });
         let metrics = match config.metrics_port {
             Some(port) => Some(serve_metrics(config, port, page.clone()).await?),
             None => None,
         };
-        wait_for_groups(&host).await;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
-        let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), config);
-        let gate = Gate::new(Arc::new(backend));
-        let parts = NodeParts {
-            about: about.clone(),
-            host: host.clone(),
-            log: log.clone(),
-            events: events.clone(),
-            transport,
-            gate: gate.clone(),
+        let admin = Arc::new(AdminService::new(parts.clone()));
+        let console = ConsoleService::new(admin.clone());
+        let mut watching = watch(&parts, config, &health, collector);
+        watching.spawn(console.clone().run());
+        let figures = Figures {
+            metrics: page,
+            requests,
+            console,
         };
-        let streams = config.concurrent_streams;
-        let server = serve(
-            parts,
-            health_service,
-            Figures {
-                metrics: page,
-                requests,
-            },
-            Port::new(api, tls.clone(), files_for_clients()),
-            streams,
-            stopped,
-        )?;
-        let mut watching = JoinSet::new();
-        if let Some(certificates) = tls {
-            watching.spawn(certificates.renew_forever());
-        }
-        if let Some(retention) = config.retention {
-            watching.spawn(auto_compaction::compact(gate.clone(), retention));
-        }
-        watching.spawn(corruption::watch(gate, config.corrupt_check_time));
-        watching.spawn(condition::watch(host.clone(), log.clone(), health.clone()));
+        let port = Port::new(api, tls, files_for_clients());
+        let server = serve(admin, health_service, figures, port, config.limits, stopped)?;
+        let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
         Ok(Self {
-            about,
-            log,
-            host,
+            parts,
             health,
             stop,
             server,
@@ -206,7 +205,25 @@ impl Node {
 
     /// Who this node is and where it serves.
     pub fn about(&self) -> &About {
-        &self.about
+        &self.parts.about
+    }
+
+    /// Takes the settings that can change while the node runs: all of them, or none.
+    pub fn reload(&self, config: &Config) -> Result<(), NodeError> {
+        match (self.parts.gate.backend().access(), Access::load(config)?) {
+            (Some(access), Some(new)) if access.read().needs_identity == new.needs_identity => {
+                *access.write() = new;
+            }
+            (None, None) => {}
+            _ => return Err(NodeError::NeedsRestart),
+        }
+        set_limits(&self.parts, config);
+        Ok(())
+    }
+
+    /// Returns when each shard has had a turn.
+    pub async fn ping(&self) {
+        self.parts.host.survey(&[]).await;
     }
 
     /// Hands over what the node leads, so that its groups need not wait for an election; then ends calls, groups and
@@ -214,7 +231,7 @@ impl Node {
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
         self.watching.shutdown().await;
         condition::tell(&self.health, ServingStatus::NotServing).await;
-        self.host.drain(HAND_OVER).await;
+        self.parts.host.drain(HAND_OVER).await;
         if self.stop.send(()).is_err() {
             tracing::warn!("the API had ended before");
         }
@@ -227,7 +244,7 @@ impl Node {
         if let Some(metrics) = self.metrics {
             metrics.abort();
         }
-        let (host, log) = (self.host, self.log);
+        let (host, log) = (self.parts.host, self.parts.log);
         let ended = tokio::task::spawn_blocking(move || {
             host.machine().stop_waiting();
             let flushed = host.shut_down();
@@ -244,6 +261,62 @@ impl Node {
             .await?
             .map_err(|error| NodeError::Store(error.to_string()))
     }
+}
+
+fn set_limits(node: &NodeParts, config: &Config) {
+    node.transport
+        .set_refused_nodes(config.refused_nodes.iter().copied());
+    node.gate.backend().set_quotas(config.quotas.clone());
+    node.gate.tenants().guarantee(config.quotas.guaranteed_rate);
+    node.gate
+        .tenants()
+        .traces
+        .set_threshold(config.slow_request);
+}
+
+/// The tasks beside the services.
+fn watch(
+    node: &NodeParts,
+    config: &Config,
+    health: &HealthReporter,
+    collector: Option<Channel>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    if let Some(certificates) = node.certificates.clone() {
+        tasks.spawn(certificates.renew_forever());
+    }
+    if let Some(retention) = config.retention {
+        tasks.spawn(auto_compaction::compact(node.gate.clone(), retention));
+    }
+    if let Some(collector) = collector {
+        let (gate, id) = (node.gate.clone(), config.node);
+        tasks.spawn(async move { otlp::export(&gate.tenants().traces, id, collector).await });
+    }
+    let gate = node.gate.clone();
+    tasks.spawn(async move { gate.tenants().tend().await });
+    tasks.spawn(corruption::watch(
+        node.gate.clone(),
+        config.corrupt_check_time,
+    ));
+    tasks.spawn(condition::watch(
+        node.host.clone(),
+        node.log.clone(),
+        health.clone(),
+    ));
+    tasks
+}
+
+fn certificates(config: &Config) -> Result<Option<Certificates>, CertificateError> {
+    let uncertified = if config.token_file.is_some() && !config.client_cert_auth {
+        Uncertified::Connected
+    } else {
+        Uncertified::Refused
+    };
+    config
+        .tls
+        .clone()
+        .map(|files| Certificates::open(files, uncertified))
+        .transpose()
 }
 
 /// An API that asks for no certificates is for this machine alone, unless a flag says otherwise.
@@ -278,6 +351,7 @@ async fn open(
     };
     tokio::task::spawn_blocking(move || {
         let log = LogDb::open_with(disk, options)?;
+        multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
         let machine = KvMachine::open(&data_dir.join("kv"), kv);
         let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
         check_together(&machine, &log)?;
@@ -438,20 +512,15 @@ fn engine_config(config: &Config, incarnation: u64) -> EngineConfig {
     engine
 }
 
-fn registry(
-    log: &LogDb,
-    snapshots: &SnapshotDir,
-    transport: &TcpTransport,
-    host: &Host<KvMachine>,
-    requests: &Requests,
-) -> Registry {
+fn registry(node: &NodeParts, snapshots: &SnapshotDir, requests: &Requests) -> Registry {
     let mut registry = Registry::default();
     requests.register(&mut registry);
     let own = registry.sub_registry_with_prefix("multiraft");
-    log.metrics().register(own);
+    node.log.metrics().register(own);
+    node.gate.tenants().register(own);
     snapshots.metrics().register(own);
-    transport.metrics().register(own);
-    host.metrics().register(own);
+    node.transport.metrics().register(own);
+    node.host.metrics().register(own);
     registry
 }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use tracing::level_filters::LevelFilter;
 
-use crate::cli::{Cli, Command, Failure, run_client, start_logging};
+use crate::cli::{Cli, Command, ConfigCommand, Failure, print_line, run_client, start_logging};
 use crate::{bench, certs, dev, log_tool, serve};
 use multiraft_kv::is_contained;
 
@@ -43,10 +43,8 @@ fn execute(command: Command) -> Result<(), Failure> {
     let runtime = runtime.map_err(|source| Failure::node("start the async runtime", source))?;
     runtime.block_on(async {
         match command {
-            Command::Serve(args) => {
-                start_logging(&args.logging, LevelFilter::INFO)?;
-                serve::run(*args).await
-            }
+            Command::Serve(given) => serve::run(&given).await,
+            Command::Config(ConfigCommand::Print(given)) => print_line(&given.load()?.to_string()),
             Command::Dev(args) => {
                 start_logging(&args.logging, LevelFilter::OFF)?;
                 dev::run(*args).await

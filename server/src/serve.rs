@@ -1,26 +1,75 @@
-//! One node in this process.
+//! One node in this process: its signals, and what it tells systemd.
 
 use multiraft_logdb::raise_open_files;
+use sd_notify::NotifyState;
+use tokio::signal::unix::{SignalKind, signal};
+use tracing::level_filters::LevelFilter;
 
-use crate::cli::{Failure, ServeArgs};
-use crate::config::Config;
+use crate::cli::{Failure, Logging, start_logging};
+use crate::config::{Given, Settings};
 use crate::node::Node;
 use crate::stop::StopSignals;
 
-/// Runs a node until it is told to stop: SIGINT or SIGTERM.
-pub async fn run(args: ServeArgs) -> Result<(), Failure> {
-    let config = Config::load(&args)?;
+/// Runs a node until it is told to stop: SIGINT or SIGTERM. SIGHUP reads the settings again.
+pub async fn run(given: &Given) -> Result<(), Failure> {
+    let (mut signals, mut hang_up) = (StopSignals::new()?, signal(SignalKind::hangup())?);
+    let settings = given.load()?;
+    let logging = start_logging(&settings.logging, LevelFilter::INFO)?;
     match raise_open_files() {
         Ok(files) => tracing::debug!(files, "files that may be open"),
         Err(error) => tracing::warn!(%error, "the limit of open files stays as it is (ulimit -n)"),
     }
-    let mut signals = StopSignals::new()?;
-    let node = Node::start(&config)
+    let node = Node::start(&settings.config)
         .await
         .map_err(|error| Failure::node("serve", error))?;
-    signals.recv().await;
+    notify(NotifyState::Ready);
+    let reloading = async {
+        while hang_up.recv().await.is_some() {
+            match reload(given, &settings, &node, &logging) {
+                Ok(()) => tracing::info!(target: "audit", "the settings are reloaded"),
+                Err(error) => tracing::error!(%error, "the settings stay as they were"),
+            }
+        }
+    };
+    tokio::select! {
+        () = signals.recv() => {}
+        _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
+    }
     tracing::info!("stopping");
+    notify(NotifyState::Stopping);
     node.shut_down()
         .await
         .map_err(|error| Failure::node("serve", error))
+}
+
+fn reload(given: &Given, first: &Settings, node: &Node, logging: &Logging) -> Result<(), Failure> {
+    let new = given.load()?;
+    node.reload(&new.config)
+        .map_err(|error| Failure::node("reload", error))?;
+    logging.set_level(&new.logging)?;
+    for setting in first.needing_restart(&new) {
+        tracing::warn!(
+            setting,
+            "the setting has changed, and counts from the next start on"
+        );
+    }
+    Ok(())
+}
+
+/// A node whose runtime or shards hang gives no sign of life.
+async fn feed_watchdog(node: &Node) {
+    let Some(timeout) = sd_notify::watchdog_enabled() else {
+        return;
+    };
+    loop {
+        node.ping().await;
+        notify(NotifyState::Watchdog);
+        tokio::time::sleep(timeout / 3).await;
+    }
+}
+
+fn notify(state: NotifyState) {
+    if let Err(error) = sd_notify::notify(&[state]) {
+        tracing::warn!(%error, "systemd was not notified");
+    }
 }

@@ -7,6 +7,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use multiraft_proto::FILE_DESCRIPTOR_SET;
 use multiraft_proto::admin::admin_server::AdminServer;
+use multiraft_proto::console::console_server::ConsoleServer;
 use multiraft_proto::etcdserverpb::auth_server::AuthServer;
 use multiraft_proto::etcdserverpb::cluster_server::ClusterServer;
 use multiraft_proto::etcdserverpb::kv_server::KvServer;
@@ -24,6 +25,8 @@ use crate::access;
 use crate::api::admin::{AdminService, NodeParts};
 use crate::api::node::NodeService;
 use crate::clients::Port;
+use crate::config::ClientLimits;
+use crate::console::{self, ConsoleService};
 use crate::etcd::auth::AuthService;
 use crate::etcd::cluster::ClusterService;
 use crate::etcd::election::ElectionService;
@@ -31,8 +34,8 @@ use crate::etcd::kv::KvService;
 use crate::etcd::lease::LeaseService;
 use crate::etcd::lock::LockService;
 use crate::etcd::maintenance::MaintenanceService;
-use crate::etcd::pages;
 use crate::etcd::watch::WatchService;
+use crate::etcd::{Backend, pages};
 use crate::front::{self, Front, is_grpc};
 use crate::metrics_http::Metrics;
 use crate::node::NodeError;
@@ -42,43 +45,47 @@ use crate::requests::Requests;
 pub(crate) struct Figures {
     pub metrics: Arc<Metrics>,
     pub requests: Arc<Requests>,
+    pub console: Arc<ConsoleService>,
 }
 
 /// Serves until `stopped`.
 pub(crate) fn serve(
-    node: NodeParts,
+    admin: Arc<AdminService>,
     health_service: HealthServer<impl Health>,
     figures: Figures,
     port: Port,
-    concurrent_streams: u32,
+    limits: ClientLimits,
     stopped: oneshot::Receiver<()>,
 ) -> Result<JoinHandle<()>, NodeError> {
+    let node = admin.node.clone();
     let failed = node.host.metrics().fenced.clone();
     let pages = pages::router(node.gate.clone(), figures.metrics);
     let keys = KvServer::new(KvService::new(node.gate.clone()));
     let guard = middleware::from_fn_with_state(node.gate.clone(), access::guard);
-    let routes = services(node, health_service)?
+    let routes = services(admin, health_service)?
+        .add_service(ConsoleServer::from_arc(figures.console))
+        .add_service(keys.clone())
         .into_axum_router()
         .layer(guard);
+    let console = console::router(routes.clone(), node.clone());
     let front = Front {
         keys: Some(keys),
-        others: routes.layer(middleware::from_fn(grpc_only)).merge(pages),
+        others: routes
+            .layer(middleware::from_fn(grpc_only))
+            .merge(pages)
+            .merge(console),
+        access: node.gate.backend().access().cloned(),
         requests: figures.requests,
         failed,
     };
     let until = async {
         drop(stopped.await); // told, or the node was dropped
     };
-    Ok(tokio::spawn(front::serve(
-        port,
-        front,
-        concurrent_streams,
-        until,
-    )))
+    Ok(tokio::spawn(front::serve(port, front, limits, until)))
 }
 
 fn services(
-    node: NodeParts,
+    admin: Arc<AdminService>,
     health_service: HealthServer<impl Health>,
 ) -> Result<Routes, tonic_reflection::server::Error> {
     let reflection = || {
@@ -88,8 +95,7 @@ fn services(
     };
     let NodeParts {
         host, events, gate, ..
-    } = node.clone();
-    let admin = Arc::new(AdminService::new(node));
+    } = admin.node.clone();
     let cluster = ClusterService::new(gate.clone(), admin.clone());
     let maintenance = MaintenanceService::new(gate.clone(), host.clone(), admin.clone());
     let node_service = NodeServer::new(NodeService::new(host, events));

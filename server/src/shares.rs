@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 /// A budget, and what each holder has taken of it.
@@ -13,6 +14,8 @@ use parking_lot::Mutex;
 #[derive(Debug)]
 pub struct Shares<K> {
     limit: usize,
+    /// What each holder may have even beyond the limit.
+    floor: usize,
     taken: Mutex<Taken<K>>,
 }
 
@@ -33,11 +36,20 @@ pub struct Share<K: Copy + Eq + Hash> {
 impl<K: Copy + Eq + Hash> Shares<K> {
     /// Nothing is taken yet.
     pub fn new(limit: usize) -> Arc<Self> {
+        Self::with_floor(limit, 0)
+    }
+
+    /// The same for holders that strangers cannot make up: each may always have so much.
+    pub fn with_floor(limit: usize, floor: usize) -> Arc<Self> {
         let taken = Mutex::new(Taken {
             total: 0,
             by_holder: HashMap::new(),
         });
-        Arc::new(Self { limit, taken })
+        Arc::new(Self {
+            limit,
+            floor,
+            taken,
+        })
     }
 
     /// The most that one holder can have.
@@ -47,28 +59,68 @@ impl<K: Copy + Eq + Hash> Shares<K> {
 
     /// Takes `amount` for a holder, if there is room for it.
     pub fn take(self: &Arc<Self>, holder: K, amount: usize) -> Option<Share<K>> {
-        let mut taken = self.taken.lock();
-        let own = taken.by_holder.get(&holder).unwrap_or(&0) + amount;
-        let limit = if own <= self.limit / 16 {
-            self.limit
-        } else {
-            self.most()
-        };
-        if taken.total + amount > limit {
-            return None;
-        }
-        taken.total += amount;
-        taken.by_holder.insert(holder, own);
-        Some(Share {
+        let mut share = self.nothing(holder);
+        share.grow_to(amount).then_some(share)
+    }
+
+    /// Counts what is there already, with or without room.
+    pub fn overdraw(self: &Arc<Self>, holder: K, amount: usize) -> Share<K> {
+        let mut share = self.nothing(holder);
+        share.add_if(amount, |_, _| true);
+        share
+    }
+
+    /// A share that may grow.
+    pub fn nothing(self: &Arc<Self>, holder: K) -> Share<K> {
+        Share {
             shares: Arc::clone(self),
             holder,
-            amount,
+            amount: 0,
+        }
+    }
+}
+
+impl<K: Copy + Eq + Hash> Share<K> {
+    /// Whether the share has this amount now.
+    pub fn grow_to(&mut self, amount: usize) -> bool {
+        let (limit, floor, most) = (self.shares.limit, self.shares.floor, self.shares.most());
+        self.add_if(amount.saturating_sub(self.amount), |own, total| {
+            own <= floor || total <= if own <= limit / 16 { limit } else { most }
         })
     }
+
+    fn add_if(&mut self, more: usize, fits: impl Fn(usize, usize) -> bool) -> bool {
+        if more == 0 {
+            return true;
+        }
+        let mut taken = self.shares.taken.lock();
+        let own = taken.by_holder.get(&self.holder).unwrap_or(&0) + more;
+        if !fits(own, taken.total + more) {
+            return false;
+        }
+        taken.total += more;
+        taken.by_holder.insert(self.holder, own);
+        self.amount += more;
+        true
+    }
+}
+
+/// The same bytes, which keep something alive. HTTP/2 holds an answer's bytes for as long as its client does not read.
+pub fn keeping(bytes: Bytes, kept: impl Send + 'static) -> Bytes {
+    struct Owner<T>(Bytes, T);
+    impl<T> AsRef<[u8]> for Owner<T> {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+    Bytes::from_owner(Owner(bytes, kept))
 }
 
 impl<K: Copy + Eq + Hash> Drop for Share<K> {
     fn drop(&mut self) {
+        if self.amount == 0 {
+            return;
+        }
         let mut taken = self.shares.taken.lock();
         taken.total -= self.amount;
         let left = taken.by_holder.remove(&self.holder).unwrap_or(0) - self.amount;

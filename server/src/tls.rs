@@ -7,22 +7,56 @@ use multiraft_transport::certificates::{self as transport, CertificateError, Ren
 use multiraft_transport::{CertificateFiles, PemFile};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::NoServerSessionStorage;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 /// What the API shows its clients: always the newest certificates that its files have.
 #[derive(Clone)]
-pub struct Certificates(Arc<Renewed<Arc<ServerConfig>>>);
+pub struct Certificates(Arc<Renewed<InUse>>);
+
+type InUse = (Arc<ServerConfig>, Option<Arc<dyn ClientCertVerifier>>);
+
+/// What becomes of a client without a certificate, where there is an authority.
+#[derive(Debug, Clone, Copy)]
+pub enum Uncertified {
+    /// Its handshake fails.
+    Refused,
+    /// It may show a token.
+    Connected,
+}
 
 impl Certificates {
     /// Reads the files.
-    pub fn open(files: CertificateFiles) -> Result<Self, CertificateError> {
-        Renewed::open(files, server_config).map(Self)
+    pub fn open(
+        files: CertificateFiles,
+        uncertified: Uncertified,
+    ) -> Result<Self, CertificateError> {
+        Renewed::open(files, move |files, found| {
+            server_config(files, found, uncertified)
+        })
+        .map(Self)
     }
 
     /// For one handshake.
     pub fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.0.current())
+        TlsAcceptor::from(self.0.current().0)
+    }
+
+    /// Returns when a client's certificates no longer pass: a list has revoked one, or their authority was taken out.
+    pub async fn revoked(self, chain: Vec<CertificateDer<'static>>) {
+        let mut renewals = self.0.subscribe();
+        loop {
+            if let (Some(verifier), [own, others @ ..]) = (self.0.current().1, &chain[..])
+                && verifier
+                    .verify_client_cert(own, others, UnixTime::now())
+                    .is_err()
+            {
+                return;
+            }
+            renewals.changed().await.expect("the sender is in `self`");
+        }
     }
 
     /// The certificate in use, as DER.
@@ -39,19 +73,17 @@ impl Certificates {
 fn server_config(
     files: &CertificateFiles,
     found: transport::Certificates,
-) -> Result<Arc<ServerConfig>, CertificateError> {
-    let provider = transport::provider();
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
+    uncertified: Uncertified,
+) -> Result<InUse, CertificateError> {
+    let builder = ServerConfig::builder_with_provider(transport::provider());
     let builder = builder.with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| files.certificate.unusable(error))?;
-    let builder = match found.authorities {
-        Some(authorities) => {
-            let clients = WebPkiClientVerifier::builder_with_provider(authorities, provider);
-            let clients = clients.build();
-            builder.with_client_cert_verifier(
-                clients.map_err(|error| files.certificate.unusable(error))?,
-            )
-        }
+    let verifier = match uncertified {
+        Uncertified::Refused => found.verifier,
+        Uncertified::Connected => found.optional_verifier,
+    };
+    let builder = match verifier.clone() {
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
     let config = builder.with_single_cert(found.chain, found.key);
@@ -61,7 +93,7 @@ fn server_config(
     config.send_tls13_tickets = 0;
     // The pages are also for those who know no newer HTTP.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
+    Ok((Arc::new(config), verifier))
 }
 
 /// What a verb shows the API, and whom it believes.

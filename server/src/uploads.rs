@@ -6,7 +6,6 @@
 //! A call of one message is whole only with its end. A decoded message can be fifty times as large as its bytes, and
 //! must not wait for a client.
 
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -18,13 +17,11 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
+use crate::account::OpenCall;
 use crate::etcd::BackendError;
-use crate::shares::{Share, Shares};
 
-/// Bytes of all unfinished requests together.
-pub(crate) const MOST_BYTES: usize = 256 << 20;
 /// Smaller messages are not counted: an open call takes as much in any case.
-const SMALL_BYTES: usize = 16 << 10;
+const SMALL_BYTES: usize = 4 << 10;
 /// How long one message may take from its first byte to its last.
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// A flag and a length stand before each message of gRPC.
@@ -38,16 +35,14 @@ const STREAMS: [&str; 5] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
-/// The body of a request. While it waits for its client, its largest message counts against that client's address.
+/// The body of a request. Its largest message counts against its connection and its client's address.
 pub(crate) struct Upload {
     body: Incoming,
     is_stream: bool,
     /// The last bytes of a call's one message, until the client ends the call.
     held: Option<Frame<Bytes>>,
     framing: Framing,
-    budget: Arc<Shares<IpAddr>>,
-    from: IpAddr,
-    counted: Option<(usize, Share<IpAddr>)>,
+    call: Arc<OpenCall>,
     /// When the unfinished message has to be whole.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -93,39 +88,20 @@ impl Framing {
 
 impl Upload {
     /// The request with a body that is counted.
-    pub fn of(
-        request: Request<Incoming>,
-        budget: Arc<Shares<IpAddr>>,
-        from: IpAddr,
-    ) -> Request<Self> {
+    pub fn of(request: Request<Incoming>, call: Arc<OpenCall>) -> Request<Self> {
         let is_stream = STREAMS.contains(&request.uri().path());
         request.map(|body| Self {
             body,
             is_stream,
             held: None,
             framing: Framing::default(),
-            budget,
-            from,
-            counted: None,
+            call,
             deadline: None,
         })
     }
 
     /// Ready when the call may wait no longer for its client.
     fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        let bytes = self.framing.largest;
-        if bytes
-            > self
-                .counted
-                .as_ref()
-                .map_or(SMALL_BYTES, |counted| counted.0)
-        {
-            self.counted = None;
-            let Some(share) = self.budget.take(self.from, bytes) else {
-                return Poll::Ready(BackendError::Busy.into());
-            };
-            self.counted = Some((bytes, share));
-        }
         if self.framing.received == 0 && self.held.is_none() {
             return Poll::Pending;
         }
@@ -161,7 +137,12 @@ impl Body for Upload {
                 let surplus = Status::invalid_argument("multiraft: this call takes one message");
                 return Poll::Ready(Some(Err(surplus)));
             }
-            if self.framing.feed(data) {
+            let has_ended = self.framing.feed(data);
+            let bytes = self.framing.largest.max(data.len());
+            if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
+                return Poll::Ready(Some(Err(BackendError::Busy.into())));
+            }
+            if has_ended {
                 if !self.is_stream {
                     self.held = Some(frame);
                     continue;

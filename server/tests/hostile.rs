@@ -11,9 +11,11 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
-use support::{Cluster, PATIENCE, Process, put};
+use h2::client::{ResponseFuture, SendRequest};
+use support::{Cluster, PATIENCE, Process, all, put};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -21,26 +23,31 @@ const MOST_MIB: u64 = 512;
 
 /// A connection from another address than that of the healthy client.
 async fn stranger(port: u16) -> TcpStream {
+    connect_from(2, port).await
+}
+
+async fn connect_from(host: u8, port: u16) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
-    socket.bind(([127, 0, 0, 2], 0).into()).unwrap();
+    socket.bind(([127, 0, 0, host], 0).into()).unwrap();
     let connected = timeout(PATIENCE, socket.connect(([127, 0, 0, 1], port).into())).await;
     connected.expect("the node accepts").unwrap()
 }
 
-fn txn() -> hyper::Request<()> {
-    let request = hyper::Request::post("http://localhost/etcdserverpb.KV/Txn");
+fn request(method: &str) -> hyper::Request<()> {
+    let request = hyper::Request::post(format!("http://localhost/etcdserverpb.{method}"));
     request
         .header("content-type", "application/grpc")
         .body(())
         .unwrap()
 }
 
-/// A new client writes a large value.
+/// A new client writes a large value. The node has never been large.
 async fn serves(node: &Process) {
     let value = "v".repeat(1 << 20);
     let written = async { put(node.channel().await, 1, "k", &value).await };
     timeout(PATIENCE, written).await.unwrap().unwrap();
+    println!("{} MiB", node.peak_mib());
     assert!(node.peak_mib() < MOST_MIB, "{} MiB", node.peak_mib());
 }
 
@@ -96,7 +103,7 @@ async fn unfinished_requests_are_refused_beyond_their_budget() {
     let mut calls = Vec::new();
     for call in 0..200 {
         client = client.ready().await.unwrap();
-        let (answer, mut body) = client.send_request(txn(), false).unwrap();
+        let (answer, mut body) = client.send_request(request("KV/Txn"), false).unwrap();
         let mut left = whole.slice(..whole.len() - call % 2);
         body.reserve_capacity(left.len());
         while !left.is_empty()
@@ -116,28 +123,190 @@ async fn unfinished_requests_are_refused_beyond_their_budget() {
     );
 }
 
-#[tokio::test]
-async fn unread_answers_of_transactions_are_refused_beyond_their_budget() {
-    const READ_K: &[u8] = b"\0\0\0\0\x07\x12\x05\x0a\x03\x0a\x01k";
-    let cluster = Cluster::start(1);
-    cluster.bootstrap(1).await;
-    let node = &cluster.nodes[0];
-    serves(node).await;
-    let stream = stranger(node.api_port).await;
-    stream.set_nodelay(true).unwrap();
-    let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
-    tokio::spawn(connection);
-    let mut unread = Vec::new();
-    let refusal = loop {
-        client = client.ready().await.unwrap();
-        let (answer, mut body) = client.send_request(txn(), false).unwrap();
-        body.send_data(Bytes::from_static(READ_K), true).unwrap();
-        let answer = timeout(PATIENCE, answer).await.unwrap().unwrap();
-        if let Some(refusal) = Status::from_header_map(answer.headers()) {
-            break refusal;
+/// A client that takes no byte of any answer.
+struct Deaf(SendRequest<Bytes>, JoinHandle<Result<(), h2::Error>>);
+
+impl Deaf {
+    async fn connect(node: &Process) -> Self {
+        Self::on(stranger(node.api_port).await).await
+    }
+
+    async fn on(stream: TcpStream) -> Self {
+        stream.set_nodelay(true).unwrap();
+        let (client, connection) = h2::client::Builder::new()
+            .initial_window_size(0)
+            .handshake(stream)
+            .await
+            .unwrap();
+        Self(client, tokio::spawn(connection))
+    }
+
+    async fn send(
+        &mut self,
+        request: hyper::Request<()>,
+        flag: u8,
+        message: &[u8],
+    ) -> ResponseFuture {
+        poll_fn(|cx| self.0.poll_ready(cx)).await.unwrap();
+        let (answer, mut body) = self.0.send_request(request, false).unwrap();
+        let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+        body.send_data([&[flag][..], &length, message].concat().into(), true)
+            .unwrap();
+        answer
+    }
+
+    /// Makes the same call until it is refused, and keeps all open.
+    async fn fill(
+        &mut self,
+        method: &str,
+        message: &[u8],
+        most: usize,
+    ) -> (impl Sized + use<>, Status) {
+        let mut unread = Vec::new();
+        loop {
+            let answer = timeout(PATIENCE, self.send(request(method), 0, message).await)
+                .await
+                .unwrap()
+                .unwrap();
+            if let Some(refusal) = Status::from_header_map(answer.headers()) {
+                return (unread, refusal);
+            }
+            unread.push(answer);
+            assert!(unread.len() <= most, "{method} is never refused");
         }
-        unread.push(answer);
-        assert!(unread.len() < 400, "each holds a MiB");
-    };
+    }
+}
+
+const RANGE_K: &[u8] = b"\x0a\x01k";
+const WATCH_K_FROM_1: &[u8] = b"\x0a\x05\x0a\x01k\x18\x01";
+
+/// One node with the groups 1 and 2, and a MiB in the key `k` of the first.
+async fn start(arguments: &[&str]) -> Cluster {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].restart_with(arguments);
+    cluster.bootstrap_on(&[1], 1..=2).await;
+    serves(&cluster.nodes[0]).await;
+    cluster
+}
+
+#[tokio::test]
+async fn unread_answers_are_refused_beyond_their_budget() {
+    const READ_K: &[u8] = b"\x12\x05\x0a\x03\x0a\x01k";
+    let write_and_read = [READ_K, b"\x12\x05\x12\x03\x0a\x01w"].concat();
+    for (method, message, told) in [
+        ("KV/Range", RANGE_K, "too many"),
+        ("KV/Txn", READ_K, "too many"),
+        ("KV/Txn", &write_and_read, "has taken effect"),
+    ] {
+        let cluster = start(&[]).await;
+        let node = &cluster.nodes[0];
+        let (_unread, refusal) = Deaf::connect(node).await.fill(method, message, 200).await;
+        assert!(
+            refusal.code() == Code::ResourceExhausted && refusal.message().contains(told),
+            "{refusal}"
+        );
+        serves(node).await;
+        put(node.channel().await, 2, "k", &"v".repeat(1 << 20))
+            .await
+            .unwrap();
+        assert_eq!(all(node.channel().await, 2).await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn unread_watches_of_large_values_take_neither_all_calls_nor_all_memory() {
+    let cluster = start(&[]).await;
+    let node = &cluster.nodes[0];
+    let (_unread, refusal) = Deaf::connect(node)
+        .await
+        .fill("Watch/Watch", WATCH_K_FROM_1, 25_000)
+        .await;
     assert_eq!(refusal.code(), Code::ResourceExhausted);
+    serves(node).await;
+}
+
+#[tokio::test]
+async fn a_client_that_does_not_read_loses_its_connection() {
+    let cluster = start(&["--client-timeout=1s"]).await;
+    for (method, message) in [("KV/Range", RANGE_K), ("Watch/Watch", WATCH_K_FROM_1)] {
+        let mut client = Deaf::connect(&cluster.nodes[0]).await;
+        let _unread = client.send(request(method), 0, message).await;
+        drop(timeout(PATIENCE, client.1).await.expect(method));
+    }
+}
+
+#[tokio::test]
+async fn ten_thousand_connections_are_served_and_leave_the_node_small() {
+    if multiraft_logdb::raise_open_files().unwrap() < 18_000 {
+        return support::skip::skip("10,000 connections", "too few files may be open", &[]);
+    }
+    let cluster = start(&[]).await;
+    let mut held = Vec::new();
+    for host in (2..100).cycle().take(10_000) {
+        let mut client = Deaf::on(connect_from(host, cluster.nodes[0].api_port).await).await;
+        client
+            .send(request("KV/Range"), 0, b"")
+            .await
+            .await
+            .unwrap();
+        held.push(client);
+    }
+    serves(&cluster.nodes[0]).await;
+}
+
+#[tokio::test]
+async fn bombs_are_refused_before_they_take_memory() {
+    let cluster = start(&["--answer-memory=16MiB"]).await;
+    let node = &cluster.nodes[0];
+    let (mut client, before) = (Deaf::connect(node).await, node.peak_mib());
+    let comparisons = b"\x0a\0".repeat(2_000_000);
+    let mut nested = comparisons.clone();
+    for field in [4, 2] {
+        prost::encoding::bytes::encode(field, &std::mem::take(&mut nested), &mut nested);
+    }
+    for (message, code) in [
+        (comparisons, Code::InvalidArgument),
+        (nested, Code::InvalidArgument),
+        (vec![0; 5 << 20], Code::OutOfRange),
+    ] {
+        assert_eq!(client.fill("KV/Txn", &message, 0).await.1.code(), code);
+    }
+    let mut compressed = request("KV/Put");
+    compressed
+        .headers_mut()
+        .insert("grpc-encoding", "gzip".parse().unwrap());
+    let answer = client.send(compressed, 1, b"\x1f\x8b").await.await.unwrap();
+    assert_eq!(
+        Status::from_header_map(answer.headers()).unwrap().code(),
+        Code::Unimplemented
+    );
+    let mut wordy = request("KV/Put");
+    wordy
+        .headers_mut()
+        .insert("padding", "x".repeat(20_000).parse().unwrap());
+    assert!(
+        !client
+            .send(wordy, 0, b"")
+            .await
+            .await
+            .is_ok_and(|answer| answer.status().is_success())
+    );
+    assert!(node.peak_mib() < before + 100, "{} MiB", node.peak_mib());
+    for key in 0..13 {
+        put(
+            node.channel().await,
+            1,
+            &key.to_string(),
+            &"v".repeat(1 << 20),
+        )
+        .await
+        .unwrap();
+    }
+    assert!(
+        all(node.channel().await, 1)
+            .await
+            .unwrap_err()
+            .message()
+            .contains("in pages")
+    );
 }

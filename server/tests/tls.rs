@@ -51,6 +51,7 @@ impl Secure {
             "reader",
             "--writer",
             "writer",
+            "--client=user",
             "--log-level",
             "debug",
         ]);
@@ -297,18 +298,29 @@ async fn each_role_opens_its_calls_and_no_others() {
     let node = Secure::start();
     node.done(&node.operator(), &["group", "create", "orders"]);
     let services = descriptor_pool().services();
-    let services =
-        services.filter(|service| ["Node", "Admin", "Cluster"].contains(&service.name()));
+    let services = services
+        .filter(|service| ["Node", "Admin", "Cluster", "Console"].contains(&service.name()));
     let methods: Vec<_> = services
         .flat_map(|service| service.methods().collect::<Vec<_>>())
         .collect();
-    let upkeep = ["TransferLeadership", "Drain", "MakeSnapshot", "CompactLog"];
+    let upkeep = [
+        "TransferLeadership",
+        "Drain",
+        "MakeSnapshot",
+        "CompactLog",
+        "Upkeep",
+    ];
     for (name, hosts, open) in [
         ("tenant", &["orders.localhost"][..], vec!["MemberList"]),
         ("reader", &["orders.localhost"], vec!["MemberList"]),
+        ("former-reader", &[], vec![]),
         ("user", &[], vec!["MemberList"]),
-        ("reader", &[], vec!["Watch", "Status"]),
-        ("writer", &[], [&["Watch", "Status"][..], &upkeep].concat()),
+        ("reader", &[], vec!["Watch", "Status", "Overview", "Group"]),
+        (
+            "writer",
+            &[],
+            [&["Watch", "Status", "Overview", "Group"][..], &upkeep].concat(),
+        ),
         (
             "multiraft-operator",
             &[],
@@ -409,4 +421,74 @@ async fn a_connection_ends_with_its_certificate() {
         return;
     }
     panic!("no connection");
+}
+
+/// All by the program's own verbs.
+#[tokio::test]
+async fn a_revoked_client_is_cut_off_and_a_token_stands_in_for_a_certificate() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let verb = |line: &str| {
+        let mut verb = Command::new(env!("CARGO_BIN_EXE_multiraft"));
+        verb.current_dir(&dir)
+            .args(line.split_whitespace())
+            .env("MULTIRAFT_CACERT", "certs/ca.pem");
+        verb.env("MULTIRAFT_ENDPOINT", format!("localhost:{}", ports[0]));
+        verb
+    };
+    let run = |line: &str| {
+        let output = verb(line).output().unwrap();
+        (
+            output.status.success(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    };
+    for line in [
+        "init",
+        "node --node 1",
+        "client --name shop --host g1.localhost",
+        "client --name far --host shop.example",
+        "revoke",
+    ] {
+        assert_eq!(run(&format!("certs {line}")), (true, String::new()));
+    }
+    let token = "0123456789abcdef0123456789";
+    std::fs::write(
+        dir.path().join("tokens"),
+        format!("multiraft-operator {token}"),
+    )
+    .unwrap();
+    let _node = Running::spawn(&mut verb(&format!(
+        "serve --node 1 --api-port {} --raft-port {} --cert-file certs/node-1.pem --key-file certs/node-1.key \
+         --trusted-ca-file certs/ca.pem --client-crl-file certs/ca.crl --token-file tokens --client * --log-level error",
+        ports[0], ports[1]
+    )));
+    support::cli::until("a group", || {
+        run(&format!("group create 1 --token {token}"))
+    })
+    .await;
+    let [shop, far] = ["shop", "far"]
+        .map(|name| format!("--cert certs/client-{name}.pem --key certs/client-{name}.key"));
+    assert!(run("kv put k v").1.contains("UNAUTHENTICATED"));
+    assert!(
+        run(&format!("kv put k v {far}"))
+            .1
+            .contains("--group-domain")
+    );
+    assert!(run(&format!("kv put k v {shop}")).0);
+    let mut watch = Running::spawn(
+        verb(&format!("kv watch k --rev 1 {shop}")).stdout(std::process::Stdio::piped()),
+    );
+    watch
+        .0
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut [0])
+        .unwrap();
+    for name in ["shop", "far"] {
+        assert!(run(&format!("certs revoke certs/client-{name}.pem")).0);
+    }
+    assert!(!watch.ended().expect("its connection ends").success());
+    assert!(!run(&format!("kv get k {shop}")).0);
+    assert!(run(&format!("kv get k --token {token}")).0);
 }

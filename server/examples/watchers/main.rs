@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use load::{Load, Period};
-use multiraft_server::cli::{ServeArgs, start_logging};
+use multiraft_server::config::Given;
 use multiraft_server::serve;
 use nodes::Cluster;
 use watching::{Crowd, Outcome, WatchArgs};
@@ -64,7 +64,7 @@ struct MeasureArgs {
 enum Part {
     /// One node.
     #[command(hide = true)]
-    Serve(Box<ServeArgs>),
+    Serve(Given),
     /// All watchers.
     #[command(hide = true)]
     Watch(WatchArgs),
@@ -74,10 +74,7 @@ enum Part {
 async fn main() -> Result<(), Failure> {
     let cli = Cli::parse();
     match cli.part {
-        Some(Part::Serve(args)) => {
-            start_logging(&args.logging, tracing::level_filters::LevelFilter::OFF)?;
-            Ok(serve::run(*args).await?)
-        }
+        Some(Part::Serve(args)) => Ok(serve::run(&args).await?),
         Some(Part::Watch(args)) => watching::run(args).await,
         None => measure(&cli.measure).await,
     }

@@ -65,7 +65,7 @@ impl Cluster {
         let mut nodes = Vec::new();
         for (id, (api, raft)) in (1..=NODES).zip(api_ports.iter().zip(raft_ports)) {
             let node = this_program()?
-                .args(["serve", "--log-level", "error"])
+                .args(["serve", "--log-level", "error,audit=off"])
                 .args(["--node", &id.to_string()])
                 .args(["--api-port", &api.to_string()])
                 .args(["--raft-port", &raft.to_string()])

@@ -178,6 +178,9 @@ pub enum KvError {
     /// The store's trouble: that of the group if a row is damaged, else that of the node.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The caller has ended the read.
+    #[error("the read was interrupted")]
+    Interrupted,
     /// A newer version wrote the entry. Skipping it would make replicas differ, so the replica
     /// stops before it. Upgrade the node.
     #[error("group {group}: entry {index} is a command this version does not know")]
@@ -228,6 +231,7 @@ impl From<KvError> for StateError<KvError> {
             KvError::Store(_)
             | KvError::Refused(_)
             | KvError::Gap { .. }
+            | KvError::Interrupted
             | KvError::Behind { .. }
             | KvError::BeingRemoved(_)
             | KvError::BeingRestored(_) => GroupError::Damaged(error.to_string()).into(),

@@ -38,11 +38,6 @@ pub(crate) fn revision_of(
 pub(crate) struct AnswerRoom(Option<usize>);
 
 impl AnswerRoom {
-    /// For reads that are no entries.
-    fn unlimited() -> Self {
-        Self::new(usize::MAX)
-    }
-
     pub fn new(bytes: usize) -> Self {
         Self(Some(bytes))
     }
@@ -180,7 +175,8 @@ impl Selected {
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
-        self.answer_within(&mut AnswerRoom::unlimited(), request, header, fetch)
+        let whole = self.answer_while(|_, _| true, request, header, fetch)?;
+        Ok(whole.unwrap_or_default())
     }
 
     /// As [`Self::answer`]; without room for all there is nothing in it.
@@ -189,8 +185,23 @@ impl Selected {
         room: &mut AnswerRoom,
         request: &RangeRequest,
         header: ResponseHeader,
-        mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
+        fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
+        let fits = |change: &Change, kept| kept == 0 || room.take(change);
+        Ok(self
+            .answer_while(fits, request, header, fetch)?
+            .unwrap_or_default())
+    }
+
+    /// As [`Self::answer`]. `goes_on` is told of each change, and how many bytes the answer keeps of it. `None`: it has said no.
+    pub fn answer_while(
+        self,
+        mut goes_on: impl FnMut(&Change, usize) -> bool,
+        request: &RangeRequest,
+        header: ResponseHeader,
+        mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
+    ) -> Result<Option<RangeResponse>, StoreError> {
+        let drops_values = request.keys_only && request.sort_target != SortTarget::Value as i32;
         let mut found = self.found;
         if !needs_values(request) {
             // By key: what is cut off need not be fetched.
@@ -202,11 +213,18 @@ impl Selected {
         let mut kvs = Vec::with_capacity(found.len());
         for found in found {
             let change = found.change(&mut fetch)?;
+            let mut kept = 0;
             if passes(&change.kv, request) {
-                if !room.take(&change) {
-                    return Ok(RangeResponse::default());
+                let mut kv = change.kv.clone();
+                if drops_values {
+                    // The key shares its memory with the value.
+                    (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
                 }
-                kvs.push(change.kv.clone());
+                kept = size_of::<KeyValue>() + kv.key.len() + kv.value.len();
+                kvs.push(kv);
+            }
+            if !goes_on(&change, kept) {
+                return Ok(None);
             }
         }
         let mut more = !request.count_only && request.limit > 0 && self.count > request.limit;
@@ -219,12 +237,12 @@ impl Selected {
                 kv.value = Bytes::new();
             }
         }
-        Ok(RangeResponse {
+        Ok(Some(RangeResponse {
             header: Some(header),
             kvs,
             more,
             count: self.count,
-        })
+        }))
     }
 }
 

@@ -35,6 +35,18 @@ pub enum CertsCommand {
     Node(NodeCertArgs),
     /// Makes a client's certificate.
     Client(ClientCertArgs),
+    /// Adds certificates to the revocation lists of their authorities. Without any it makes empty lists, for a start.
+    Revoke(RevokeArgs),
+}
+
+/// The arguments of `multiraft certs revoke`.
+#[derive(Debug, Clone, Args)]
+pub struct RevokeArgs {
+    /// The directory of `certs init`.
+    #[arg(long, value_name = "DIR", default_value = "certs")]
+    pub dir: PathBuf,
+    /// Files of certificates, such as certs/client-shop.pem.
+    pub certificates: Vec<PathBuf>,
 }
 
 /// The arguments of `multiraft certs init`.

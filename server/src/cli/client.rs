@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{StatusRequest, StatusResponse};
+use multiraft_proto::console::console_client::ConsoleClient;
 use multiraft_proto::etcdserverpb::AuthenticateRequest;
 use multiraft_proto::etcdserverpb::auth_client::AuthClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
@@ -12,7 +13,8 @@ use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
 use multiraft_proto::node::node_client::NodeClient;
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::service::interceptor::{InterceptedService, Interceptor};
+use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{ConnectionArgs, Failure, KeyArgs, NodeArgs};
@@ -31,6 +33,23 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(70);
 const PING_PERIOD: Duration = Duration::from_secs(10);
 /// How long that sign may take: it comes behind all that is on its way already.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
+
+type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
+
+/// Sends `--token` with each call.
+#[derive(Clone)]
+pub(super) struct Bearer(Option<MetadataValue<Ascii>>);
+
+impl Interceptor for Bearer {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(token) = &self.0 {
+            request
+                .metadata_mut()
+                .insert("authorization", token.clone());
+        }
+        Ok(request)
+    }
+}
 
 /// A connection to one node.
 pub(super) struct Client {
@@ -78,9 +97,16 @@ impl Client {
             .connect_timeout(timeout)
             .http2_keep_alive_interval(PING_PERIOD)
             .keep_alive_timeout(PING_TIMEOUT);
+        let bearer = args
+            .token
+            .as_ref()
+            .map(|token| format!("Bearer {}", token.trim()).parse());
+        let bearer = bearer.transpose().map_err(|_| Failure::Usage {
+            message: "--token must be one word of plain text".to_owned(),
+        })?;
         match target.connect().await {
             Ok(channel) => Ok(Self {
-                channel,
+                channel: InterceptedService::new(channel, Bearer(bearer)),
                 endpoint,
                 chosen_timeout: args.timeout,
                 timeout,
@@ -162,6 +188,10 @@ impl Client {
 
     pub(super) fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
+    }
+
+    pub(super) fn console(&self) -> ConsoleClient<Channel> {
+        ConsoleClient::new(self.channel.clone())
     }
 
     pub(super) fn watch(&self) -> WatchClient<Channel> {

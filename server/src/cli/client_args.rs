@@ -50,6 +50,14 @@ pub struct ConnectionArgs {
         requires = "cert"
     )]
     pub cert_key: Option<PathBuf>,
+    /// A token of the nodes' --token-file, in place of a certificate. Other users of this machine can see a flag: prefer the variable.
+    #[arg(
+        long,
+        env = "MULTIRAFT_TOKEN",
+        value_name = "TOKEN",
+        hide_env_values = true
+    )]
+    pub token: Option<String>,
     /// Print answers as proto3 JSON, one object on each line (keys and values in base64).
     #[arg(long)]
     pub json: bool,

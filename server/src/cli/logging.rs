@@ -3,31 +3,63 @@
 use std::io::{self, IsTerminal};
 
 use tracing::level_filters::LevelFilter;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
 use super::{Failure, LogFormat, LoggingArgs};
+
+impl LoggingArgs {
+    /// Whether the level exists.
+    pub fn check(&self) -> Result<(), String> {
+        self.filter(LevelFilter::OFF).map(drop)
+    }
+
+    fn filter(&self, audit: LevelFilter) -> Result<EnvFilter, String> {
+        // The store's own log is for its developers; a level given for it comes later and wins.
+        let level = format!("fjall=warn,lsm_tree=warn,audit={audit},{}", self.log_level);
+        EnvFilter::try_new(level)
+            .map_err(|error| format!("--log-level {}: {error}", self.log_level))
+    }
+}
+
+/// The process's log.
+pub struct Logging {
+    filter: reload::Handle<EnvFilter, Registry>,
+    audit: LevelFilter,
+}
+
+impl Logging {
+    /// Takes the level of these arguments.
+    pub fn set_level(&self, args: &LoggingArgs) -> Result<(), Failure> {
+        let filter = args
+            .filter(self.audit)
+            .map_err(|message| Failure::Usage { message })?;
+        self.filter
+            .reload(filter)
+            .map_err(|error| Failure::node("--log-level", error))
+    }
+}
 
 /// Sends the process's log messages to standard error from now on. Call it once. The audit has a level of its own,
 /// unless the arguments name it.
 ///
 /// # Errors
 /// A level that does not exist.
-pub fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<(), Failure> {
-    // The store's own log is for its developers; a level given for it comes later and wins.
-    let level = format!("fjall=warn,lsm_tree=warn,audit={audit},{}", args.log_level);
-    let filter = EnvFilter::try_new(level).map_err(|error| Failure::Usage {
-        message: format!("--log-level {}: {error}", args.log_level),
-    })?;
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+pub fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<Logging, Failure> {
+    let (layer, filter) = reload::Layer::new(
+        args.filter(audit)
+            .map_err(|message| Failure::Usage { message })?,
+    );
+    let subscriber = Registry::default().with(layer);
+    let lines = fmt::layer()
         // A message that cannot be written is lost. Were that told on standard error too: 1. the disk is full that
         // has the file behind it; 2. `eprintln!` panics; 3. the node ends, with all its groups.
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal())
         .with_writer(io::stderr);
     match args.log_format {
-        LogFormat::Text => subscriber.init(),
-        LogFormat::Json => subscriber.json().init(),
+        LogFormat::Text => subscriber.with(lines).init(),
+        LogFormat::Json => subscriber.with(lines.json()).init(),
     }
-    Ok(())
+    Ok(Logging { filter, audit })
 }

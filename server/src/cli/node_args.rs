@@ -8,15 +8,16 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use multiraft_logdb::{Compression, DEFAULT_SPARES};
 
+use super::limit_args::LimitArgs;
 use super::tls_args::{PeerArgs, TlsArgs};
-use super::values::{parse_duration, parse_host, parse_period};
+use super::values::{parse_duration, parse_host, parse_period, parse_url};
 use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
 use crate::etcd::auto_compaction::Retention;
 
 /// In `dev`, a node's Raft port is this much above its API port.
 pub const RAFT_PORT_OFFSET: u16 = 100;
 
-/// The arguments of `multiraft serve`.
+/// Runs one storage node until it is told to stop.
 #[derive(Debug, Clone, Args)]
 #[command(
     after_help = "Each setting is taken from the first place that has it: flag, environment \
@@ -30,9 +31,8 @@ pub struct ServeArgs {
     /// This node's id, from 1. No two nodes of a cluster share one.
     #[arg(long, env = "MULTIRAFT_NODE", value_name = "ID")]
     pub node: u32,
-    /// A configuration file: the message `MultiRaftConfig` as JSON, or as TOML if its name ends in
-    /// .toml. Its fields are heartbeatPeriod, electionTimeout, snapshotEntryThreshold,
-    /// compactionRetainEntries and dataDir.
+    /// A configuration file with a field for any of these flags: JSON, or TOML if its name ends in .toml.
+    /// `multiraft config print` writes one, and marks what SIGHUP reloads.
     #[arg(long, env = "MULTIRAFT_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The address that the API listens on. The default lets only this machine in. Any other, such as 0.0.0.0 for all
@@ -65,7 +65,7 @@ pub struct ServeArgs {
     /// The cluster's id. Nodes of different clusters refuse each other.
     #[arg(long, env = "MULTIRAFT_CLUSTER_ID", value_name = "ID", default_value_t = CLUSTER_ID)]
     pub cluster_id: u64,
-    /// Serve metrics over HTTP on this port of --api-host, without certificates. The API's port has the same page.
+    /// Serve /metrics, /healthz and /readyz of the whole node on this port of --api-host, without certificates.
     #[arg(long, env = "MULTIRAFT_METRICS_PORT", value_name = "PORT")]
     pub metrics_port: Option<u16>,
     /// The group of a key-value request that names none.
@@ -85,15 +85,18 @@ pub struct ServeArgs {
         default_value = "256MiB"
     )]
     pub queue_size: ByteSize,
-    /// Take no new data for a group whose keys, with their history, take so much; 0: no limit. Deletions and compactions
-    /// go on, and make room; so do small requests, a little beyond it.
-    #[arg(
-        long,
-        env = "MULTIRAFT_GROUP_QUOTA",
-        value_name = "SIZE",
-        default_value = "2GiB"
-    )]
-    pub group_quota: ByteSize,
+    /// The time between two heartbeats of a leader.
+    #[arg(long, env = "MULTIRAFT_HEARTBEAT_PERIOD", value_name = "TIME", value_parser = parse_duration, default_value = "100ms")]
+    pub heartbeat_period: Duration,
+    /// The time without word from a leader after which a follower starts an election; at least three heartbeat periods.
+    #[arg(long, env = "MULTIRAFT_ELECTION_TIMEOUT", value_name = "TIME", value_parser = parse_duration, default_value = "1s")]
+    pub election_timeout: Duration,
+    /// Keep a trace of where the time went for requests that take so long; 0: for none. The console shows them.
+    #[arg(long, env = "MULTIRAFT_SLOW_REQUEST", value_name = "TIME", value_parser = parse_period, default_value = "100ms")]
+    pub slow_request: Duration,
+    /// Send those traces to this collector of OpenTelemetry, by OTLP over gRPC, as in `http://localhost:4317`.
+    #[arg(long, env = "MULTIRAFT_OTLP_ENDPOINT", value_name = "URL", value_parser = parse_url)]
+    pub otlp_endpoint: Option<String>,
     /// Have the members of each group that changes compare what they have so often, as in 12h; 0: never. It is done in
     /// small parts, one a second. Of a group whose members differ `etcdctl alarm list` tells.
     #[arg(
@@ -107,14 +110,9 @@ pub struct ServeArgs {
     /// How long history is kept.
     #[command(flatten)]
     pub history: HistoryArgs,
-    /// The calls that a client may have open on one connection, as in etcd; each watch and each wait for a lock is one.
-    #[arg(
-        long,
-        env = "MULTIRAFT_MAX_CONCURRENT_STREAMS",
-        value_name = "CALLS",
-        default_value_t = u32::MAX
-    )]
-    pub max_concurrent_streams: u32,
+    /// What clients and groups may take.
+    #[command(flatten)]
+    pub limits: LimitArgs,
     /// The certificates of the API.
     #[command(flatten)]
     pub tls: TlsArgs,
@@ -188,25 +186,31 @@ impl HistoryArgs {
 /// When snapshots are made, and how fast they travel.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct SnapshotArgs {
-    /// Compact a group's log after so many applied entries. The default is 100000.
+    /// Compact a group's log after so many applied entries.
     #[arg(
         long,
         env = "MULTIRAFT_SNAPSHOT_ENTRY_THRESHOLD",
+        default_value = "100000",
         value_name = "ENTRIES"
     )]
-    pub snapshot_entry_threshold: Option<u64>,
-    /// Compact a group's log after so many bytes of applied entries, if that comes first. The default
-    /// is 64MiB.
-    #[arg(long, env = "MULTIRAFT_SNAPSHOT_BYTE_THRESHOLD", value_name = "SIZE")]
-    pub snapshot_byte_threshold: Option<ByteSize>,
+    pub snapshot_entry_threshold: u64,
+    /// Compact a group's log after so many bytes of applied entries, if that comes first.
+    #[arg(
+        long,
+        env = "MULTIRAFT_SNAPSHOT_BYTE_THRESHOLD",
+        default_value = "64MiB",
+        value_name = "SIZE"
+    )]
+    pub snapshot_byte_threshold: ByteSize,
     /// Keep so many entries at each compaction, for members that are a little behind: farther behind,
-    /// they are sent the whole state. The default is 1000.
+    /// they are sent the whole state.
     #[arg(
         long,
         env = "MULTIRAFT_COMPACTION_RETAIN_ENTRIES",
+        default_value = "1000",
         value_name = "ENTRIES"
     )]
-    pub compaction_retain_entries: Option<u64>,
+    pub compaction_retain_entries: u64,
     /// Send all snapshots together with at most so many bytes a second, such as 20MiB; 0: no limit.
     #[arg(
         long,

@@ -15,7 +15,7 @@ use super::escape;
 
 const NO_GROUPS: &str = "there are no groups here: start one with `multiraft group create`";
 
-fn table(header: &[&str]) -> Table {
+pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED);
     table.set_content_arrangement(ContentArrangement::Dynamic);

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use multiraft_transport::{CertificateFiles, PemFile};
 
 use crate::access::{Role, Roles};
@@ -10,6 +10,7 @@ use crate::config::{OPERATOR, PeerIdentity};
 
 /// The certificates of the API, by etcd's flags.
 #[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("names").args(["trusted_ca_file", "token_file"]).multiple(true)))]
 pub struct TlsArgs {
     /// The certificate that the API shows its clients, as PEM, with those between it and its authority. Without it the
     /// API is spoken to in the clear.
@@ -29,8 +30,8 @@ pub struct TlsArgs {
     )]
     pub key_file: Option<PathBuf>,
     /// Let only clients in that have a certificate of this authority. One for a host name of a group, such as
-    /// orders.localhost, opens that group and nothing else. Any other opens the keys of all groups, as far as their users
-    /// let it, and only that of an --operator the node itself.
+    /// orders.localhost, opens that group and nothing else. Any other opens what --operator, --writer, --reader and --client
+    /// give its common name.
     #[arg(
         long,
         env = "MULTIRAFT_TRUSTED_CA_FILE",
@@ -38,11 +39,23 @@ pub struct TlsArgs {
         requires = "cert_file"
     )]
     pub trusted_ca_file: Option<PathBuf>,
-    /// The same, as etcd has it: --trusted-ca-file says whose certificates they must be.
+    /// Refuse the certificates on this revocation list, and end their connections. `multiraft certs revoke` writes one.
+    #[arg(
+        long,
+        env = "MULTIRAFT_CLIENT_CRL_FILE",
+        value_name = "FILE",
+        requires = "trusted_ca_file"
+    )]
+    pub client_crl_file: Option<PathBuf>,
+    /// Lines of NAME TOKEN. A client that sends `authorization: Bearer TOKEN` has that name, as with a certificate. Without
+    /// --trusted-ca-file tokens guard the node alone, and any client reaches keys. SIGHUP reads the file again.
+    #[arg(long, env = "MULTIRAFT_TOKEN_FILE", value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Ask every connection for a certificate, even with a --token-file.
     #[arg(long, env = "MULTIRAFT_CLIENT_CERT_AUTH", requires = "trusted_ca_file")]
     pub client_cert_auth: bool,
-    /// Where --trusted-ca-file asks clients for certificates: the common name of those who may command the node and all its
-    /// groups, by all verbs but `kv`. Several may be given, separated by commas.
+    /// With --trusted-ca-file or --token-file: the name of clients that may command the node and all its
+    /// groups. Several may be given, separated by commas.
     #[arg(long, env = "MULTIRAFT_OPERATOR", value_name = "NAME", value_delimiter = ',',
         default_value = OPERATOR)]
     pub operator: Vec<String>,
@@ -53,7 +66,7 @@ pub struct TlsArgs {
         env = "MULTIRAFT_WRITER",
         value_name = "NAME",
         value_delimiter = ',',
-        requires = "trusted_ca_file"
+        requires = "names"
     )]
     pub writer: Vec<String>,
     /// The same for clients that may read status, events and metrics. They reach no keys.
@@ -62,9 +75,19 @@ pub struct TlsArgs {
         env = "MULTIRAFT_READER",
         value_name = "NAME",
         value_delimiter = ',',
-        requires = "trusted_ca_file"
+        requires = "names"
     )]
     pub reader: Vec<String>,
+    /// The same for clients that reach the keys of all groups, as far as each group's `Auth` allows; * stands for every name
+    /// without a role.
+    #[arg(
+        long,
+        env = "MULTIRAFT_CLIENT",
+        value_name = "NAME",
+        value_delimiter = ',',
+        requires = "names"
+    )]
+    pub client: Vec<String>,
     /// Let other machines reach the API without certificates. Each client can then read, change and delete all groups: only
     /// on a network that you trust.
     #[arg(
@@ -94,6 +117,10 @@ impl TlsArgs {
         let authority = self.trusted_ca_file.clone();
         Some(CertificateFiles {
             certificate: pem("--cert-file", self.cert_file.clone()?),
+            crl: self
+                .client_crl_file
+                .clone()
+                .map(|path| pem("--client-crl-file", path)),
             key: pem("--key-file", self.key_file.clone()?),
             authority: authority.map(|path| pem("--trusted-ca-file", path)),
         })
@@ -134,6 +161,14 @@ pub struct PeerArgs {
         requires = "peer_cert_file"
     )]
     pub peer_trusted_ca_file: Option<PathBuf>,
+    /// Refuse the nodes' certificates on this revocation list, and end their connections.
+    #[arg(
+        long,
+        env = "MULTIRAFT_PEER_CRL_FILE",
+        value_name = "FILE",
+        requires = "peer_cert_file"
+    )]
+    pub peer_crl_file: Option<PathBuf>,
     /// Let other machines reach the Raft port with a --cluster-secret-file alone. All data can be read and changed on the
     /// way: only on a network that you trust.
     #[arg(
@@ -165,6 +200,10 @@ impl PeerArgs {
         let certificates = || {
             Some(CertificateFiles {
                 certificate: pem("--peer-cert-file", self.peer_cert_file.clone()?),
+                crl: self
+                    .peer_crl_file
+                    .clone()
+                    .map(|path| pem("--peer-crl-file", path)),
                 key: pem("--peer-key-file", self.peer_key_file.clone()?),
                 authority: Some(pem(
                     "--peer-trusted-ca-file",

@@ -1,6 +1,7 @@
 //! Values of flags that have a form of their own: spans of time, members and groups.
 
 use std::net::IpAddr;
+use std::str::FromStr;
 use std::time::Duration;
 
 use multiraft_proto::node::MemberConfig;
@@ -17,22 +18,23 @@ pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
     parse_duration(text)
 }
 
-/// A span of time such as `500ms`, `5s`, `2m` or `1h`; more than zero.
+/// A span of time such as `500ms`, `0.5s`, `2m` or `1h`; more than zero.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     let digits = text
-        .find(|c: char| !c.is_ascii_digit())
+        .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    let number: u64 = number
+    let number: f64 = number
         .parse()
-        .map_err(|_| "write a whole number and a unit, as in 5s".to_owned())?;
-    let duration = match unit {
-        "ms" => Duration::from_millis(number),
-        "s" => Duration::from_secs(number),
-        "m" => Duration::from_secs(number.saturating_mul(60)),
-        "h" => Duration::from_secs(number.saturating_mul(60 * 60)),
+        .map_err(|_| "write a number and a unit, as in 5s".to_owned())?;
+    let seconds = match unit {
+        "ms" => number / 1000.0,
+        "s" => number,
+        "m" => number * 60.0,
+        "h" => number * 3600.0,
         _ => return Err("the unit must be ms, s, m or h, as in 5s".to_owned()),
     };
+    let duration = Duration::from_secs_f64(seconds.min(u32::MAX.into())); // no clock overflows
     if duration.is_zero() {
         return Err("must be more than zero".to_owned());
     }
@@ -43,6 +45,25 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 pub(super) fn parse_group(text: &str) -> Result<Named, String> {
     text.parse()
         .map_err(|error: Status| error.message().to_owned())
+}
+
+/// A value for one group, as in `orders=500`.
+pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(text: &str) -> Result<(Named, T), String> {
+    let (group, value) = text.split_once('=').ok_or("write GROUP=VALUE")?;
+    Ok((
+        parse_group(group)?,
+        T::from_str(value).map_err(|error| error.to_string())?,
+    ))
+}
+
+/// A URL of HTTP.
+pub(super) fn parse_url(text: &str) -> Result<String, &'static str> {
+    let is_url = text
+        .parse::<hyper::Uri>()
+        .is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")));
+    is_url
+        .then(|| text.to_owned())
+        .ok_or("write http://HOST:PORT or https://HOST:PORT")
 }
 
 /// A user with a password, as in `root:secret`.
@@ -73,7 +94,7 @@ pub(super) fn parse_member(text: &str) -> Result<MemberConfig, String> {
 }
 
 /// A host with or without a port, such as `node1.example:5000`, `10.0.0.1` or `[::1]:5000`.
-pub(super) fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
+pub(crate) fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
     // An address of version 6 has colons of its own.
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),

@@ -1,44 +1,68 @@
-//! The configuration file: `MultiRaftConfig` in proto3 JSON form, or in TOML with the same fields.
+//! The configuration file, JSON or TOML: a field for each flag, as `data-dir`, `data_dir` or `dataDir`.
 //!
-//! Fields may be written in either case (`dataDir`, `data_dir`). As everywhere in proto3, a number
-//! that is 0 is a number that is not given: the default stays. Fields are read one by one, so that
-//! an error can name the one it is about.
+//! The message `MultiRaftConfig` in proto3 JSON is such a file. In the two spellings of that message its five fields keep
+//! their meaning in proto3: a number that is 0 is not given.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use multiraft_proto::descriptor_pool;
 use multiraft_proto::node::MultiRaftConfig;
 use prost::Name;
-use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind};
 use serde_json::{Map, Value};
 
-use super::{Config, ConfigError};
+use super::ConfigError;
 
-/// Sets in `config` what the file at `path` gives.
-pub(super) fn apply(path: &Path, config: &mut Config) -> Result<(), ConfigError> {
+/// The values of the flags with these names that the file gives.
+pub(super) fn read<'a>(
+    path: &Path,
+    flags: &[&'a str],
+) -> Result<BTreeMap<&'a str, Vec<String>>, ConfigError> {
     let text = fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
     })?;
-    let file = parse_fields(path, parse_object(path, &text)?)?;
-    if let Some(period) = file.heartbeat_period {
-        config.heartbeat_period = checked_duration(path, "heartbeat_period", period)?;
+    let message = descriptor_pool()
+        .get_message_by_name(&MultiRaftConfig::full_name())
+        .expect("the pool holds all generated messages");
+    let letters = |name: &str| name.replace(['-', '_'], "").to_ascii_lowercase();
+    let mut fields = BTreeMap::new();
+    for (field, value) in parse_object(path, &text)? {
+        let (path, wanted) = (path.to_owned(), letters(&field));
+        let Some(flag) = flags.iter().find(|flag| letters(flag) == wanted) else {
+            return Err(ConfigError::UnknownField { path, field });
+        };
+        let known = message
+            .get_field_by_json_name(&field)
+            .or_else(|| message.get_field_by_name(&field));
+        let values = match (known, value) {
+            (_, Value::Null) => continue,
+            (Some(known), value) => match of_message(&path, &known, &field, value)? {
+                Some(value) => Some(vec![value]),
+                None => continue,
+            },
+            (None, Value::Array(values)) => values.into_iter().map(word).collect(),
+            (None, value) => word(value).map(|word| vec![word]),
+        };
+        let Some(values) = values else {
+            return Err(ConfigError::Nested { path, field });
+        };
+        if fields.insert(*flag, values).is_some() {
+            return Err(ConfigError::DuplicateField { path, field });
+        }
     }
-    if let Some(timeout) = file.election_timeout {
-        config.election_timeout = checked_duration(path, "election_timeout", timeout)?;
+    Ok(fields)
+}
+
+fn word(value: Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text),
+        Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
     }
-    if file.snapshot_entry_threshold != 0 {
-        config.snapshot_entry_threshold = file.snapshot_entry_threshold;
-    }
-    if file.compaction_retain_entries != 0 {
-        config.compaction_retain_entries = file.compaction_retain_entries;
-    }
-    if !file.data_dir.is_empty() {
-        config.data_dir = PathBuf::from(file.data_dir);
-    }
-    Ok(())
 }
 
 /// `*.toml` is TOML, everything else JSON.
@@ -67,58 +91,46 @@ fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigErr
     }
 }
 
-fn parse_fields(path: &Path, object: Map<String, Value>) -> Result<MultiRaftConfig, ConfigError> {
-    let descriptor = descriptor_pool()
-        .get_message_by_name(&MultiRaftConfig::full_name())
-        .expect("the pool holds all generated messages");
-    let mut message = DynamicMessage::new(descriptor.clone());
-    for (name, value) in object {
-        let field = find_field(path, &descriptor, &name)?;
-        let one = Value::Object(Map::from_iter([(name.clone(), value)]));
-        let part = DynamicMessage::deserialize(descriptor.clone(), one).map_err(|source| {
-            let expected = expected(&field);
+/// A field of `MultiRaftConfig`, as its flag takes it.
+fn of_message(
+    path: &Path,
+    field: &FieldDescriptor,
+    name: &str,
+    value: Value,
+) -> Result<Option<String>, ConfigError> {
+    let one = Value::Object(Map::from_iter([(name.to_owned(), value)]));
+    let message =
+        DynamicMessage::deserialize(field.parent_message().clone(), one).map_err(|source| {
             ConfigError::Field {
                 path: path.to_owned(),
-                field: name.clone(),
+                field: name.to_owned(),
                 source,
-                expected,
+                expected: expected(field),
             }
         })?;
-        if message.has_field(&field) {
-            return Err(ConfigError::DuplicateField {
-                path: path.to_owned(),
-                field: name,
-            });
-        }
-        if part.has_field(&field) {
-            message.set_field(&field, part.get_field(&field).into_owned());
+    let file: MultiRaftConfig = message
+        .transcode_to()
+        .expect("the descriptor is the type's own");
+    for (field, time) in [
+        ("heartbeat_period", file.heartbeat_period),
+        ("election_timeout", file.election_timeout),
+    ] {
+        if let Some(time) = time {
+            return Ok(Some(format!(
+                "{}s",
+                checked_duration(path, field, time)?.as_secs_f64()
+            )));
         }
     }
-    Ok(message
-        .transcode_to()
-        .expect("the descriptor is the type's own"))
-}
-
-fn find_field(
-    path: &Path,
-    descriptor: &MessageDescriptor,
-    name: &str,
-) -> Result<FieldDescriptor, ConfigError> {
-    let found = descriptor
-        .get_field_by_json_name(name)
-        .or_else(|| descriptor.get_field_by_name(name));
-    found.ok_or_else(|| {
-        let known: Vec<_> = descriptor
-            .fields()
-            .map(|f| f.json_name().to_owned())
-            .collect();
-        let (path, field) = (path.to_owned(), name.to_owned());
-        ConfigError::UnknownField {
-            path,
-            field,
-            known: known.join(", "),
-        }
-    })
+    Ok(
+        match file
+            .snapshot_entry_threshold
+            .max(file.compaction_retain_entries)
+        {
+            0 => Some(file.data_dir).filter(|dir| !dir.is_empty()),
+            entries => Some(entries.to_string()),
+        },
+    )
 }
 
 /// What to write instead of a value of the wrong type.

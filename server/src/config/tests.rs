@@ -7,16 +7,16 @@ use clap::Parser;
 use super::*;
 use crate::cli::{Cli, Command as Verb};
 
-fn serve_args(flags: &[&str]) -> ServeArgs {
+fn serve_args(flags: &[&str]) -> Given {
     let cli = Cli::try_parse_from([&["multiraft", "serve"], flags].concat()).unwrap();
     match cli.command {
-        Verb::Serve(args) => *args,
+        Verb::Serve(args) => args,
         other => panic!("not serve: {other:?}"),
     }
 }
 
 fn load(flags: &[&str]) -> Result<Config, ConfigError> {
-    Config::load(&serve_args(flags))
+    Ok(serve_args(flags).load()?.config)
 }
 
 /// Loads with a file of this name and text, and the flags.
@@ -192,9 +192,28 @@ fn errors_of_the_file_name_file_and_field() {
         (
             "a.json",
             r#"{"dataDirr": ""}"#,
-            &["a.json", "`dataDirr`", "electionTimeout"],
+            &["a.json", "`dataDirr`", "config print"],
         ),
-        ("a.toml", "rtt = 1", &["a.toml", "`rtt`", "heartbeatPeriod"]),
+        ("a.toml", "rtt = 1", &["a.toml", "`rtt`", "config print"]),
+        (
+            "a.toml",
+            "api-port = 'high'",
+            &["a.toml", "--api-port", "high"],
+        ),
+        (
+            "a.toml",
+            "[reader]\nname = 1",
+            &["a.toml", "`reader`", "a list"],
+        ),
+        ("a.toml", "cert-file = 'c'", &["a.toml", "--key-file"]),
+        (
+            "a.toml",
+            "insecure-clients = 'no'",
+            &["a.toml", "--insecure-clients"],
+        ),
+        ("a.toml", "operator = []", &["--operator is empty"]),
+        ("a.toml", "reader = ['ann']", &["--token-file"]),
+        ("a.toml", "log-level = 'a=b=c'", &["--log-level"]),
         (
             "a.json",
             r#"{"dataDir": 5}"#,
@@ -328,7 +347,10 @@ fn flags_say_who_commands_a_node_and_how_much_a_client_may_ask_for() {
         roles: ["ann", "ben"]
             .map(|name| (name.to_owned(), Role::Operate))
             .into(),
-        concurrent_streams: 100,
+        limits: ClientLimits {
+            concurrent_streams: 100,
+            ..ClientLimits::default()
+        },
         ..Config::new(node(1))
     };
     let flags = ["--node", "1", "--operator", "ann,ben"];
@@ -369,5 +391,31 @@ fn history_is_kept_as_etcd_is_told() {
             error.starts_with("--auto-compaction-retention: "),
             "{error}"
         );
+    }
+}
+
+#[test]
+fn printed_settings_are_a_file_that_gives_the_same() {
+    let flags = "--node 1 --cert-file c --key-file k --trusted-ca-file a --client-cert-auth --reader ann,007 \
+        --group-quota-of orders=1GiB --heartbeat-period 0.05s --compaction-retain-entries 0";
+    for flags in [flags, "--node 1"] {
+        let settings = serve_args(&flags.split_whitespace().collect::<Vec<_>>())
+            .load()
+            .unwrap();
+        assert_eq!(
+            load_file("c.toml", &settings.to_string(), &[]).unwrap(),
+            settings.config
+        );
+    }
+    let halves = load_file("c.toml", "keyFile = 'k'", &["--cert-file", "c"]);
+    assert!(halves.unwrap().tls.is_some());
+}
+
+#[test]
+fn every_setting_has_an_environment_variable_of_its_name() {
+    for flag in <ServeArgs as clap::Args>::augment_args(clap::Command::new("serve")).get_arguments()
+    {
+        let name = flag.get_long().unwrap().replace('-', "_").to_uppercase();
+        assert_eq!(flag.get_env().unwrap(), &*format!("MULTIRAFT_{name}"));
     }
 }

@@ -11,7 +11,7 @@ use multiraft_proto::etcdserverpb::{
 };
 
 /// An answer of the machine that goes to the client, once it says who answers.
-pub trait Answer: Sized {
+pub trait Answer: prost::Message + Sized {
     /// What the machine has answered, if it is of this kind.
     fn take(response: Response) -> Result<Self, Box<Response>>;
 

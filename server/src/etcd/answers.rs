@@ -1,153 +1,145 @@
 //! What answers on their way to clients take of the node's memory.
 //!
 //! A client that asks for all it has and reads nothing holds each answer here, as a whole. In an etcd that hurts its tenant
-//! alone, here everybody. So all large answers together have a bound, and beyond it a client is told to come again.
+//! alone, here everybody. So all answers together have a bound, and beyond it a client is told to come again.
 //! No single group gets all of it.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use hyper::body::{Frame, SizeHint};
+use bytesize::ByteSize;
 use multiraft_engine::types::GroupId;
-use tonic::Status;
-use tonic::body::Body;
+use prost::Message;
+use tonic::{Response as Reply, Status};
 
 use super::backend::BackendError;
-use crate::shares::{Share, Shares};
+use crate::shares::{Share, Shares, keeping};
 
-/// Smaller answers are not counted.
-const SMALL_BYTES: usize = 64 << 10;
-/// Bytes of all large answers together.
-const MOST_BYTES: usize = 512 << 20;
+/// Answers are counted in whole units of this size. An open call takes as much in any case.
+const UNIT_BYTES: usize = 4 << 10;
+/// What a group may have, whatever the others hold.
+const FLOOR_BYTES: usize = 64 << 10;
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
 pub struct Answers(Arc<Shares<GroupId>>);
 
-/// Goes with an answer as long as it is here: in its extensions, then beside its body.
+/// Goes with an answer as long as it is here: in its extensions, then with its bytes.
 #[derive(Debug, Clone)]
 pub struct Held(#[expect(dead_code, reason = "it lives")] Arc<Share<GroupId>>);
 
-impl Default for Answers {
-    fn default() -> Self {
-        Self(Shares::new(MOST_BYTES))
-    }
+/// An answer that is counted while it is read.
+pub struct Growing {
+    share: Share<GroupId>,
+    bytes: usize,
+    most: usize,
 }
 
 impl Answers {
-    /// Counts an answer of this size. One alone may have any.
-    pub fn hold(&self, group: GroupId, bytes: usize) -> Result<Option<Held>, BackendError> {
-        if bytes < SMALL_BYTES {
-            return Ok(None);
+    /// With so many bytes for all.
+    pub fn new(bytes: usize) -> Self {
+        Self(Shares::with_floor(bytes, FLOOR_BYTES))
+    }
+
+    /// An answer without bytes so far.
+    pub fn begin(&self, group: GroupId) -> Growing {
+        Growing {
+            share: self.0.nothing(group),
+            bytes: 0,
+            most: self.0.most(),
         }
-        let share = self.0.take(group, bytes.min(self.0.most()));
-        Ok(Some(Held(Arc::new(share.ok_or(BackendError::Busy)?))))
     }
 
-    /// Whether there is room for any more of this group: else nothing large need be read.
-    pub fn have_room(&self, group: GroupId) -> bool {
-        self.hold(group, SMALL_BYTES).is_ok()
+    /// Counts an answer of this size.
+    pub fn hold(&self, group: GroupId, bytes: usize) -> Result<Option<Held>, Status> {
+        let mut answer = self.begin(group);
+        if answer.add(bytes) {
+            Ok(answer.end())
+        } else {
+            Err(answer.refusal())
+        }
     }
-}
 
-/// A body of an answer that is counted until the client has it, or is gone. HTTP/2 takes it as a whole, and may keep it for as
-/// long as the client does not read: so the count goes with its bytes.
-pub struct HeldBody {
-    body: Body,
-    held: Held,
-}
-
-impl HeldBody {
-    /// Of this answer.
-    pub fn new(body: Body, held: Held) -> Self {
-        Self { body, held }
+    /// A reply that counts against its group until the client has it.
+    pub fn reply<T: Message>(&self, group: GroupId, response: T) -> Result<Reply<T>, Status> {
+        let held = self.hold(group, response.encoded_len())?;
+        Ok(counted(response, held))
     }
-}
 
-/// Bytes of an answer that is counted.
-struct HeldBytes {
-    bytes: Bytes,
-    _held: Held,
-}
+    /// Room for what cannot be asked for in parts: it may have any size if it is alone.
+    pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+        self.0.take(group, bytes.clamp(1, self.0.most()))
+    }
 
-impl AsRef<[u8]> for HeldBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
+    /// The same bytes, counted as long as they live.
+    pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
+        let share = self.0.overdraw(group, bytes.len());
+        keeping(bytes, share)
     }
 }
 
-impl hyper::body::Body for HeldBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let held = &self.held;
-        let counted = |bytes| {
-            Bytes::from_owner(HeldBytes {
-                bytes,
-                _held: held.clone(),
-            })
-        };
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(counted))))
+impl Growing {
+    /// Whether there is room for so many more bytes.
+    pub fn add(&mut self, bytes: usize) -> bool {
+        self.bytes += bytes;
+        self.bytes <= self.most && self.share.grow_to(self.bytes / UNIT_BYTES * UNIT_BYTES)
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+    /// Why there was none.
+    pub fn refusal(&self) -> Status {
+        if self.bytes <= self.most {
+            return BackendError::Busy.into();
+        }
+        Status::resource_exhausted(format!(
+            "multiraft: the answer would have more than {}: read it in pages with a limit, or raise `serve --answer-memory`",
+            ByteSize(self.most as u64)
+        ))
     }
 
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+    /// The answer is whole.
+    pub fn end(self) -> Option<Held> {
+        (self.bytes >= UNIT_BYTES).then(|| Held(Arc::new(self.share)))
     }
+}
+
+/// A reply with its count.
+pub fn counted<T>(response: T, held: Option<Held>) -> Reply<T> {
+    let mut reply = Reply::new(response);
+    if let Some(held) = held {
+        reply.extensions_mut().insert(held);
+    }
+    reply
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
-    use std::future::poll_fn;
-
     use super::*;
 
     const GROUP: GroupId = GroupId(1);
+    const MIB: usize = 1 << 20;
 
     #[test]
     fn large_answers_have_a_bound_together() {
-        let answers = Answers::default();
-        let first = answers.hold(GROUP, 2 * MOST_BYTES).unwrap();
-        assert!(
-            first.is_some() && !answers.have_room(GROUP),
-            "one alone may have any size"
-        );
-        assert_eq!(
-            answers.hold(GROUP, SMALL_BYTES).unwrap_err(),
-            BackendError::Busy
-        );
-        assert!(answers.hold(GROUP, SMALL_BYTES - 1).unwrap().is_none());
-        assert!(answers.hold(GroupId(2), 1 << 20).unwrap().is_some());
-        drop(first);
-        let half = || answers.hold(GROUP, answers.0.most() / 2);
-        let held = [half().unwrap(), half().unwrap()];
-        half().unwrap_err();
-        drop(held);
-        assert!(answers.have_room(GROUP));
+        let answers = Answers::new(16 * MIB);
+        let refusal = |bytes| answers.hold(GROUP, bytes).unwrap_err().message().to_owned();
+        assert!(refusal(12 * MIB + 1).contains("in pages"));
+        let first = answers.hold(GROUP, 12 * MIB).unwrap();
+        assert!(refusal(UNIT_BYTES).contains("too many requests"));
+        assert!(answers.hold(GROUP, UNIT_BYTES - 1).unwrap().is_none());
+        let others = [2, 3, 4, 5].map(|group| answers.hold(GroupId(group), MIB).unwrap());
+        answers.hold(GroupId(6), MIB).unwrap_err();
+        answers.hold(GroupId(6), FLOOR_BYTES).unwrap();
+        drop((first, others));
+        assert!(answers.room_for(GROUP, 100 * MIB).is_some());
     }
 
-    #[tokio::test]
-    async fn an_answer_is_counted_as_long_as_its_bytes_are_somewhere() {
-        let answers = Answers::default();
-        let held = answers.hold(GROUP, MOST_BYTES).unwrap().unwrap();
-        let body = Body::new("answer".to_owned());
-        let mut body = Box::pin(HeldBody::new(body, held));
-        let frame = poll_fn(|cx| hyper::body::Body::poll_frame(body.as_mut(), cx)).await;
-        let bytes = frame.unwrap().unwrap().into_data().unwrap();
-        drop(body);
-        assert!(!answers.have_room(GROUP) && bytes == "answer");
-        drop(bytes);
-        assert!(answers.have_room(GROUP));
+    #[test]
+    fn an_answer_is_counted_as_long_as_its_bytes_are_somewhere() {
+        let answers = Answers::new(MIB);
+        let part = answers.count(GROUP, vec![0; MIB].into()).slice(..1);
+        assert!(answers.room_for(GROUP, 1).is_none());
+        drop(part);
+        assert!(answers.room_for(GROUP, 1).is_some());
     }
 }

@@ -179,20 +179,26 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthUserGetRequest>,
     ) -> Answered<AuthUserGetResponse> {
+        let group = self.gate.group(&request)?;
         let roles = self.ask(request, |rules, caller, request| {
             rules.user_roles(caller, &request.name)
         });
         let (header, roles) = roles.await?;
-        Ok(Reply::new(AuthUserGetResponse { header, roles }))
+        self.gate
+            .answers()
+            .reply(group, AuthUserGetResponse { header, roles })
     }
 
     async fn user_list(
         &self,
         request: Request<AuthUserListRequest>,
     ) -> Answered<AuthUserListResponse> {
+        let group = self.gate.group(&request)?;
         let users = self.ask(request, |rules, caller, _| rules.users(caller));
         let (header, users) = users.await?;
-        Ok(Reply::new(AuthUserListResponse { header, users }))
+        self.gate
+            .answers()
+            .reply(group, AuthUserListResponse { header, users })
     }
 
     async fn user_delete(
@@ -243,20 +249,26 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthRoleGetRequest>,
     ) -> Answered<AuthRoleGetResponse> {
+        let group = self.gate.group(&request)?;
         let perm = self.ask(request, |rules, caller, request| {
             rules.permissions(caller, &request.role)
         });
         let (header, perm) = perm.await?;
-        Ok(Reply::new(AuthRoleGetResponse { header, perm }))
+        self.gate
+            .answers()
+            .reply(group, AuthRoleGetResponse { header, perm })
     }
 
     async fn role_list(
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> Answered<AuthRoleListResponse> {
+        let group = self.gate.group(&request)?;
         let roles = self.ask(request, |rules, caller, _| rules.roles(caller));
         let (header, roles) = roles.await?;
-        Ok(Reply::new(AuthRoleListResponse { header, roles }))
+        self.gate
+            .answers()
+            .reply(group, AuthRoleListResponse { header, roles })
     }
 
     async fn role_delete(

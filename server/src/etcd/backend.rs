@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use multiraft_engine::host::Timeline;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine};
@@ -28,6 +30,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         group: GroupId,
         command: Bytes,
+        timeline: Option<&Arc<Timeline>>,
     ) -> impl Future<Output = Result<ApplyOutcome, BackendError>> + Send;
 
     /// Waits until the machine here has all that was committed when this was called (thesis §6.4).
@@ -62,7 +65,10 @@ pub trait Backend: Send + Sync + 'static {
     fn lacks_room(&self) -> bool;
 
     /// Bytes that the history of a group may take; 0: as many as there are.
-    fn group_quota(&self) -> u64;
+    fn group_quota(&self, group: GroupId) -> u64;
+
+    /// Request units a second that a group may use here; 0: any number.
+    fn group_rate(&self, group: GroupId) -> u32;
 
     /// The groups that this node leads, as it knows.
     fn led(&self) -> Vec<GroupId>;
@@ -82,8 +88,8 @@ pub trait Backend: Send + Sync + 'static {
     /// How a request names its group.
     fn routes(&self) -> &Routes;
 
-    /// Who may do what with the node; `None`: clients are not asked for certificates.
-    fn roles(&self) -> Option<&crate::access::Roles>;
+    /// Who may do what with the node; `None`: no client is asked who it is.
+    fn access(&self) -> Option<&crate::access::Guarded>;
 }
 
 /// Why the node did not do what the service asked.

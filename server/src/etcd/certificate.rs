@@ -40,6 +40,15 @@ impl ClientCertificate {
         )
     }
 
+    /// What stands for a certificate where a token has given the name.
+    pub fn named(name: &str) -> Self {
+        let names = ClientNames {
+            common: Some(name.to_owned()),
+            ..ClientNames::default()
+        };
+        Self(Arc::new(Ok(names)), None)
+    }
+
     /// How long it is valid from now on; its last second counts. One that cannot be read has its requests refused.
     pub fn valid_for(&self) -> Duration {
         let end = self.1.map_or(u64::MAX, |last| last.unsigned_abs() + 1);

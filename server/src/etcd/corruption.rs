@@ -217,7 +217,7 @@ impl<B: Backend> Comparing<B> {
                 return;
             }
         };
-        if let Err(error) = self.gate.backend().propose(group, command).await {
+        if let Err(error) = self.gate.backend().propose(group, command, None).await {
             tracing::debug!(%group, %error, "the other members are not told");
         }
     }

@@ -79,7 +79,9 @@ impl<B: Backend> Election for ElectionService<B> {
         let (header, first) = line.first().await?;
         let kv = Some(first.ok_or_else(|| Status::unknown("election: no leader"))?);
         let header = Some(header);
-        Ok(Reply::new(LeaderResponse { header, kv }))
+        self.gate
+            .answers()
+            .reply(group, LeaderResponse { header, kv })
     }
 
     async fn observe(
@@ -120,13 +122,19 @@ async fn observe<B: Backend>(
     told: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     let mut news = gate.backend().machine().news(group);
-    let mut last = 0;
+    let (mut last, mut largest, mut room) = (0, 0, gate.answers().begin(group));
     loop {
         news.mark_unchanged();
         let (header, first) = line.first().await?;
         let holder = first.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
         if let Some(kv) = first.filter(|kv| kv.mod_revision != last) {
             last = kv.mod_revision;
+            // One answer waits here, one in the channel, and the encoder keeps room for the largest.
+            let more = (kv.key.len() + kv.value.len()).saturating_sub(largest);
+            largest += more;
+            if !room.add(3 * more) {
+                return Err(room.refusal());
+            }
             let response = LeaderResponse {
                 header: Some(header),
                 kv: Some(kv),

@@ -1,27 +1,31 @@
 //! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+mod identity;
 
+use std::sync::Arc;
+use std::time::Instant;
+
+use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::auth::{AuthRefusal, Caller, Need};
 use multiraft_kv::command::{self, by_caller, encode_command_of};
 use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, Response};
 use multiraft_proto::etcdserverpb::{ResponseHeader, TxnRequest, request_op};
 use multiraft_proto::kv_command::auth_change::Change;
+use prost::Message;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Extensions, Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::answer::Answer;
 use super::answers::Answers;
 use super::backend::{Backend, BackendError};
-use super::certificate::ClientNames;
 use super::outage::Lookout;
-use super::route::Named;
 use super::status::{failed, refused};
 use super::turns::Turns;
-use crate::access::Role;
+use crate::config::ClientLimits;
+use crate::tenants::{Cost, Lane, Tenant, Tenants, Ticket};
+use crate::traces::Kind;
 
 /// Threads that may wait for the disk for one group at a time. There are some hundred for all.
 const MOST_ASKING: usize = 4;
@@ -35,6 +39,7 @@ pub struct Gate<B> {
     asking: Arc<Turns>,
     lookout: Arc<Lookout>,
     answers: Answers,
+    tenants: Arc<Tenants>,
 }
 
 impl<B> Clone for Gate<B> {
@@ -44,6 +49,7 @@ impl<B> Clone for Gate<B> {
             asking: Arc::clone(&self.asking),
             lookout: Arc::clone(&self.lookout),
             answers: self.answers.clone(),
+            tenants: Arc::clone(&self.tenants),
         }
     }
 }
@@ -51,16 +57,50 @@ impl<B> Clone for Gate<B> {
 impl<B: Backend> Gate<B> {
     /// In front of `backend`.
     pub fn new(backend: Arc<B>) -> Self {
+        Self::with_limits(backend, &ClientLimits::default())
+    }
+
+    /// The same with these limits.
+    pub fn with_limits(backend: Arc<B>, limits: &ClientLimits) -> Self {
         let asking = Arc::new(Turns::new(MOST_ASKING));
         Self {
             backend,
             asking,
             lookout: Arc::default(),
-            answers: Answers::default(),
+            answers: Answers::new(limits.answer_bytes),
+            tenants: Arc::new(Tenants::new(limits.request_bytes)),
         }
     }
 
-    /// The large answers on their way to clients.
+    /// What the groups' clients ask of this node.
+    pub fn tenants(&self) -> &Tenants {
+        &self.tenants
+    }
+
+    /// The same of one group.
+    pub fn tenant(&self, group: GroupId) -> Arc<Tenant> {
+        let exists = || {
+            !self
+                .backend
+                .check_local(group)
+                .is_err_and(|error| error.is_absence())
+        };
+        let tenant = self.tenants.of(group, exists);
+        tenant.set_quota(self.backend.group_rate(group));
+        tenant
+    }
+
+    /// Waits until a request of so many bytes may begin.
+    pub async fn ticket(
+        &self,
+        group: GroupId,
+        kind: Kind,
+        bytes: usize,
+    ) -> Result<Ticket<'_>, BackendError> {
+        self.tenants.admit(self.tenant(group), kind, bytes).await
+    }
+
+    /// The answers on their way to clients.
     pub fn answers(&self) -> &Answers {
         &self.answers
     }
@@ -73,143 +113,6 @@ impl<B: Backend> Gate<B> {
     /// The node behind it.
     pub fn backend(&self) -> &Arc<B> {
         &self.backend
-    }
-
-    /// Which group a request means.
-    pub fn group<T>(&self, request: &Request<T>) -> Result<GroupId, Status> {
-        self.group_of(request.metadata(), request.extensions())
-    }
-
-    /// The same for a request of any kind. A client whose certificate is for one group means that one, and may mean no
-    /// other.
-    pub fn group_of(
-        &self,
-        metadata: &MetadataMap,
-        extensions: &Extensions,
-    ) -> Result<GroupId, Status> {
-        if let Some(role @ (Role::Read | Role::Write)) = self.role(extensions)?
-            && self.certified(extensions)?.is_none()
-        {
-            return Err(Status::permission_denied(format!(
-                "the certificate of a {} opens the node's own services, and no group",
-                role.flag()
-            )));
-        }
-        self.meant_by(metadata, extensions)
-    }
-
-    /// The same for the health of a group, which every role may ask for.
-    pub fn meant_by(
-        &self,
-        metadata: &MetadataMap,
-        extensions: &Extensions,
-    ) -> Result<GroupId, Status> {
-        let routes = self.backend.routes();
-        let named = routes.named(metadata, extensions)?;
-        let named = named.map(|named| self.find(named)).transpose()?;
-        match (self.certified(extensions)?, named) {
-            (None, named) => Ok(named.unwrap_or(routes.default)),
-            (Some(own), None) => Ok(own),
-            (Some(own), Some(named)) if own == named => Ok(own),
-            (Some(own), Some(named)) => Err(Status::permission_denied(format!(
-                "the client's certificate is for group {own}, not for group {named}"
-            ))),
-        }
-    }
-
-    /// The names in a client's certificate; `None`: this node asks for none.
-    fn client<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a ClientNames>, Status> {
-        let names = ClientNames::of(extensions)?;
-        if names.is_none() && self.backend.roles().is_some() {
-            return Err(Status::permission_denied("the client has no certificate"));
-        }
-        Ok(names)
-    }
-
-    /// Whether a client has this role on the node. Where clients need no certificate, each has all roles.
-    pub fn check_role(&self, extensions: &Extensions, needed: Role) -> Result<(), Status> {
-        if let Some(group) = self.certified(extensions)? {
-            return Err(Status::permission_denied(format!(
-                "the client's certificate is for group {group} alone"
-            )));
-        }
-        if self.role(extensions)? < Some(needed) {
-            return Err(Status::permission_denied(format!(
-                "the name in the client's certificate lacks the role for this: `serve {}` gives it",
-                needed.flag()
-            )));
-        }
-        Ok(())
-    }
-
-    fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
-        let Some(roles) = self.backend.roles() else {
-            return Ok(Some(Role::Operate));
-        };
-        let name = self
-            .client(extensions)?
-            .and_then(|names| names.common.as_ref());
-        Ok(name.and_then(|name| roles.get(name).copied()))
-    }
-
-    /// The one group that a client's certificate is for, if it names one.
-    pub fn certified(&self, extensions: &Extensions) -> Result<Option<GroupId>, Status> {
-        let Some(names) = self.client(extensions)? else {
-            return Ok(None);
-        };
-        let mut groups = BTreeSet::new();
-        for name in names.common.iter().chain(&names.hosts) {
-            if let Some(named) = self.backend.routes().in_host(name)? {
-                groups.insert(self.find(named)?);
-            }
-        }
-        match groups.len() {
-            0 if names.is_tenant => Err(Status::permission_denied(
-                "the client's certificate is for one group, but none of its names is below a --group-domain of this node",
-            )),
-            0 | 1 => Ok(groups.pop_first()),
-            _ => Err(Status::permission_denied(
-                "the client's certificate names several groups: it can be for one",
-            )),
-        }
-    }
-
-    /// The group that is named so.
-    pub fn find(&self, named: Named) -> Result<GroupId, BackendError> {
-        let name = match named {
-            Named::Id(group) => return Ok(group),
-            Named::Name(name) => name,
-        };
-        match self.backend.machine().groups_named(&name)[..] {
-            [group] => Ok(group),
-            [] => {
-                let once = self.backend.machine().group_once_named(&name);
-                let is_elsewhere = |group: &GroupId| {
-                    let here = self.backend.check_local(*group);
-                    !matches!(here, Err(BackendError::UnknownGroup(_)))
-                };
-                let known = once.filter(is_elsewhere);
-                known.ok_or(BackendError::UnknownName(name))
-            }
-            ref groups => Err(BackendError::Ambiguous {
-                name,
-                groups: groups.iter().map(|group| group.0).collect(),
-            }),
-        }
-    }
-
-    /// Who sends a request: whom its token names, in either of the places where etcd's clients put it, else whom the
-    /// certificate of the connection names.
-    fn credentials<T>(&self, request: &Request<T>) -> Result<Credentials, Status> {
-        let metadata = request.metadata();
-        if let Some(token) = metadata.get("token").or(metadata.get("authorization")) {
-            let token = token.to_str().unwrap_or_default();
-            let token = token.strip_prefix("Bearer ").unwrap_or(token);
-            return Ok(Credentials::Token(token.to_owned()));
-        }
-        let names = self.client(request.extensions())?;
-        let user = names.and_then(|names| names.common.clone());
-        Ok(user.map_or(Credentials::None, Credentials::CommonName))
     }
 
     /// Which group a request means, and who sends it.
@@ -234,6 +137,8 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         request: command::Request,
     ) -> Result<A, Status> {
+        let (kind, bytes) = weigh(&request);
+        let ticket = self.ticket(group, kind, bytes).await?;
         if grows(&request) && !self.has_room_for(group, &request) {
             return Err(BackendError::DiskFull.into());
         }
@@ -253,7 +158,11 @@ impl<B: Backend> Gate<B> {
                 .await?;
         }
         let command = encode_command_of(caller, request).map_err(refused)?;
-        let mut outcome = self.backend.propose(group, command.clone()).await?;
+        ticket.stamp(&[Stage::Admission]);
+        let mut outcome = self
+            .backend
+            .propose(group, command.clone(), Some(&ticket.timeline))
+            .await?;
         if let Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)) =
             outcome.result
             && !matches!(from, Credentials::None)
@@ -261,11 +170,12 @@ impl<B: Backend> Gate<B> {
             // This node was behind the rules when it looked who asks; now it has applied them, and nothing of the request.
             let caller = self.caller(group, from).await?;
             let command = by_caller(command, caller).map_err(refused)?;
-            outcome = self.backend.propose(group, command).await?;
+            outcome = self.backend.propose(group, command, None).await?;
         }
         let response = outcome.result.map_err(refused)?;
         let mut answer = A::take(response).map_err(|other| mismatched(group, &other))?;
         self.sign(answer.header());
+        ticket.succeed(answer.encoded_len());
         Ok(answer)
     }
 
@@ -366,7 +276,7 @@ impl<B: Backend> Gate<B> {
 
     /// Whether the group has come to its quota, or the node to the end of its disk: told to clients as etcd does it.
     pub fn is_full(&self, group: GroupId) -> bool {
-        let quota = self.backend.group_quota();
+        let quota = self.backend.group_quota(group);
         let is_over = quota > 0 && self.backend.machine().bytes_now(group) >= quota;
         is_over || self.backend.lacks_room()
     }
@@ -378,7 +288,7 @@ impl<B: Backend> Gate<B> {
         if !self.is_full(group) {
             return true;
         }
-        let quota = self.backend.group_quota();
+        let quota = self.backend.group_quota(group);
         let is_near = self.backend.machine().bytes_now(group) < quota + quota / 16;
         is_near && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.backend.lacks_room()
     }
@@ -404,7 +314,9 @@ impl<B: Backend> Gate<B> {
 
     /// The group's next turn for [`Self::ask_in`].
     pub async fn turn(&self, group: GroupId) -> OwnedSemaphorePermit {
-        self.asking.take(group).await
+        let turn = self.asking.take(group).await;
+        self.tenant(group).wait(Lane::Background).await;
+        turn
     }
 
     /// As [`Self::ask`], for who needs something else besides a turn, and has to wait for the turn first. Else one group could
@@ -415,9 +327,11 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let backend = Arc::clone(&self.backend);
+        let (backend, tenant) = (Arc::clone(&self.backend), self.tenant(group));
         let asked = tokio::task::spawn_blocking(move || {
+            let begin = Instant::now();
             let answer = ask(backend.machine());
+            tenant.charge(Lane::Background, Cost::of_time(begin.elapsed()));
             drop(turn); // also where the client has gone meanwhile
             answer
         });
@@ -456,6 +370,47 @@ impl<B: Backend> Gate<B> {
 pub fn needs_leader(metadata: &MetadataMap) -> bool {
     let wanted = metadata.get("hasleader");
     wanted.is_some_and(|value| value == "true")
+}
+
+/// What kind a request is of, and about how many bytes it takes.
+fn weigh(request: &command::Request) -> (Kind, usize) {
+    let call = match request {
+        command::Request::Txn(txn) => return (Kind::Write("Txn"), txn_bytes(txn)),
+        command::Request::LeaseRenew(_) => return (Kind::Renewal, 0),
+        command::Request::Put(_) => "Put",
+        command::Request::DeleteRange(_) => "DeleteRange",
+        command::Request::Compact(_) | command::Request::AutoCompact(_) => "Compact",
+        command::Request::LeaseGrant(_) => "LeaseGrant",
+        command::Request::LeaseRevoke(_) | command::Request::LeaseExpire(_) => "LeaseRevoke",
+        command::Request::Auth(_) => "Auth",
+        command::Request::Name(_) | command::Request::Check(_) | command::Request::Alarm(_) => {
+            "Maintenance"
+        }
+    };
+    (Kind::Write(call), request.encoded_len())
+}
+
+/// About how many bytes a transaction takes. Each of its parts is far larger in memory than on the wire.
+pub(super) fn txn_bytes(txn: &TxnRequest) -> usize {
+    fn parts(txn: &TxnRequest) -> usize {
+        let ops = txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .map(|op| match &op.request {
+                Some(request_op::Request::RequestTxn(txn)) => 1 + parts(txn),
+                Some(_) | None => 1,
+            });
+        txn.compare.len() + ops.sum::<usize>()
+    }
+    txn.encoded_len() + 2 * size_of::<request_op::Request>() * parts(txn)
+}
+
+/// A write whose answer finds no room.
+pub(super) fn unanswered() -> Status {
+    Status::resource_exhausted(
+        "multiraft: the request has taken effect, but what it has read is too large to be answered",
+    )
 }
 
 /// Whether a request may bring new data.
@@ -517,11 +472,7 @@ fn has_puts(txn: &TxnRequest) -> bool {
 fn mismatched(group: GroupId, response: &Response) -> Status {
     match response {
         Response::Skipped => return BackendError::Timeout.into(),
-        Response::Unanswered => {
-            return Status::resource_exhausted(
-                "multiraft: the request has taken effect, but what it has read is too large to be answered",
-            );
-        }
+        Response::Unanswered => return unanswered(),
         _ => {}
     }
     tracing::error!(%group, ?response, "the outcome is not that of the request");

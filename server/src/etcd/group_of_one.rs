@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use multiraft_engine::block::{Entry, EntryKind};
+use multiraft_engine::host::Timeline;
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvConfig, KvMachine};
@@ -22,8 +23,9 @@ use tonic::transport::{Channel, Endpoint};
 use super::kv::KvService;
 use super::route::Routes;
 use super::{Backend, BackendError, HeaderInfo};
-use crate::access::Roles;
+use crate::access::Guarded;
 use crate::clients::Port;
+use crate::config::ClientLimits;
 use crate::front::{self, Front};
 
 pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
@@ -93,7 +95,12 @@ impl GroupOfOne {
 }
 
 impl Backend for GroupOfOne {
-    async fn propose(&self, group: GroupId, command: Bytes) -> Result<ApplyOutcome, BackendError> {
+    async fn propose(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        _: Option<&Arc<Timeline>>,
+    ) -> Result<ApplyOutcome, BackendError> {
         self.check_local(group)?;
         self.propose.lock().unwrap().clone()?;
         if *self.hanging.lock().unwrap() == Some(group) {
@@ -160,7 +167,11 @@ impl Backend for GroupOfOne {
         *self.lacks_room.lock().unwrap()
     }
 
-    fn group_quota(&self) -> u64 {
+    fn group_rate(&self, _: GroupId) -> u32 {
+        0
+    }
+
+    fn group_quota(&self, _: GroupId) -> u64 {
         *self.quota.lock().unwrap()
     }
 
@@ -191,7 +202,7 @@ impl Backend for GroupOfOne {
         &self.routes
     }
 
-    fn roles(&self) -> Option<&Roles> {
+    fn access(&self) -> Option<&Guarded> {
         None
     }
 }
@@ -204,6 +215,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
         keys: None::<KvServer<KvService<GroupOfOne>>>,
         others: services.into_axum_router(),
         requests: Arc::default(),
+        access: None,
         failed: Gauge::default(),
     };
     serve_front(listener, front);
@@ -215,7 +227,7 @@ pub fn serve_front(listener: TcpListener, front: Front<KvServer<KvService<GroupO
     tokio::spawn(front::serve(
         Port::new(listener, None, 1000),
         front,
-        1000,
+        ClientLimits::default(),
         pending(),
     ));
 }

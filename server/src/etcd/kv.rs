@@ -1,11 +1,13 @@
 //! `etcdserverpb.KV`: keys are read and changed.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
-use multiraft_engine::types::GroupId;
+use multiraft_engine::host::Stage;
+use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::check::{check_delete, check_put, check_range, check_txn};
 use multiraft_kv::machine::Consultation;
-use multiraft_kv::{Credentials, Refusal, command};
+use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, command};
 use multiraft_proto::etcdserverpb::kv_server::Kv;
 use multiraft_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -15,10 +17,13 @@ use prost::Message;
 use tokio_stream::Stream;
 use tonic::{Code, Request, Response as Reply, Status};
 
-use super::answers::Held;
-use super::backend::{Backend, BackendError};
-use super::gate::Gate;
+use super::answer::Answer;
+use super::answers::{Held, counted};
+use super::backend::Backend;
+use super::gate::{Gate, txn_bytes, unanswered};
 use super::status::refused;
+use crate::tenants::Ticket;
+use crate::traces::Kind;
 
 /// Bytes of keys and values in one part of a streamed range, about.
 const PART_BYTES: usize = 1 << 20;
@@ -53,25 +58,84 @@ impl<B: Backend> KvService<B> {
         request: &RangeRequest,
         is_serializable: bool,
     ) -> Result<(RangeResponse, Option<Held>), Status> {
-        let needed = self.gate.barrier(group, is_serializable).await?;
-        let is_range = !request.range_end.is_empty();
-        let machine = self.gate.backend().machine();
-        let now = machine.range_now(group, needed, from, request);
-        let answers = self.gate.answers();
-        let mut response = if let Some(Ok(response)) = now {
-            response
-        } else if is_range && !answers.have_room(group) {
-            return Err(BackendError::Busy.into());
+        let kind = if request.range_end.is_empty() {
+            Kind::Get
+        } else {
+            Kind::Scan
+        };
+        let ticket = self
+            .gate
+            .ticket(group, kind, request.key.len() + request.range_end.len())
+            .await?;
+        let needed = self.barrier(&ticket, group, is_serializable).await?;
+        let now = self
+            .gate
+            .backend()
+            .machine()
+            .range_now(group, needed, from, request);
+        let (mut response, held) = if let Some(Ok(response)) = now {
+            let held = self.gate.answers().hold(group, response.encoded_len())?;
+            (response, held)
         } else {
             let request = request.clone();
-            let read = self.gate.ask_about(group, from, move |machine, from| {
-                machine.range_after(group, needed, from, &request)
+            let read = self.read_counted(group, from, move |machine, from, goes_on| {
+                machine.range_while(group, needed, from, &request, goes_on)
             });
-            read.await?
+            Box::pin(read).await?
         };
-        let held = answers.hold(group, response.encoded_len())?;
         self.gate.sign(&mut response.header);
+        ticket.succeed(response.encoded_len());
         Ok((response, held))
+    }
+
+    /// A read waits for its peers, and then for the store: the stages before each take no time.
+    async fn barrier(
+        &self,
+        ticket: &Ticket<'_>,
+        group: GroupId,
+        is_serializable: bool,
+    ) -> Result<Index, Status> {
+        ticket.stamp(&[Stage::Admission, Stage::Log]);
+        let needed = self.gate.barrier(group, is_serializable).await?;
+        ticket.stamp(&[Stage::Peers, Stage::Apply]);
+        Ok(needed)
+    }
+
+    /// Reads on a thread of its own, for as long as the answer has room and the client waits.
+    async fn read_counted<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        read: impl Fn(&KvMachine, &Credentials, &mut dyn FnMut(usize) -> bool) -> Result<T, KvError>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Result<(T, Option<Held>), Status> {
+        let client = Arc::new(());
+        let (answers, waiting) = (self.gate.answers().clone(), Arc::downgrade(&client));
+        let asked = self.gate.ask_about(group, from, move |machine, from| {
+            let mut answer = answers.begin(group);
+            match read(machine, from, &mut |bytes| {
+                waiting.strong_count() > 0 && answer.add(bytes)
+            }) {
+                Err(KvError::Interrupted) => Ok(Err(answer.refusal())),
+                response => Ok(Ok((response?, answer.end()))),
+            }
+        });
+        asked.await?
+    }
+
+    async fn write<A: Answer>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: command::Request,
+    ) -> Result<Reply<A>, Status> {
+        let response = self.gate.propose(group, from, request).await?;
+        self.gate
+            .answers()
+            .reply(group, response)
+            .map_err(|_| unanswered())
     }
 
     /// Answers a transaction that only reads, as a range is answered: also where the disk is full, and, if it wants no more,
@@ -82,7 +146,7 @@ impl<B: Backend> KvService<B> {
         from: &Credentials,
         needs: Consultation,
         request: &TxnRequest,
-    ) -> Result<Option<TxnResponse>, Status> {
+    ) -> Result<Option<Reply<TxnResponse>>, Status> {
         let ask = |is_serializable| self.consult_after(group, from, request, is_serializable);
         here_or_newest(needs == Consultation::Serializable, ask).await
     }
@@ -93,18 +157,23 @@ impl<B: Backend> KvService<B> {
         from: &Credentials,
         request: &TxnRequest,
         is_serializable: bool,
-    ) -> Result<Option<TxnResponse>, Status> {
-        let needed = self.gate.barrier(group, is_serializable).await?;
+    ) -> Result<Option<Reply<TxnResponse>>, Status> {
+        let ticket = self
+            .gate
+            .ticket(group, Kind::Scan, txn_bytes(request))
+            .await?;
+        let needed = self.barrier(&ticket, group, is_serializable).await?;
         self.gate.check_reach(group, request).await?;
         let request = request.clone();
-        let answer = self.gate.ask_about(group, from, move |machine, from| {
-            machine.consult(group, needed, from, &request)
+        let answer = self.read_counted(group, from, move |machine, from, goes_on| {
+            machine.consult(group, needed, from, &request, goes_on)
         });
-        let mut response = answer.await?;
-        if let Some(response) = &mut response {
+        let (response, held) = answer.await?;
+        Ok(response.map(|mut response| {
             self.gate.sign(&mut response.header);
-        }
-        Ok(response)
+            ticket.succeed(response.encoded_len());
+            counted(response, held)
+        }))
     }
 }
 
@@ -123,15 +192,6 @@ async fn here_or_newest<T, F: Future<Output = Result<T, Status>>>(
         }
         answer => answer,
     }
-}
-
-/// A reply that counts against its group until the client has it.
-fn counted<T>(response: T, held: Option<Held>) -> Reply<T> {
-    let mut reply = Reply::new(response);
-    if let Some(held) = held {
-        reply.extensions_mut().insert(held);
-    }
-    reply
 }
 
 fn is_future(status: &Status) -> bool {
@@ -155,24 +215,20 @@ impl<B: Backend> Kv for KvService<B> {
     ) -> Result<Reply<Self::RangeStreamStream>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let (whole, held) = self.read(group, from, request.into_inner()).await?;
-        let parts = parts(whole).map(move |part| {
-            let _held = &held; // until the last part is gone
+        let parts = parts(whole).map(|part| {
             Ok(RangeStreamResponse {
                 range_response: Some(part),
             })
         });
-        Ok(Reply::new(Box::pin(tokio_stream::iter(parts))))
+        Ok(counted(Box::pin(tokio_stream::iter(parts)), held))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Reply<PutResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let request = request.into_inner();
         check_put(&request).map_err(refused)?;
-        Ok(Reply::new(
-            self.gate
-                .propose(group, &from, command::Request::Put(request))
-                .await?,
-        ))
+        self.write(group, &from, command::Request::Put(request))
+            .await
     }
 
     async fn delete_range(
@@ -183,7 +239,7 @@ impl<B: Backend> Kv for KvService<B> {
         let request = request.into_inner();
         check_delete(&request).map_err(refused)?;
         let request = command::Request::DeleteRange(request);
-        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+        self.write(group, &from, request).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Reply<TxnResponse>, Status> {
@@ -193,14 +249,10 @@ impl<B: Backend> Kv for KvService<B> {
         if let Some(needs) = Consultation::of(&request)
             && let Some(response) = self.consult(group, &from, needs, &request).await?
         {
-            let held = self.gate.answers().hold(group, response.encoded_len())?;
-            return Ok(counted(response, held));
+            return Ok(response);
         }
-        Ok(Reply::new(
-            self.gate
-                .propose(group, &from, command::Request::Txn(request))
-                .await?,
-        ))
+        self.write(group, &from, command::Request::Txn(request))
+            .await
     }
 
     /// Readers below the revision are refused when this returns; the space comes back a little later, also for
@@ -211,7 +263,7 @@ impl<B: Backend> Kv for KvService<B> {
     ) -> Result<Reply<CompactionResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let request = command::Request::Compact(request.into_inner());
-        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+        self.write(group, &from, request).await
     }
 }
 

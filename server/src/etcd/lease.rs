@@ -114,7 +114,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             response.keys = if keys { lease.keys } else { Vec::new() };
         }
         self.gate.sign(&mut response.header);
-        Ok(Reply::new(response))
+        self.gate.answers().reply(group, response)
     }
 
     async fn lease_leases(
@@ -133,7 +133,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             leases: ids.into_iter().map(|id| LeaseStatus { id }).collect(),
         };
         self.gate.sign(&mut response.header);
-        Ok(Reply::new(response))
+        self.gate.answers().reply(group, response)
     }
 }
 

@@ -17,13 +17,15 @@ use multiraft_proto::etcdserverpb::{
     MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
     StatusResponse, alarm_request::AlarmAction, downgrade_request::DowngradeAction,
 };
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::StreamExt;
+use tonic::codegen::BoxStream;
 use tonic::{Request, Response as Reply, Status};
 
 use super::ETCD_VERSION;
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
 use crate::api::admin::AdminService;
+use crate::tenants::{Cost, Lane};
 
 /// How long handing over may take.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -83,7 +85,7 @@ impl<B: Backend> MaintenanceService<B> {
 
 #[tonic::async_trait]
 impl<B: Backend> Maintenance for MaintenanceService<B> {
-    type SnapshotStream = ReceiverStream<Result<SnapshotResponse, Status>>;
+    type SnapshotStream = BoxStream<SnapshotResponse>;
 
     /// A full disk, or a group at its quota, is told as etcd's alarm of that kind. It ends by itself when there is room
     /// again, so that nothing is to be disarmed. CORRUPT is kept in the group's state.
@@ -142,7 +144,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             raft_applied_index: replica.applied.0,
             errors: failure.into_iter().chain(no_leader).chain(alarms).collect(),
             db_size_in_use: bytes,
-            db_size_quota: i64::try_from(self.gate.backend().group_quota()).unwrap_or(i64::MAX),
+            db_size_quota: i64::try_from(self.gate.backend().group_quota(group))
+                .unwrap_or(i64::MAX),
             is_learner: replica.member_role == Some(MemberRole::Learner),
             ..StatusResponse::default()
         }))
@@ -186,7 +189,17 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Reply<Self::SnapshotStream>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let index = self.gate.barrier(group, false).await?;
-        self.admin.copy_out(group, index).map(Reply::new)
+        let tenant = self.gate.tenant(group);
+        let paced = self.admin.copy_out(group, index)?.then(move |part| {
+            let tenant = Arc::clone(&tenant);
+            async move {
+                tenant.wait(Lane::Background).await;
+                part.inspect(|part| {
+                    tenant.charge(Lane::Background, Cost::of_answer(part.blob.len()));
+                })
+            }
+        });
+        Ok(Reply::new(Box::pin(paced)))
     }
 
     async fn move_leader(

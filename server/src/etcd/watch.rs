@@ -6,28 +6,29 @@
 //! ```
 //! A stream is a session with any number of watchers; each watcher is a place in the group's history. One that is behind
 //! is served from the store until it has caught up, in turns with the others. A client that does not read holds up its
-//! own session alone, and loses nothing: what it missed is in the history, unless that is compacted.
+//! own session, and with many sessions its own group. It loses nothing: what it missed is in the history, unless that is
+//! compacted.
 
 mod session;
 mod told;
 
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use multiraft_proto::codec::MessageCodec;
 use multiraft_proto::etcdserverpb::WatchRequest;
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
+use tonic::codec::Codec;
 use tonic::codegen::{BoxFuture, Service, StdError, http};
-use tonic::server::{Grpc, NamedService, StreamingService};
-use tonic::{Request, Response as Reply, Status, Streaming};
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::NamedService;
+use tonic::{Request, Status, Streaming};
 
 use super::backend::Backend;
 use super::gate::{Gate, needs_leader};
 use session::Session;
-use told::{Told, ToldCodec};
+use told::ToldBody;
 
 /// Answers that wait for a client to read them.
 const MOST_WAITING: usize = 4;
@@ -54,26 +55,19 @@ impl<B: Backend> WatchService<B> {
     async fn watch(
         self,
         request: Request<Streaming<WatchRequest>>,
-    ) -> Result<Reply<Answers>, Status> {
+    ) -> Result<http::Response<Body>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         self.gate.barrier(group, true).await?;
         let needs_leader = needs_leader(request.metadata());
         let (answers, stream) = mpsc::channel(MOST_WAITING);
+        let body = ToldBody::new(stream, self.gate.answers().clone(), group);
         let session = Session::new(self.gate, group, from, needs_leader, answers);
         tokio::spawn(session.run(request.into_inner()));
-        Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
-    }
-}
-
-type Answers = Pin<Box<dyn Stream<Item = Result<Told, Status>> + Send>>;
-
-impl<B: Backend> StreamingService<WatchRequest> for WatchService<B> {
-    type Response = Told;
-    type ResponseStream = Answers;
-    type Future = BoxFuture<Reply<Answers>, Status>;
-
-    fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
-        Box::pin(self.clone().watch(request))
+        let mut response = http::Response::new(Body::new(body));
+        response
+            .headers_mut()
+            .insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        Ok(response)
     }
 }
 
@@ -100,9 +94,13 @@ where
         Box::pin(async move {
             Ok(match request.uri().path() {
                 "/etcdserverpb.Watch/Watch" => {
-                    Grpc::new(ToldCodec::default())
-                        .streaming(service, request)
+                    let decoder = MessageCodec::<(), WatchRequest>::default().decoder();
+                    let request =
+                        request.map(|body| Streaming::new_request(decoder, body, None, None));
+                    service
+                        .watch(Request::from_http(request))
                         .await
+                        .unwrap_or_else(Status::into_http)
                 }
                 _ => Status::unimplemented("").into_http(),
             })

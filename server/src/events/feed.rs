@@ -92,6 +92,18 @@ impl Feed {
         self.published.notify_one();
     }
 
+    /// So many of the events, the newest first.
+    pub fn newest(&self, most: usize) -> Vec<Event> {
+        self.ring
+            .lock()
+            .events
+            .iter()
+            .rev()
+            .take(most)
+            .cloned()
+            .collect()
+    }
+
     /// A watcher of what is published from now on.
     pub fn watch(self: &Arc<Self>) -> Watcher {
         Watcher {

@@ -22,7 +22,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use multiraft_proto::admin::admin_client::AdminClient;
-use multiraft_proto::admin::{GroupStatus, StatusRequest};
+use multiraft_proto::admin::{BootstrapGroupsRequest, GroupStatus, StatusRequest};
+use multiraft_proto::console::console_client::ConsoleClient;
+use multiraft_proto::console::{OverviewRequest, OverviewResponse};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use multiraft_proto::node::member_config::Role;
@@ -104,6 +106,25 @@ impl Cluster {
         self.nodes.iter().map(member).collect()
     }
 
+    /// Begins many groups on some of the nodes.
+    pub async fn bootstrap_on(&self, nodes: &[u32], groups: impl Iterator<Item = u32>) {
+        let mut members = self.members();
+        members.retain(|member| nodes.contains(&member.node_id));
+        let groups = groups
+            .map(|group_id| GroupConfig {
+                group_id,
+                members: members.clone(),
+            })
+            .collect();
+        let request = BootstrapGroupsRequest { groups };
+        for node in self.nodes.iter().filter(|node| nodes.contains(&node.id)) {
+            let begun = AdminClient::new(node.channel().await)
+                .bootstrap_groups(request.clone())
+                .await;
+            assert_eq!(begun.unwrap().into_inner().refused, []);
+        }
+    }
+
     pub async fn bootstrap(&self, group_id: u32) {
         for node in &self.nodes {
             let group = GroupConfig {
@@ -137,6 +158,17 @@ impl Process {
         command
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.as_ref().unwrap().0.id()
+    }
+
+    /// Starts it anew with these arguments.
+    pub fn restart_with(&mut self, arguments: &[&str]) {
+        self.kill();
+        self.arguments = arguments.iter().map(ToString::to_string).collect();
+        self.start();
+    }
+
     /// SIGKILL: nothing is flushed, nothing is said.
     pub fn kill(&mut self) {
         drop(self.child.take().unwrap());
@@ -149,7 +181,7 @@ impl Process {
 
     /// The most memory that it has had since its start.
     pub fn peak_mib(&self) -> u64 {
-        let id = self.child.as_ref().unwrap().0.id();
+        let id = self.pid();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
         let mut words = status
             .split_whitespace()
@@ -170,8 +202,8 @@ impl Process {
         self.child = Some(Running::spawn(shell.stderr(log)));
     }
 
-    fn signal(&self, signal: &str) {
-        let id = self.child.as_ref().unwrap().0.id().to_string();
+    pub fn signal(&self, signal: &str) {
+        let id = self.pid().to_string();
         let sent = Command::new("kill").args([signal, &id]).status();
         assert!(sent.unwrap().success());
     }
@@ -273,4 +305,12 @@ pub async fn all(channel: Channel, group: u32) -> Result<Vec<(String, String)>, 
         .iter()
         .map(|kv| (text(&kv.key), text(&kv.value)))
         .collect())
+}
+
+/// The cluster as this node sees it.
+pub async fn overview(node: &Process) -> OverviewResponse {
+    let seen = ConsoleClient::new(node.channel().await)
+        .overview(OverviewRequest {})
+        .await;
+    seen.unwrap().into_inner()
 }

@@ -3,13 +3,12 @@
 use std::sync::OnceLock;
 
 use clap::Parser;
-use multiraft_server::cli::ServeArgs;
-use multiraft_server::config::Config;
+use multiraft_server::config::Given;
 
 #[derive(Parser)]
 struct Line {
     #[command(flatten)]
-    serve: ServeArgs,
+    serve: Given,
 }
 
 /// A configuration file, as JSON and as TOML: taken and valid, or refused with words that name it.
@@ -21,8 +20,8 @@ pub fn config_file(data: &[u8]) {
         std::fs::write(&path, data).unwrap();
         let path = path.to_str().unwrap();
         let line = Line::try_parse_from(["serve", "--node", "1", "--config", path]);
-        match Config::load(&line.unwrap().serve) {
-            Ok(config) => config.validate().unwrap(),
+        match line.unwrap().serve.load() {
+            Ok(settings) => settings.config.validate().unwrap(),
             Err(error) => assert!(!error.to_string().is_empty()),
         }
     }

@@ -53,12 +53,14 @@ impl Consultation {
 impl KvMachine {
     /// The answer to a transaction that only reads ([`Consultation::of`]), of a group that has applied at least this entry,
     /// if who asks may read that. `None`: the group has forgotten meanwhile what was being read, and the log has to answer.
+    /// `goes_on` is as in [`Self::range_while`].
     pub fn consult(
         &self,
         id: GroupId,
         needed: Index,
         from: &Credentials,
         txn: &TxnRequest,
+        goes_on: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Option<TxnResponse>, KvError> {
         let request = command::Request::Txn(txn.clone());
         let begin = |group: &Group| {
@@ -82,7 +84,7 @@ impl KvMachine {
             Ok::<_, KvError>((reader, may_succeed))
         };
         let (mut reader, may_succeed) = self.inner.look(id, begin)??;
-        match reader.answer(txn, may_succeed) {
+        match reader.answer(txn, may_succeed, goes_on) {
             Ok(response) => Ok(Some(response)),
             Err(Stop::Forgotten) => Ok(None),
             Err(Stop::Failed(error)) => Err(error),
@@ -116,7 +118,12 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// `may_succeed`: all comparisons hold but for those of values, which are not made yet.
-    fn answer(&mut self, txn: &TxnRequest, may_succeed: bool) -> Result<TxnResponse, Stop> {
+    fn answer(
+        &mut self,
+        txn: &TxnRequest,
+        may_succeed: bool,
+        goes_on: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<TxnResponse, Stop> {
         let mut succeeded = may_succeed;
         for compare in txn.compare.iter().filter(|compare| is_of_value(compare)) {
             succeeded = succeeded && self.holds(compare)?;
@@ -129,7 +136,7 @@ impl Reader<'_> {
         let mut responses = Vec::new();
         for op in branch {
             if let Some(Request::RequestRange(range)) = &op.request {
-                let response = Some(Response::ResponseRange(self.range(range)?));
+                let response = Some(Response::ResponseRange(self.range(range, goes_on)?));
                 responses.push(ResponseOp { response });
             }
         }
@@ -152,17 +159,23 @@ impl Reader<'_> {
         Ok((search.selected).all(|kv| compares(compare, kv), fetch)?)
     }
 
-    fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, Stop> {
+    fn range(
+        &mut self,
+        request: &RangeRequest,
+        goes_on: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<RangeResponse, Stop> {
         if request.revision < 0 {
             return Err(Refusal::Compacted.into()); // alone it would read the newest
         }
         let (search, view) = self.find(request)?;
         let fetch = |revision| view.expect_change(self.id, revision);
         let selected = search.selected;
-        let mut response = selected.answer_within(&mut self.room, request, self.header, fetch)?;
+        let fits = |change: &_, kept| (kept == 0 || self.room.take(change)) && goes_on(kept);
+        let response = selected.answer_while(fits, request, self.header, fetch)?;
         if self.room.left().is_none() {
             return Err(Refusal::TooLarge.into()); // to be told
         }
+        let mut response = response.ok_or(KvError::Interrupted)?;
         keep_revision(&mut response.header);
         Ok(response)
     }

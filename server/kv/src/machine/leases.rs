@@ -74,6 +74,24 @@ impl KvMachine {
         })?
     }
 
+    /// So many of a group's leases, those with the most keys first: the number of keys, the id and the seconds granted.
+    pub fn largest_leases(
+        &self,
+        group: GroupId,
+        most: usize,
+    ) -> Result<Vec<(usize, i64, i64)>, KvError> {
+        let mut all: Vec<_> = self.inner.look(group, |group| {
+            group
+                .leases
+                .iter()
+                .map(|(id, lease)| (lease.keys.len(), id, lease.ttl))
+                .collect()
+        })?;
+        all.sort_unstable_by(|a, b| b.cmp(a));
+        all.truncate(most);
+        Ok(all)
+    }
+
     /// The commands that end the leases whose owners were silent for too long, of the groups that this node leads. One that
     /// was given before comes again if the lease has not ended after a while.
     pub(crate) fn end_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {

@@ -23,6 +23,8 @@ use crate::store::View;
 pub(super) const STEP_KEYS: usize = if cfg!(test) { 2 } else { 2_000 };
 /// Keys that are looked at where nothing may take long.
 const MOST_KEYS_NOW: usize = 1_000;
+/// Values of one read that stay in memory.
+const MOST_CACHED: usize = 16;
 
 /// A range that is being read.
 pub(super) struct Search {
@@ -88,6 +90,18 @@ impl KvMachine {
         from: &Credentials,
         request: &RangeRequest,
     ) -> Result<RangeResponse, KvError> {
+        self.range_while(id, needed, from, request, &mut |_| true)
+    }
+
+    /// As [`Self::range_after`]. `goes_on` is told for each key by how many bytes the answer grows, and may end the read.
+    pub fn range_while(
+        &self,
+        id: GroupId,
+        needed: Index,
+        from: &Credentials,
+        request: &RangeRequest,
+        goes_on: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<RangeResponse, KvError> {
         let (search, view) = self.inner.find(id, request, |group| {
             self.inner.check_sound(group)?;
             Search::begin(group, needed, from, request)
@@ -98,13 +112,20 @@ impl KvMachine {
             build,
         } = search;
         let mut fetched = Vec::new();
-        let response = selected.answer(request, header, |revision| {
-            let change = view.expect_change(id, revision)?;
-            fetched.push(Arc::clone(&change));
-            Ok(change)
-        })?;
+        let response = selected.answer_while(
+            |_, kept| goes_on(kept),
+            request,
+            header,
+            |revision| {
+                let change = view.expect_change(id, revision)?;
+                if fetched.len() <= MOST_CACHED {
+                    fetched.push(Arc::clone(&change));
+                }
+                Ok(change)
+            },
+        )?;
         self.cache(id, build, &fetched);
-        Ok(response)
+        response.ok_or(KvError::Interrupted)
     }
 
     /// As [`Self::range_after`], but never takes long: `None` if it would have to wait, or to look at many keys.
@@ -159,8 +180,7 @@ impl KvMachine {
     /// Values that were read from the store stay in memory for a while: few, so that a scan takes no room from keys that
     /// are read again. `build` is the memory of the group for which they were read.
     fn cache(&self, id: GroupId, build: u64, fetched: &[Arc<Change>]) {
-        const MOST: usize = 16;
-        if fetched.is_empty() || fetched.len() > MOST {
+        if fetched.is_empty() || fetched.len() > MOST_CACHED {
             return;
         }
         self.inner.with_loaded(id, |group| {
@@ -217,6 +237,21 @@ impl KvMachine {
         let slots = self.inner.slots.read();
         let newest = slots.iter().map(|(&id, slot)| (id, *slot.news.borrow()));
         newest.filter(|&(_, revision)| revision > 0).collect()
+    }
+
+    /// The bytes of each group in memory, and whether its data differs from that of the other members. Never waits.
+    pub fn survey(&self) -> Vec<(GroupId, u64, bool)> {
+        let slots = self.inner.slots.read();
+        slots
+            .iter()
+            .map(|(&id, slot)| {
+                (
+                    id,
+                    slot.bytes.load(Ordering::Relaxed),
+                    slot.is_corrupt.load(Ordering::Relaxed),
+                )
+            })
+            .collect()
     }
 
     /// As [`Self::size`], the bytes alone, of a group in memory; 0 for any other. Never waits.

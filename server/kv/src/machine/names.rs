@@ -112,6 +112,11 @@ impl KvMachine {
         self.inner.names.0.read().gone.get(name).copied()
     }
 
+    /// The name of a group here, if it has one.
+    pub fn name(&self, group: GroupId) -> Option<String> {
+        self.inner.names.0.read().names.get(&group).cloned()
+    }
+
     /// The names of all groups here that have one.
     pub fn names(&self) -> BTreeMap<GroupId, String> {
         self.inner.names.0.read().names.clone()

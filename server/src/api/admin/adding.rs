@@ -10,6 +10,7 @@ use tonic::{Code, Status};
 use super::AdminService;
 use crate::cli::{ConnectionArgs, Failure, NewMember};
 use crate::convert;
+use crate::etcd::Backend;
 
 /// How long a client waits for the role of a member that is in the group already. The member goes on without him.
 const ROLE_PATIENCE: Duration = Duration::from_secs(3);
@@ -25,9 +26,9 @@ impl AdminService {
         address: &PeerAddress,
         role: Role,
     ) -> Result<NodeId, Status> {
-        if self.node.about.has_tls {
+        if self.node.about.has_tls || self.node.gate.backend().access().is_some() {
             return Err(Status::failed_precondition(format!(
-                "multiraft: nodes with certificates take commands from operators, and this node is none: `multiraft group \
+                "multiraft: nodes with certificates or tokens take commands from operators, and this node is none: `multiraft group \
                  add {group} --new HOST:PORT`, with the address of the new node's API"
             )));
         }
@@ -40,6 +41,7 @@ impl AdminService {
             cacert: None,
             cert: None,
             cert_key: None,
+            token: None,
             json: false,
         };
         let new = NewMember::meet(&api.to_string(), &connection, None, role).await;

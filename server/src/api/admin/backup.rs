@@ -139,7 +139,7 @@ impl AdminService {
         let view = Upload {
             parts: receiver,
             dir: PathBuf::from(&self.node.about.data_dir),
-            quota: self.node.gate.backend().group_quota(),
+            quota: self.node.gate.backend().group_quota(group),
             done: Some(done),
             _held: (self.place(group)?, self.only_import(group)?),
         };

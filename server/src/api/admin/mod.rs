@@ -41,8 +41,10 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::backend::HostBackend;
 use crate::convert;
 use crate::etcd::Gate;
+use crate::etcd::certificate::expiry;
 use crate::etcd::turns::Turns;
 use crate::events::EventHub;
+use crate::tls::Certificates;
 use multiraft_kv::KvMachine;
 use multiraft_transport::TcpTransport;
 
@@ -87,6 +89,19 @@ pub struct NodeParts {
     pub transport: Arc<TcpTransport>,
     /// The way of requests to its groups.
     pub gate: Gate<HostBackend>,
+    /// What its API shows clients.
+    pub certificates: Option<Certificates>,
+}
+
+impl NodeParts {
+    /// When the certificates for clients and for peers expire, in seconds since 1970.
+    pub fn expiries(&self) -> [Option<i64>; 2] {
+        let shown = [
+            self.certificates.as_ref().map(Certificates::shown),
+            self.transport.certificate(),
+        ];
+        shown.map(|shown| expiry(&shown?))
+    }
 }
 
 /// The service on a running node.

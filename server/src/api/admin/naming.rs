@@ -24,7 +24,12 @@ impl AdminService {
         }
         let request = command::Request::Name(GroupName { name, replaces });
         let command = encode_command(request).map_err(refused)?;
-        let outcome = self.node.gate.backend().propose(group, command).await?;
+        let outcome = self
+            .node
+            .gate
+            .backend()
+            .propose(group, command, None)
+            .await?;
         match outcome.result.map_err(refused)? {
             Response::Named => Ok(()),
             other => {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::traits::Log;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_logdb::LogSpace;
 use multiraft_proto::admin::{LogStatus, PeerStatus, StatusResponse};
 use tonic::Status;
 
@@ -30,7 +31,7 @@ impl AdminService {
     }
 
     /// What this node knows of itself and of these groups, or of all if none is named.
-    pub(super) async fn tell_status(&self, wanted: &[GroupId]) -> Result<StatusResponse, Status> {
+    pub(crate) async fn tell_status(&self, wanted: &[GroupId]) -> Result<StatusResponse, Status> {
         let groups = self.node.host.status(wanted).await;
         let is_missing = |id: &&GroupId| !groups.iter().any(|g| g.group == **id);
         if let Some(missing) = wanted.iter().find(is_missing) {
@@ -38,37 +39,42 @@ impl AdminService {
             return Err(about(*missing, refusal));
         }
         let space = self.node.log.space();
-        let mut names = self.node.host.machine().names();
         let shown = groups.iter().map(|group| {
             let log_bytes = space.groups.get(&group.group).copied();
-            let name = names.remove(&group.group);
+            let name = self.node.host.machine().name(group.group);
             convert::group_status(
                 group,
                 log_bytes.unwrap_or_default(),
                 name.unwrap_or_default(),
             )
         });
-        let (pinned_by, pinned_bytes) = space.pinned_by.unwrap_or((GroupId(0), 0));
         Ok(StatusResponse {
             node_id: self.node.about.node.get(),
             cluster_id: self.node.about.cluster_id,
             incarnation: self.node.about.incarnation,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            peer_protocol: multiraft_transport::handshake::version(),
+            command_format: multiraft_kv::command::FORMAT,
             api_address: self.node.about.api_address.clone(),
             raft_address: self.node.about.raft_address.clone(),
             data_dir: self.node.about.data_dir.clone(),
             groups: shown.collect(),
             peers: self.peers(&groups),
-            log: Some(LogStatus {
-                file_bytes: space.file_bytes,
-                live_bytes: space.live_bytes,
-                pinned_by: pinned_by.0,
-                pinned_bytes,
-                free_bytes: space.free_bytes,
-                has_room: self.node.log.has_room(),
-            }),
+            log: Some(self.log_status(&space)),
             condition: condition(&self.node.host, &self.node.log).into(),
         })
+    }
+
+    pub(crate) fn log_status(&self, space: &LogSpace) -> LogStatus {
+        let (GroupId(pinned_by), pinned_bytes) = space.pinned_by.unwrap_or((GroupId(0), 0));
+        LogStatus {
+            file_bytes: space.file_bytes,
+            live_bytes: space.live_bytes,
+            pinned_by,
+            pinned_bytes,
+            free_bytes: space.free_bytes,
+            has_room: self.node.log.has_room(),
+        }
     }
 
     /// The other members of these groups.

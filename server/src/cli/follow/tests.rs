@@ -126,6 +126,7 @@ fn target(nodes: &[&Served]) -> Target {
         cacert: None,
         cert: None,
         cert_key: None,
+        token: None,
         json: false,
     };
     Target {

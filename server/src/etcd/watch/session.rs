@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
@@ -20,6 +21,8 @@ use tonic::{Code, Status, Streaming};
 use crate::etcd::backend::{Backend, BackendError};
 use crate::etcd::gate::Gate;
 use crate::etcd::outage::Outage;
+use crate::shares::Share;
+use crate::tenants::{Cost, Lane, Tenant, WatchCount};
 
 use super::told::{Event, Part, Told};
 
@@ -27,6 +30,10 @@ use super::told::{Event, Part, Told};
 const CHUNK_BYTES: usize = 1 << 20;
 /// How often a watcher that wants to know is told that nothing has happened.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(60);
+/// The longest pause of a session whose group has no room for answers.
+const ROOM_PAUSE: Duration = Duration::from_secs(1);
+/// Bytes of an answer that cost as much as a look at one watcher.
+const LOOK_BYTES: usize = 4;
 /// The id of answers that concern no watcher, or all.
 const NO_WATCHER: i64 = -1;
 
@@ -98,6 +105,8 @@ struct Watcher {
     told: Instant,
     /// Nothing was told yet from the revision that the client wants: one that is compacted is refused.
     is_new: bool,
+    /// Its events and its memory, once it is created.
+    counted: Option<(Arc<WatchCount>, Share<GroupId>)>,
 }
 
 impl Watcher {
@@ -112,6 +121,7 @@ impl Watcher {
             wants_progress: request.progress_notify,
             told: Instant::now(),
             is_new: (1..=newest).contains(&request.start_revision),
+            counted: None,
         }
     }
 
@@ -140,6 +150,7 @@ pub(super) struct Session<B> {
     /// The client has asked up to where everything was told.
     is_asked: bool,
     outage: Outage,
+    tenant: Arc<Tenant>,
 }
 
 impl<B: Backend> Session<B> {
@@ -151,6 +162,7 @@ impl<B: Backend> Session<B> {
         answers: mpsc::Sender<Result<Told, Status>>,
     ) -> Self {
         Self {
+            tenant: gate.tenant(group),
             gate,
             group,
             from,
@@ -232,7 +244,17 @@ impl<B: Backend> Session<B> {
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Ended> {
         self.find_newest().await?;
         let wanted_id = request.watch_id;
-        let watcher = Watcher::new(&request, self.newest);
+        let mut watcher = Watcher::new(&request, self.newest);
+        let room = self
+            .gate
+            .tenants()
+            .room_for_watch(self.group, request.key.len() + request.range_end.len());
+        watcher.counted = room.map(|room| {
+            (
+                self.tenant.count_watch(&request.key, &request.range_end),
+                room,
+            )
+        });
         let refusal = match self.check_reader(&watcher).await? {
             Some(refusal) if watcher.next >= 0 => Some(refusal),
             _ => self.check_watcher(wanted_id, &watcher).err(),
@@ -279,6 +301,8 @@ impl<B: Backend> Session<B> {
             "mvcc: watcher range is empty"
         } else if id != 0 && self.watchers.contains_key(&id) {
             "mvcc: duplicate watch ID provided on the WatchStream"
+        } else if watcher.counted.is_none() {
+            "multiraft: the group has too many watches: end some, or raise `serve --request-memory`"
         } else {
             return Ok(());
         };
@@ -311,6 +335,11 @@ impl<B: Backend> Session<B> {
     /// lack. True: there is more to tell now. A watcher can also be behind what is not here, where the group's state was
     /// replaced by an older one: that comes with the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
+        self.tenant.wait(Lane::Background).await;
+        self.tenant.charge(
+            Lane::Background,
+            Cost::of_answer(LOOK_BYTES * self.watchers.len()),
+        );
         let behind = self.watchers.values().map(|watcher| watcher.next);
         let behind = behind.filter(|&next| next <= self.newest);
         let (least, most) = (behind.clone().max(), behind.min());
@@ -344,6 +373,8 @@ impl<B: Backend> Session<B> {
         };
         let told = if let Some(told) = now {
             told
+        } else if self.gate.answers().room_for(group, CHUNK_BYTES).is_none() {
+            return self.wait_for_room().await;
         } else {
             let read = move |machine: &KvMachine| {
                 if is_new {
@@ -359,6 +390,15 @@ impl<B: Backend> Session<B> {
         };
         match told {
             Ok(changes) => {
+                let bytes = changes
+                    .changes
+                    .iter()
+                    .map(|change| change.encoded().len())
+                    .sum();
+                let Some(_room) = self.gate.answers().room_for(group, bytes) else {
+                    drop(changes);
+                    return self.wait_for_room().await;
+                };
                 self.tell_changes(from, &changes).await?;
                 Ok(changes.next > from)
             }
@@ -369,11 +409,21 @@ impl<B: Backend> Session<B> {
         }
     }
 
+    /// Other clients of the group have to read their answers first.
+    async fn wait_for_room(&self) -> Result<bool, Ended> {
+        tokio::time::sleep(ROOM_PAUSE.mul_f64(rand::random())).await;
+        if self.answers.is_closed() {
+            Err(Ended)
+        } else {
+            Ok(true)
+        }
+    }
+
     async fn tell_changes(&mut self, from: i64, changes: &Changes) -> Result<(), Ended> {
         self.newest = self.newest.max(changes.next - 1); // it may be newer than the last news
         let at = |(_, watcher): &(&i64, &Watcher)| watcher.next == from;
         let ids: Vec<i64> = self.watchers.iter().filter(at).map(|(&id, _)| id).collect();
-        let (mut told, mut bytes): (BTreeMap<Wish, Vec<Part>>, _) = (BTreeMap::new(), 0);
+        let (mut told, mut bytes): (BTreeMap<Wish, (Vec<Part>, u64)>, _) = (BTreeMap::new(), 0);
         for id in ids {
             let wish = &self.watchers[&id].wish;
             if !told.contains_key(wish) {
@@ -386,20 +436,28 @@ impl<B: Backend> Session<B> {
                         told.clear(); // a client may have any number of wishes
                         bytes = 0;
                     }
-                    let parts = Part::all(&events, wish.fragments);
+                    let parts = Part::all(&events, wish.fragments, |bytes| {
+                        self.gate.answers().count(self.group, bytes)
+                    });
                     bytes += parts.iter().map(Part::bytes).sum::<usize>();
-                    told.insert(wish.clone(), parts);
+                    told.insert(wish.clone(), (parts, events.len() as u64));
                 }
             }
             let parts = told.get(wish);
-            for part in parts.into_iter().flatten() {
+            for part in parts.into_iter().flat_map(|(parts, _)| parts) {
+                self.tenant.wait(Lane::Background).await;
+                self.tenant
+                    .charge(Lane::Background, Cost::of_answer(part.bytes()));
                 let answer = self.response(id, changes.next - 1);
                 self.answer(part.answer(answer)).await?;
             }
             if let Some(watcher) = self.watchers.get_mut(&id) {
                 watcher.next = changes.next;
                 watcher.is_new = false;
-                if parts.is_some() {
+                if let Some((_, events)) = parts {
+                    if let Some((count, _)) = &watcher.counted {
+                        count.events.fetch_add(*events, Ordering::Relaxed);
+                    }
                     watcher.told = Instant::now();
                 }
             }

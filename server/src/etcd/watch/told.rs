@@ -3,20 +3,28 @@
 //! A thousand watchers are told the same. So key and value are encoded once, when the change is applied: they are a part
 //! of its row. And the events of one answer are put together once for all watchers of a stream who want the same.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
+use hyper::HeaderMap;
+use hyper::body::{Body, Frame};
+use multiraft_engine::types::GroupId;
 use multiraft_kv::Change;
-use multiraft_proto::codec::MessageCodec;
-use multiraft_proto::etcdserverpb::{WatchRequest, WatchResponse};
+use multiraft_proto::etcdserverpb::WatchResponse;
 use multiraft_proto::mvccpb::event::EventType;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use tokio::sync::mpsc;
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
+
+use crate::etcd::answers::Answers;
 
 /// Bytes of events in one answer, about.
 const PART_BYTES: usize = 1 << 20;
+/// Bytes of small answers that are sent together.
+const BATCH_BYTES: usize = 32 << 10;
 /// The numbers of `WatchResponse.events` and of an event's fields.
 const EVENTS: u32 = 11;
 const TYPE: u32 = 1;
@@ -51,7 +59,11 @@ impl From<WatchResponse> for Told {
 impl Part {
     /// All events, in parts. Who takes no fragments is told each revision whole, and many clients take only 4 MiB at
     /// once.
-    pub fn all(events: &[Event], takes_fragments: bool) -> Vec<Self> {
+    pub fn all(
+        events: &[Event],
+        takes_fragments: bool,
+        counted: impl Fn(Bytes) -> Bytes,
+    ) -> Vec<Self> {
         let mut parts = Vec::new();
         let mut left = events.iter().peekable();
         while left.peek().is_some() {
@@ -64,7 +76,7 @@ impl Part {
                 put_event(&mut bytes, change, before.as_deref());
             }
             parts.push(Self {
-                events: bytes.freeze(),
+                events: counted(bytes.freeze()),
                 is_fragment: takes_fragments && left.peek().is_some(),
             });
         }
@@ -108,45 +120,80 @@ fn put_event(buffer: &mut BytesMut, change: &Change, before: Option<&Change>) {
     }
 }
 
-/// Reads requests as they are, and writes answers whose events are bytes.
-#[derive(Debug, Default)]
-pub struct ToldCodec(MessageCodec<WatchResponse, WatchRequest>);
+/// The answers of a stream. An encoder of tonic would copy large events for each stream, and keep that room for good.
+pub struct ToldBody {
+    told: mpsc::Receiver<Result<Told, Status>>,
+    answers: Answers,
+    group: GroupId,
+    /// What follows the last batch: large events, or the trailers.
+    next: Option<Frame<Bytes>>,
+    has_ended: bool,
+}
 
-impl Codec for ToldCodec {
-    type Encode = Told;
-    type Decode = WatchRequest;
-    type Encoder = ToldEncoder;
-    type Decoder = <MessageCodec<WatchResponse, WatchRequest> as Codec>::Decoder;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        ToldEncoder(self.0.encoder().buffer_settings())
+impl ToldBody {
+    pub fn new(
+        told: mpsc::Receiver<Result<Told, Status>>,
+        answers: Answers,
+        group: GroupId,
+    ) -> Self {
+        Self {
+            told,
+            answers,
+            group,
+            next: None,
+            has_ended: false,
+        }
     }
 
-    fn decoder(&mut self) -> Self::Decoder {
-        self.0.decoder()
+    /// A message's fields may come in any order, so its events follow the others.
+    fn add(&mut self, batch: &mut BytesMut, Told { answer, events }: Told) -> Result<(), Status> {
+        let length = u32::try_from(answer.encoded_len() + events.len());
+        let length = length.map_err(|_| {
+            Status::resource_exhausted("multiraft: the revision is too large for one message")
+        })?;
+        batch.reserve(64 + events.len().min(BATCH_BYTES));
+        batch.put_u8(0); // not compressed
+        batch.put_u32(length);
+        answer.encode(batch).expect("the buffer grows");
+        if events.len() < BATCH_BYTES {
+            batch.put(events);
+        } else {
+            self.next = Some(Frame::data(events));
+        }
+        Ok(())
     }
 }
 
-/// The half of [`ToldCodec`] that writes.
-#[derive(Debug)]
-pub struct ToldEncoder(BufferSettings);
-
-impl Encoder for ToldEncoder {
-    type Item = Told;
+impl Body for ToldBody {
+    type Data = Bytes;
     type Error = Status;
 
-    /// A message's fields may come in any order, and so may those of two halves of it.
-    fn encode(&mut self, told: Told, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let Told { answer, events } = told;
-        buffer.reserve(answer.encoded_len() + events.remaining());
-        let written = answer.encode(buffer);
-        written.map_err(|error| Status::internal(format!("the answer has no room: {error}")))?;
-        buffer.put(events);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        self.0
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut batch = BytesMut::new();
+        while self.next.is_none()
+            && !self.has_ended
+            && batch.len() < BATCH_BYTES
+            && let Poll::Ready(told) = self.told.poll_recv(cx)
+        {
+            let told = told.unwrap_or_else(|| Err(Status::ok("")));
+            if let Err(status) = told.and_then(|told| self.add(&mut batch, told)) {
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers)?;
+                (self.next, self.has_ended) = (Some(Frame::trailers(trailers)), true);
+            }
+        }
+        if !batch.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(
+                self.answers.count(self.group, batch.freeze()),
+            ))));
+        }
+        match self.next.take() {
+            None if !self.has_ended => Poll::Pending,
+            next => Poll::Ready(next.map(Ok)),
+        }
     }
 }
 
@@ -194,7 +241,7 @@ mod tests {
         let changes = changes.unwrap().unwrap().changes;
         let befores = std::iter::once(None).chain(changes.iter().cloned().map(Some));
         let events: Vec<Event> = changes.iter().cloned().zip(befores).collect();
-        let told = Part::all(&events, false)[0].answer(WatchResponse::default());
+        let told = Part::all(&events, false, |bytes| bytes)[0].answer(WatchResponse::default());
         let want = events.iter().map(|(change, before)| mvccpb::Event {
             r#type: i32::from(change.is_deletion()),
             kv: Some(change.kv.clone()),

@@ -85,7 +85,13 @@ fn check_consulted(machine: &KvMachine) {
         success: read.into(),
         failure: Vec::new(),
     };
-    let answer = machine.consult(GROUP, Index::ZERO, &Credentials::None, &request);
+    let answer = machine.consult(
+        GROUP,
+        Index::ZERO,
+        &Credentials::None,
+        &request,
+        &mut |_| true,
+    );
     let Some(answer) = answer.unwrap().filter(|answer| answer.succeeded) else {
         return; // it was late
     };

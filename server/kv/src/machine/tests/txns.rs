@@ -67,7 +67,7 @@ impl Bench {
         let is_begun = self.last() > Index::ZERO;
         let consulted = Consultation::of(&request).filter(|_| is_begun).map(|_| {
             let from = Credentials::None;
-            let answer = (self.machine).consult(GROUP, self.last(), &from, &request);
+            let answer = (self.machine).consult(GROUP, self.last(), &from, &request, &mut |_| true);
             answer.map(|answer| answer.expect("it is in memory"))
         });
         let applied = match self.request(Request::Txn(request)) {
@@ -377,7 +377,8 @@ fn a_transaction_that_only_reads_shares_the_group_with_other_readers() {
     let request = txn([is_one], [get("k")], []);
     let (answered, answers) = mpsc::channel();
     std::thread::spawn(move || {
-        let answer = (bench.machine).consult(GROUP, last, &Credentials::None, &request);
+        let answer =
+            (bench.machine).consult(GROUP, last, &Credentials::None, &request, &mut |_| true);
         answered.send(answer.unwrap().unwrap()).ok();
     });
     let answer = answers.recv_timeout(Duration::from_secs(30)).unwrap();

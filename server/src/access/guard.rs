@@ -1,0 +1,156 @@
+//! Refuses the calls for which a client lacks the role, and audits those that change something or copy a group.
+
+use std::net::SocketAddr;
+use std::sync::LazyLock;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use multiraft_proto::descriptor_pool;
+use multiraft_transport::throttle::Throttle;
+use prost_reflect::{DynamicMessage, MessageDescriptor};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+use tracing::Level;
+
+use super::{CLUSTER, Role};
+use crate::backend::HostBackend;
+use crate::etcd::Gate;
+use crate::etcd::certificate::ClientNames;
+use crate::uploads::PREFIX_BYTES;
+
+/// The largest request that a service takes.
+const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
+/// What a group's own clients may do, and the audit tells of.
+const AUDITED: [&str; 2] = [
+    "/etcdserverpb.Maintenance/Snapshot",
+    "/etcdserverpb.Maintenance/MoveLeader",
+];
+
+/// Stands before all services.
+pub(crate) async fn guard(
+    State(gate): State<Gate<HostBackend>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let uri = request.uri().clone();
+    let (service, method) = uri
+        .path()
+        .trim_start_matches('/')
+        .split_once('/')
+        .unwrap_or_default();
+    let role = Role::needed_for(service, method);
+    if role.is_none() && !AUDITED.contains(&uri.path()) {
+        return next.run(request).await;
+    }
+    let extensions = request.extensions();
+    let client = ClientNames::of(extensions)
+        .ok()
+        .flatten()
+        .and_then(|names| names.common.clone());
+    let from = extensions.get::<SocketAddr>().map(ToString::to_string);
+    if let Some(Err(refusal)) = role.map(|role| gate.check_role(extensions, role)) {
+        static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+        if let Some(refusals) = REFUSALS.pass() {
+            let call = method.get(..64).unwrap_or(method);
+            tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
+        }
+        let advice = if service == CLUSTER {
+            "; only operators change members: ask one"
+        } else {
+            ""
+        };
+        return Status::new(refusal.code(), format!("{}{advice}", refusal.message())).into_http();
+    }
+    if role == Some(Role::Read) || !tracing::enabled!(target: "audit", Level::INFO) {
+        return next.run(request).await;
+    }
+    let metadata = MetadataMap::from_headers(request.headers().clone());
+    let group = service
+        .starts_with("etcdserverpb.")
+        .then(|| gate.group_of(&metadata, extensions).ok());
+    let mut audit = Audit {
+        call: method,
+        client,
+        from,
+        group: group.flatten().map(|group| group.0),
+        request: String::new(),
+        code: Code::Cancelled,
+    };
+    let response = match audit.read(request, input_of(service, method)).await {
+        Ok(request) => {
+            audit.write("begun"); // also for a call whose end this process does not see
+            next.run(request).await
+        }
+        Err(status) => status.into_http(),
+    };
+    audit.code =
+        Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
+    response
+}
+
+/// The type of a call's one request; `None` of a stream, which carries data.
+fn input_of(service: &str, method: &str) -> Option<MessageDescriptor> {
+    let service = descriptor_pool().get_service_by_name(service)?;
+    let method = service.methods().find(|known| known.name() == method)?;
+    (!method.is_client_streaming()).then(|| method.input())
+}
+
+/// A call in the audit. Its end is written when this is dropped, also where its client has gone.
+struct Audit<'a> {
+    call: &'a str,
+    client: Option<String>,
+    from: Option<String>,
+    /// The group of a call of etcd's, which names it outside of the request.
+    group: Option<u32>,
+    request: String,
+    code: Code,
+}
+
+impl Audit<'_> {
+    /// Notes what a request says, and gives it back.
+    async fn read(
+        &mut self,
+        request: Request,
+        input: Option<MessageDescriptor>,
+    ) -> Result<Request, Status> {
+        let Some(input) = input else {
+            return Ok(request);
+        };
+        let (head, body) = request.into_parts();
+        let body = to_bytes(body, REQUEST_BYTES).await;
+        let body = body.map_err(|error| Status::from_error(error.into_inner()))?;
+        // Bytes behind the message would hide it from the audit, and not from the service.
+        let message = DynamicMessage::decode(input, body.get(PREFIX_BYTES..).unwrap_or_default());
+        let length = body
+            .first_chunk()
+            .map(|&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length));
+        let is_one = length.is_some_and(|length| PREFIX_BYTES + length as usize == body.len());
+        let message = message.ok().filter(|_| is_one).ok_or_else(|| {
+            Status::invalid_argument(
+                "the request must be one message of its type, without compression",
+            )
+        })?;
+        self.request = serde_json::to_string(&message).unwrap_or_default();
+        Ok(Request::from_parts(head, Body::from(body)))
+    }
+
+    fn write(&self, outcome: &str) {
+        let Self {
+            call,
+            client,
+            from,
+            group,
+            request,
+            ..
+        } = self;
+        tracing::info!(target: "audit", call, outcome, client, from, group, %request);
+    }
+}
+
+impl Drop for Audit<'_> {
+    fn drop(&mut self) {
+        self.write(&format!("{:?}", self.code));
+    }
+}

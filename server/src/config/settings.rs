@@ -1,0 +1,245 @@
+//! One table of settings: the flags of `serve`. Each has an environment variable, and a field of its name in the file.
+//!
+//! The file's values become flags, so that the same parser checks all three.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::path::PathBuf;
+
+use clap::builder::Resettable;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+
+use super::{Config, ConfigError, file};
+use crate::cli::{LoggingArgs, ServeArgs};
+
+/// The settings that SIGHUP changes.
+const RELOADED: [&str; 12] = [
+    "log-level",
+    "operator",
+    "writer",
+    "reader",
+    "client",
+    "refuse-node",
+    "group-quota",
+    "group-quota-of",
+    "group-rate",
+    "group-rate-of",
+    "group-guaranteed-rate",
+    "slow-request",
+];
+
+/// What flags and environment give. The file may have what they lack.
+#[derive(Debug, Clone)]
+pub struct Given(ArgMatches);
+
+/// All settings, checked.
+#[derive(Debug)]
+pub struct Settings {
+    /// For the node.
+    pub config: Config,
+    /// For its process.
+    pub logging: LoggingArgs,
+    rows: Vec<Row>,
+}
+
+#[derive(Debug)]
+struct Row {
+    flag: Arg,
+    values: Vec<OsString>,
+    source: Source,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Flag,
+    Environment,
+    File,
+    Default,
+}
+
+impl Args for Given {
+    fn augment_args(command: Command) -> Command {
+        ServeArgs::augment_args(command)
+            .mut_args(|flag| flag.required(false).requires(Resettable::Reset))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Given {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self(matches.clone()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.clone_from(matches);
+        Ok(())
+    }
+}
+
+impl Given {
+    /// Reads the file as it is now. An error names the first thing that is wrong.
+    pub fn load(&self) -> Result<Settings, ConfigError> {
+        let table = ServeArgs::augment_args(Command::new("multiraft serve").no_binary_name(true));
+        let flags: Vec<_> = table
+            .get_arguments()
+            .filter(|flag| flag.get_id() != "config")
+            .collect();
+        let path = self.0.get_one::<PathBuf>("config");
+        let names: Vec<_> = flags.iter().filter_map(|flag| flag.get_long()).collect();
+        let mut fields = path
+            .map(|path| file::read(path, &names))
+            .transpose()?
+            .unwrap_or_default();
+        let rows = flags.iter().map(|&flag| {
+            let id = flag.get_id().as_str();
+            let given = self
+                .0
+                .get_raw(id)
+                .into_iter()
+                .flatten()
+                .map(OsStr::to_owned)
+                .collect();
+            let (source, values) = match (
+                self.0.value_source(id),
+                flag.get_long().and_then(|name| fields.remove(name)),
+            ) {
+                (Some(ValueSource::CommandLine), _) => (Source::Flag, given),
+                (Some(ValueSource::EnvVariable), _) => (Source::Environment, given),
+                (_, Some(values)) => (
+                    Source::File,
+                    values.into_iter().map(OsString::from).collect(),
+                ),
+                (_, None) => (Source::Default, given),
+            };
+            Row {
+                flag: flag.clone(),
+                values,
+                source,
+            }
+        });
+        let mut rows: Vec<_> = rows.collect();
+        let parsed = table
+            .mut_args(|flag| flag.env(None))
+            .try_get_matches_from(rows.iter().flat_map(Row::words));
+        let args = parsed
+            .and_then(|matches| ServeArgs::from_arg_matches(&matches))
+            .map_err(|error| {
+                let text = error.to_string();
+                let problem = text
+                    .trim_start_matches("error: ")
+                    .split("\n\n")
+                    .next()
+                    .unwrap_or_default();
+                ConfigError::Flags(path.map_or(problem.to_owned(), |path| {
+                    format!("with {}: {problem}", path.display())
+                }))
+            })?;
+        let config = Config::of(&args)?;
+        args.logging.check().map_err(ConfigError::Flags)?;
+        if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
+            row.values = vec![config.data_dir.clone().into()]; // its default depends on the node
+        }
+        Ok(Settings {
+            config,
+            logging: args.logging,
+            rows,
+        })
+    }
+}
+
+impl Row {
+    fn name(&self) -> &str {
+        self.flag.get_long().expect("all settings are flags")
+    }
+
+    fn is_switch(&self) -> bool {
+        matches!(self.flag.get_action(), ArgAction::SetTrue)
+    }
+
+    /// The same on a command line.
+    fn words(&self) -> Vec<OsString> {
+        let word = |value: &OsString| match value.to_str().filter(|_| self.is_switch()) {
+            Some("false") => None,
+            Some("true") => Some(format!("--{}", self.name()).into()),
+            Some(_) | None => Some(
+                [format!("--{}=", self.name()).into(), value.clone()]
+                    .into_iter()
+                    .collect(),
+            ),
+        };
+        match self.source {
+            Source::Default => Vec::new(),
+            // An empty list of operators must not bring the default one back: it is refused.
+            _ if self.values.is_empty() && !self.flag.get_default_values().is_empty() => {
+                word(&OsString::new()).into_iter().collect()
+            }
+            Source::Flag | Source::Environment | Source::File => {
+                self.values.iter().filter_map(word).collect()
+            }
+        }
+    }
+
+    fn toml(&self) -> Option<toml::Value> {
+        let mut values = self.values.iter().map(|value| {
+            let text = value.to_string_lossy();
+            match text.parse::<i64>() {
+                _ if self.is_switch() => toml::Value::Boolean(text == "true"),
+                Ok(number) if number.to_string() == text => number.into(),
+                Ok(_) | Err(_) => text.as_ref().into(),
+            }
+        });
+        if matches!(self.flag.get_action(), ArgAction::Append) {
+            Some(toml::Value::Array(values.collect()))
+        } else {
+            values.next()
+        }
+    }
+}
+
+impl Settings {
+    /// The settings that differ in `new`, and count only from the next start on.
+    pub fn needing_restart(&self, new: &Self) -> Vec<&str> {
+        let changed = self
+            .rows
+            .iter()
+            .zip(&new.rows)
+            .filter(|(old, new)| old.values != new.values);
+        changed
+            .map(|(old, _)| old.name())
+            .filter(|name| !RELOADED.contains(name))
+            .collect()
+    }
+}
+
+/// A configuration file with these settings. No setting is a secret: secrets are in files of their own.
+impl fmt::Display for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "# Each setting with its source. SIGHUP reloads those with a *."
+        )?;
+        for row in &self.rows {
+            let name = row.name();
+            let line = row
+                .toml()
+                .map_or(format!("# {name}"), |value| format!("{name} = {value}"));
+            let source = match row.source {
+                Source::Flag => "flag".into(),
+                Source::Environment => row.flag.get_env().unwrap_or_default().to_string_lossy(),
+                Source::File => "file".into(),
+                Source::Default if row.values.is_empty() => "not set".into(),
+                Source::Default => "default".into(),
+            };
+            write!(
+                f,
+                "\n{line:<48} # {source}{}",
+                if RELOADED.contains(&name) { " *" } else { "" }
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,291 @@
+//! The console: whether the cluster is well, and if not, where.
+//!
+//! ```text
+//! page ─ JSON ─▶ http ─▶ the node's gRPC services, behind their roles and audit ◀─ `multiraft top`
+//!                        Console ─▶ this node's report, and by the Raft port those of its peers ─▶ merge ─▶ diagnosis
+//! ```
+//! Nothing is gathered while nobody looks. Many viewers cost no more than one round of reports a second.
+
+mod diagnosis;
+mod history;
+mod http;
+pub(crate) mod merge;
+mod report;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_proto::admin::group_status::Role as ReplicaRole;
+use multiraft_proto::console::console_server::Console;
+use multiraft_proto::console::inquiry::About;
+use multiraft_proto::console::{
+    GroupRequest, GroupResponse, Inquiry, Node, OverviewRequest, OverviewResponse, Report,
+    UpkeepRequest, UpkeepResponse,
+};
+use multiraft_transport::inquiry::INQUIRY_TIME;
+use prost::Message;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tonic::{Request, Response, Status};
+
+pub(crate) use self::http::router;
+use self::report::Reporter;
+use crate::access::Role;
+use crate::api::admin::AdminService;
+use crate::cli::parse_host;
+use crate::etcd::route::Named;
+
+/// How long an overview is shown again.
+const FRESH: Duration = Duration::from_secs(1);
+/// How long a node may take for a report.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Nodes that are asked, whatever their peers tell.
+const MOST_NODES: usize = 256;
+
+/// The service.
+pub(crate) struct ConsoleService {
+    reporter: Arc<Reporter>,
+    seen: Mutex<Seen>,
+}
+
+#[derive(Default)]
+struct Seen {
+    at: Option<Instant>,
+    /// The last one of each node, also of a node that is silent now.
+    reports: BTreeMap<u32, Report>,
+    overview: Arc<OverviewResponse>,
+}
+
+impl ConsoleService {
+    pub fn new(admin: Arc<AdminService>) -> Arc<Self> {
+        Arc::new(Self {
+            reporter: Arc::new(Reporter::new(admin)),
+            seen: Mutex::default(),
+        })
+    }
+
+    /// Keeps the history and answers peers, until it is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let answering = async {
+            let (mut inquiries, mut tasks) =
+                (self.reporter.node().transport.inquiries(), JoinSet::new());
+            while let Some(mut inquiry) = inquiries.recv().await {
+                while tasks.try_join_next().is_some() {}
+                let about = Inquiry::decode(&inquiry.question[..])
+                    .ok()
+                    .and_then(|asked| asked.about);
+                let reporter = Arc::clone(&self.reporter);
+                tasks.spawn(async move {
+                    tokio::select! {
+                        report = reporter.answer(inquiry.from, about) => drop(inquiry.answer.send(report.encode_to_vec())),
+                        () = inquiry.answer.closed() => {}
+                    }
+                });
+            }
+        };
+        tokio::join!(answering, self.reporter.history.keep(self.reporter.node()));
+    }
+
+    /// The report of any node, or why there is none.
+    fn ask(
+        &self,
+        id: u32,
+        address: &str,
+        about: About,
+    ) -> impl Future<Output = Result<Report, String>> + use<> {
+        let (reporter, address) = (Arc::clone(&self.reporter), parse_host(address));
+        let patience = if matches!(about, About::Upkeep(_)) {
+            INQUIRY_TIME
+        } else {
+            PATIENCE
+        };
+        async move {
+            let (node, about) = (NodeId::new(id).ok_or("there is no node 0")?, Some(about));
+            let report = if node == reporter.node().about.node {
+                tokio::time::timeout(patience, reporter.answer(node, about))
+                    .await
+                    .map_err(|_| "its shards are too slow")?
+            } else {
+                let address = address.map(|(host, port)| PeerAddress {
+                    host,
+                    port: port.unwrap_or_default(),
+                })?;
+                let question = Inquiry { about }.encode_to_vec();
+                let answer = reporter
+                    .node()
+                    .transport
+                    .inquire(node, &address, &question, patience)
+                    .await;
+                Report::decode(&answer.map_err(|error| error.to_string())?[..])
+                    .map_err(|error| error.to_string())?
+            };
+            if report.error.is_empty() {
+                Ok(report)
+            } else {
+                Err(report.error)
+            }
+        }
+    }
+
+    /// Asks this node, its peers, and theirs.
+    async fn gather(&self, before: &BTreeMap<u32, Report>) -> BTreeMap<u32, Report> {
+        let (mut reports, mut asking) = (BTreeMap::<u32, Report>::new(), JoinSet::new());
+        let own = &self.reporter.node().about;
+        let peers = self
+            .reporter
+            .peers()
+            .into_iter()
+            .map(|peer| (peer.node_id, peer.address));
+        let mut found: Vec<_> = peers
+            .chain([(own.node.get(), own.raft_address.clone())])
+            .collect();
+        loop {
+            for (id, address) in found.drain(..) {
+                if reports.len() < MOST_NODES && !reports.contains_key(&id) {
+                    reports.insert(id, Report::default());
+                    let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
+                    asking.spawn(async move { (id, address, asked.await) });
+                }
+            }
+            let Some(Ok((id, address, answer))) = asking.join_next().await else {
+                return reports;
+            };
+            let mut report = answer.unwrap_or_else(|silence| {
+                let last = before.get(&id).cloned().unwrap_or_default();
+                let node = Some(Node {
+                    silence,
+                    ..last.node.unwrap_or_default()
+                });
+                Report {
+                    node,
+                    groups: last.groups,
+                    ..Report::default()
+                }
+            });
+            let node = report.node.get_or_insert_default();
+            (node.node_id, node.raft_address) = (id, address);
+            found.extend(
+                report
+                    .peers
+                    .iter()
+                    .map(|peer| (peer.node_id, peer.address.clone())),
+            );
+            reports.insert(id, report);
+        }
+    }
+
+    async fn look(&self) -> Arc<OverviewResponse> {
+        let mut seen = self.seen.lock().await;
+        if seen.at.is_none_or(|at| at.elapsed() >= FRESH) {
+            let reports = self.gather(&seen.reports).await;
+            let overview = Arc::new(merge::overview(
+                self.reporter.node().about.node.get(),
+                &reports,
+            ));
+            *seen = Seen {
+                at: Some(Instant::now()),
+                reports,
+                overview,
+            };
+        }
+        Arc::clone(&seen.overview)
+    }
+
+    fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
+        Ok(self
+            .reporter
+            .node()
+            .gate
+            .role(request.extensions())?
+            .unwrap_or(Role::Read))
+    }
+
+    /// The reports of all nodes that answer.
+    async fn ask_all(&self, nodes: &[Node], group: String) -> Vec<Report> {
+        let about = About::Group(GroupRequest { group });
+        let live = nodes.iter().filter(|node| node.silence.is_empty());
+        let asking: JoinSet<_> = live
+            .map(|node| self.ask(node.node_id, &node.raft_address, about.clone()))
+            .collect();
+        asking.join_all().await.into_iter().flatten().collect()
+    }
+}
+
+#[tonic::async_trait]
+impl Console for ConsoleService {
+    async fn overview(
+        &self,
+        request: Request<OverviewRequest>,
+    ) -> Result<Response<OverviewResponse>, Status> {
+        let role = self
+            .role(&request)?
+            .flag()
+            .trim_start_matches('-')
+            .to_owned();
+        Ok(Response::new(OverviewResponse {
+            role,
+            ..OverviewResponse::clone(&*self.look().await)
+        }))
+    }
+
+    async fn group(
+        &self,
+        request: Request<GroupRequest>,
+    ) -> Result<Response<GroupResponse>, Status> {
+        let (role, named) = (
+            self.role(&request)?,
+            request.into_inner().group.parse::<Named>()?,
+        );
+        let nodes = &self.look().await.nodes;
+        let mut reports = self.ask_all(nodes, named.to_string()).await;
+        let found = reports
+            .iter()
+            .find_map(|report| Some(report.replica.as_ref()?.status.as_ref()?.group_id));
+        let id = found.ok_or_else(|| {
+            Status::not_found(format!("no node that answers has the group {named}"))
+        })?;
+        if matches!(named, Named::Name(_)) {
+            reports = self.ask_all(nodes, id.to_string()).await; // a replica without data knows no name
+        }
+        let mut replicas: Vec<_> = reports
+            .into_iter()
+            .filter_map(|report| report.replica)
+            .collect();
+        replicas.sort_by_key(|replica| {
+            let informed = replica
+                .status
+                .as_ref()
+                .map(|s| (s.term, s.role() == ReplicaRole::Leader, s.commit_index));
+            (Reverse(informed), replica.node_id)
+        });
+        for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
+            replica.watches.clear();
+            replica.leases.clear();
+        }
+        Ok(Response::new(GroupResponse {
+            problems: diagnosis::of_group(&replicas, nodes),
+            replicas,
+        }))
+    }
+
+    async fn upkeep(
+        &self,
+        request: Request<UpkeepRequest>,
+    ) -> Result<Response<UpkeepResponse>, Status> {
+        let (request, overview) = (request.into_inner(), self.look().await);
+        let id = request.node_id;
+        let node = overview.nodes.iter().find(|node| node.node_id == id);
+        let node = node.ok_or_else(|| Status::not_found(format!("no group has a node {id}")))?;
+        let report = self
+            .ask(id, &node.raft_address, About::Upkeep(request))
+            .await;
+        let outcome = report
+            .map_err(|error| Status::unavailable(format!("node {id}: {error}")))?
+            .outcome;
+        Ok(Response::new(UpkeepResponse { outcome }))
+    }
+}

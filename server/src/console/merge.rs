@@ -1,0 +1,203 @@
+//! The reports of all nodes become one overview. A peer's report may say anything.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use multiraft_proto::console::{
+    Activity, GroupLoad, GroupMap, Health, Node, OverviewResponse, Report,
+};
+
+use super::diagnosis;
+use super::history::SAMPLES;
+
+pub(super) const MOST_BUSIEST: usize = 8;
+pub(super) const MOST_EVENTS: usize = 60;
+pub(super) const MOST_SLOW: usize = 20;
+
+/// Groups in the order of their ids.
+pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
+    let runs = groups.chunk_by(|(one, _), (next, _)| one.checked_add(1) == Some(*next));
+    GroupMap {
+        runs: runs
+            .flat_map(|run| [run[0].0, u32::try_from(run.len()).unwrap_or(u32::MAX)])
+            .collect(),
+        states: groups
+            .iter()
+            .map(|(_, health)| char::from(b'0' + *health as u8))
+            .collect(),
+    }
+}
+
+/// A state of a newer version counts as degraded.
+pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
+    let ids = map
+        .runs
+        .as_chunks()
+        .0
+        .iter()
+        .flat_map(|&[first, count]| (first..=u32::MAX).take(count as usize));
+    ids.zip(map.states.bytes().map(|digit| {
+        Health::try_from(i32::from(digit.wrapping_sub(b'0'))).unwrap_or(Health::Degraded)
+    }))
+}
+
+pub(super) fn overview(node_id: u32, reports: &BTreeMap<u32, Report>) -> OverviewResponse {
+    let mut nodes: Vec<Node> = reports
+        .values()
+        .filter_map(|report| report.node.clone())
+        .collect();
+    for node in &mut nodes {
+        let mut peers = reports.values().flat_map(|report| &report.peers);
+        let seen = peers.find(|peer| peer.node_id == node.node_id && peer.connected);
+        node.is_connected = seen.is_some();
+        // A node that listens at all its addresses does not know by which it is reached.
+        if let Some(peer) = seen.filter(|peer| !peer.api_address.is_empty()) {
+            node.api_address.clone_from(&peer.api_address);
+        }
+        // The address goes into commands that an operator pastes into a shell.
+        node.api_address
+            .retain(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
+    }
+    let groups = groups(reports, &nodes);
+    let name = |id| {
+        reports
+            .values()
+            .find_map(|report| report.names.get(&id).cloned())
+    };
+    OverviewResponse {
+        node_id,
+        role: String::new(),
+        problems: diagnosis::of_cluster(&nodes, &groups, name),
+        groups: Some(pack(&groups)),
+        activity: Some(activity(
+            reports
+                .values()
+                .filter_map(|report| report.activity.as_ref()),
+        )),
+        nodes,
+    }
+}
+
+/// A group has a leader if any replica knows one. A replica that knows none is cut off then, like one on a node that is down.
+fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)> {
+    let mut replicas = Vec::new();
+    for node in nodes {
+        let own = reports
+            .get(&node.node_id)
+            .and_then(|report| report.groups.as_ref())
+            .into_iter()
+            .flat_map(unpack);
+        let is_down = diagnosis::is_down(node);
+        replicas.extend(own.map(|(id, health)| (id, (!is_down).then_some(health))));
+    }
+    replicas.sort_by_key(|(id, _)| *id); // merges the sorted runs
+    let merged = replicas
+        .chunk_by(|one, next| one.0 == next.0)
+        .map(|replicas| {
+            let mut told = replicas.iter().filter_map(|(_, health)| *health);
+            let health = match told
+                .clone()
+                .filter(|health| *health != Health::NoLeader)
+                .max()
+            {
+                Some(Health::Healthy) if told.any(|health| health == Health::NoLeader) => {
+                    Health::Degraded
+                }
+                worst => worst.unwrap_or(Health::NoLeader),
+            };
+            (replicas[0].0, health)
+        });
+    merged.collect()
+}
+
+fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
+    let (mut all, mut loads) = (Activity::default(), BTreeMap::<u32, GroupLoad>::new());
+    for node in nodes {
+        if let (sum, Some(own)) = (all.series.get_or_insert_default(), &node.series) {
+            for (sum, own) in [
+                (&mut sum.puts, &own.puts),
+                (&mut sum.gets, &own.gets),
+                (&mut sum.entries, &own.entries),
+                (&mut sum.syncs, &own.syncs),
+            ] {
+                combine(sum, own, std::ops::Add::add);
+            }
+            combine(&mut sum.p50, &own.p50, f32::max);
+            combine(&mut sum.p99, &own.p99, f32::max);
+        }
+        for load in node.busiest.iter().take(MOST_BUSIEST) {
+            let sum = loads.entry(load.group_id).or_insert_with(|| GroupLoad {
+                units: 0.0,
+                ..load.clone()
+            });
+            sum.units += load.units;
+            sum.is_throttled |= load.is_throttled;
+        }
+        all.events
+            .extend(node.events.iter().take(MOST_EVENTS).cloned());
+        all.slow.extend(node.slow.iter().take(MOST_SLOW).cloned());
+    }
+    all.busiest = loads.into_values().collect();
+    all.busiest.sort_by(|a, b| b.units.total_cmp(&a.units));
+    all.busiest.truncate(MOST_BUSIEST);
+    all.events.sort_by(|a, b| b.time.cmp(&a.time));
+    all.events.truncate(MOST_EVENTS);
+    all.slow.sort_by_key(|slow| Reverse(slow.begin_micros));
+    all.slow.truncate(MOST_SLOW);
+    all
+}
+
+fn combine(sum: &mut Vec<f32>, own: &[f32], both: fn(f32, f32) -> f32) {
+    sum.resize(sum.len().max(own.len()).min(SAMPLES), 0.0);
+    for (sum, own) in sum.iter_mut().zip(own) {
+        *sum = both(*sum, *own);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Health::{Degraded, Healthy, Lagging, NoLeader};
+    use super::*;
+
+    #[test]
+    fn a_group_is_as_bad_as_its_worst_replica_and_has_a_leader_if_any_knows_one() {
+        let report = |node_id, silence: &str, groups: &[_]| {
+            let node = Some(Node {
+                node_id,
+                silence: silence.to_owned(),
+                ..Node::default()
+            });
+            (
+                node_id,
+                Report {
+                    node,
+                    groups: Some(pack(groups)),
+                    ..Report::default()
+                },
+            )
+        };
+        let reports = [
+            report(
+                1,
+                "",
+                &[(1, Healthy), (2, Healthy), (3, Healthy), (7, NoLeader)],
+            ),
+            report(2, "", &[(1, Healthy), (2, Lagging), (3, NoLeader)]),
+            report(
+                3,
+                "down",
+                &[(1, Lagging), (7, Healthy), (u32::MAX, Healthy)],
+            ),
+        ];
+        let merged = overview(1, &reports.into()).groups.unwrap_or_default();
+        assert_eq!(merged.runs, [1, 3, 7, 1, u32::MAX, 1]);
+        let want = [
+            (1, Healthy),
+            (2, Lagging),
+            (3, Degraded),
+            (7, NoLeader),
+            (u32::MAX, NoLeader),
+        ];
+        assert_eq!(unpack(&merged).collect::<Vec<_>>(), want);
+    }
+}

@@ -1,0 +1,93 @@
+// The first screen.
+
+import { drain } from './actions.js';
+import { counted, fill, groupLink, h, number, remedies, size, soft, table, time } from './dom.js';
+import { GroupMap } from './map.js';
+
+const CONDITIONS = { SERVING: ['HEALTHY', 'up'], DISK_FULL: ['QUOTA', 'disk full'], FAILED: ['DAMAGED', 'failed'], STUCK: ['DAMAGED', 'stuck'] };
+const SAMPLE_SECONDS = 2;
+const FEWEST_SAMPLES = 15;
+
+export function clusterView(main) {
+  const verdict = h('div', { role: 'status' }, h('h1', 'Asking the nodes…'));
+  const [problems, tiles, busiest] = [h('div.columns'), h('div.columns.tiles'), h('section', { id: 'load' })];
+  const [nodes, events, map] = [h('section', { id: 'nodes' }), h('section', { id: 'events' }), new GroupMap()];
+  const filter = {};
+  main.append(verdict, problems, map.element, tiles, nodes, h('div.columns', events, busiest));
+  return cluster => {
+    fill(verdict, headline(cluster));
+    fill(problems, cluster.problems.map(problem));
+    fill(tiles, charts(cluster.activity.series));
+    fill(nodes, h('h2', 'Nodes'), nodeTable(cluster));
+    fill(busiest, h('h2', 'Busiest groups'), table('Busiest groups', ['Group', 'Request units/s', 'Rate limit'],
+      cluster.activity.busiest.map(load => [groupLink(load.groupId, load.name), number(load.units), load.isThrottled ? 'throttled' : null]),
+      'No client asks for anything.'));
+    showEvents(events, cluster.activity.events, filter);
+    map.show(cluster.groups);
+  };
+}
+
+function headline({ problems, nodes, groups: { states } }) {
+  const up = nodes.filter(node => !node.silence).length;
+  const leaderless = states.split('5').length - 1;
+  const title = leaderless ? `${counted(leaderless, 'group')} cannot take writes`
+    : problems.length ? `${counted(problems.length, 'thing')} to look at` : 'All is well';
+  return h('div.row', h(`h1.${problems[0]?.health ?? 'HEALTHY'}`, title),
+    soft(`${up} of ${counted(nodes.length, 'node')} up · ${number(states.length - leaderless)} of ${counted(states.length, 'group')} with a leader`));
+}
+
+function problem(found) {
+  return h(`section.problem.${found.health}`, h('h2.toned', found.title), h('p', found.cause),
+    found.groupId > 0 && h('a.button', { href: `#/group/${found.groupId}` }, 'See the cause and the fix'),
+    found.remedies.length > 0 && h('details', h('summary', 'How to fix it'), remedies(found)));
+}
+
+export function charts(series) {
+  if (!series) return [];
+  const batching = series.entries.map((entries, at) => series.syncs[at] ? entries / series.syncs[at] : 0);
+  return [
+    chart('Puts a second', series.puts), chart('Gets a second', series.gets),
+    chart('p50 in ms, slowest node', series.p50), chart('p99 in ms, slowest node', series.p99),
+    chart('Appends for each fsync', batching, `saves ${number(Math.max(0, series.entries[0] - series.syncs[0] || 0))} fsyncs/s`),
+  ];
+}
+
+function chart(name, values, note) {
+  const [peak, width] = [Math.max(0, ...values), Math.max(values.length - 1, FEWEST_SAMPLES)];
+  const points = values.map((value, age) => `${width - age},${29 - 28 * value / (peak || 1)}`).join(' ');
+  const summary = `${Math.ceil(width * SAMPLE_SECONDS / 60)} min peak ${number(peak)}`;
+  return h('figure', h('figcaption.soft', name), h('b', number(values[0] ?? 0)), h('small.soft', note ?? summary),
+    h('svg', { viewBox: `0 0 ${width} 30`, preserveAspectRatio: 'none', role: 'img', 'aria-label': summary }, h('polyline', { points })));
+}
+
+export function nodeState(node) {
+  const [tone, name] = node?.silence === '' ? CONDITIONS[node.condition] ?? ['DEGRADED', 'unknown']
+    : node?.isConnected ? ['DEGRADED', 'no answer'] : ['NO_LEADER', 'down'];
+  return h(`span.toned.${tone}`, name);
+}
+
+function nodeTable(cluster) {
+  const heads = ['Node', 'State', 'Address', 'Groups', 'Leads', 'CPU', 'Memory', 'Disk free', 'Log', 'Certificates', 'Version', 'Actions'];
+  return table('Nodes', heads, cluster.nodes.map(node => {
+    const known = [node.nodeId, nodeState(node), node.apiAddress || `${node.raftAddress} (Raft)`];
+    const { log, certificateDays: days } = node;
+    return node.silence || !log ? known : [
+      ...known, number(node.groups), number(node.leads), `${Math.round(node.cores * 100)} %`, size(node.memoryBytes), size(log.freeBytes),
+      [size(log.fileBytes), log.pinnedBy > 0 && [', pinned by ', groupLink(log.pinnedBy)]],
+      days === undefined ? 'none' : days < 0 ? 'expired' : `${counted(days, 'day')} left`, node.version, drain(cluster, node),
+    ];
+  }));
+}
+
+function showEvents(element, events, filter) {
+  const chosen = Object.keys(filter).filter(key => filter[key]);
+  const choose = changes => () => showEvents(element, events, Object.assign(filter, changes));
+  const cell = (event, key, word) => event[key] ? h('button.plain', { onclick: choose({ [key]: event[key] }) }, word + event[key]) : null;
+  const rows = events.filter(event => chosen.every(key => event[key] === filter[key])).map(event =>
+    [time(event.time), cell(event, 'nodeId', 'node '), cell(event, 'groupId', 'group '), cell(event, 'kind', ''), event.text]);
+  fill(element,
+    h('div.row.spread', h('h2', 'Latest events'), chosen.length
+      ? h('button', { onclick: choose({ nodeId: 0, groupId: 0, kind: '' }) }, 'Show all events')
+      : soft('Click a node, a group or a kind to filter.')),
+    table('Events', ['Time', 'Node', 'Group', 'Kind', 'Details'], rows));
+}

@@ -1,0 +1,199 @@
+//! What each group's clients may ask of this node, and what they have asked.
+//!
+//! ```text
+//! request ─▶ its group's lane ─▶ ticket ─▶ the log, or a read ─▶ the ticket ends ─┬─▶ fairness: the rate of busy groups
+//!            waits while the group is in debt                                     └─▶ traces: rates, slow requests
+//! ```
+//! Work is counted in request units ([`Cost`]). A group's rate is the lower of its quota and of what [`fairness`] allows.
+
+mod fairness;
+mod tenant;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::host::{Stage, Timeline};
+use multiraft_engine::types::GroupId;
+use parking_lot::RwLock;
+use prometheus_client::registry::Registry;
+use tokio::sync::OwnedMutexGuard;
+
+use self::fairness::Fairness;
+pub use self::tenant::{Cost, Lane, Tenant, WatchCount};
+use crate::etcd::BackendError;
+use crate::shares::{Share, Shares};
+use crate::traces::{Kind, Traces};
+
+/// How long a request waits for its group's rate before it is refused.
+const MOST_WAIT: Duration = Duration::from_secs(30);
+const TEND_PERIOD: Duration = Duration::from_secs(2);
+/// Smaller requests are not counted against their group's memory.
+const SMALL_BYTES: usize = 4 << 10;
+/// What a watch takes beside its keys.
+const WATCH_BYTES: usize = 512;
+
+/// All groups with recent requests.
+#[derive(Debug)]
+pub struct Tenants {
+    groups: RwLock<HashMap<GroupId, Arc<Tenant>>>,
+    fairness: Arc<Fairness>,
+    /// Requests under way, and watches.
+    memory: Arc<Shares<GroupId>>,
+    /// What was served, and what was slow.
+    pub traces: Traces,
+}
+
+/// A request that was let in. Its end is recorded when this is dropped, also where its client has gone.
+pub struct Ticket<'a> {
+    tenants: &'a Tenants,
+    tenant: Arc<Tenant>,
+    kind: Kind,
+    /// Where its time goes.
+    pub timeline: Arc<Timeline>,
+    has_failed: bool,
+    _memory: Share<GroupId>,
+    turn: Option<OwnedMutexGuard<()>>,
+}
+
+impl Tenants {
+    /// With so many bytes for the requests of all groups.
+    pub fn new(bytes: usize) -> Self {
+        Self {
+            groups: RwLock::default(),
+            fairness: Arc::default(),
+            memory: Shares::with_floor(bytes, 16 * SMALL_BYTES),
+            traces: Traces::default(),
+        }
+    }
+
+    /// No group is slowed below so many units a second for the sake of the others; 0: none is slowed at all.
+    pub fn guarantee(&self, units: u32) {
+        self.fairness.guarantee(units);
+    }
+
+    /// Names the figures in a registry.
+    pub fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "throttled_requests",
+            "Requests that waited for their group's rate",
+            self.fairness.throttled.clone(),
+        );
+        registry.register(
+            "slow_requests",
+            "Requests that took longer than --slow-request",
+            self.traces.slow.clone(),
+        );
+    }
+
+    /// The tenant of a group. Nothing is kept of a group that does not exist.
+    pub fn of(&self, group: GroupId, exists: impl FnOnce() -> bool) -> Arc<Tenant> {
+        if let Some(tenant) = self.groups.read().get(&group) {
+            return Arc::clone(tenant);
+        }
+        let new = Arc::new(Tenant::new(group, Arc::clone(&self.fairness)));
+        if !exists() {
+            return new;
+        }
+        Arc::clone(self.groups.write().entry(group).or_insert(new))
+    }
+
+    /// Waits until a request of so many bytes may begin.
+    pub async fn admit(
+        &self,
+        tenant: Arc<Tenant>,
+        kind: Kind,
+        bytes: usize,
+    ) -> Result<Ticket<'_>, BackendError> {
+        let counted = if bytes < SMALL_BYTES { 0 } else { bytes };
+        let mut ticket = Ticket {
+            _memory: self
+                .memory
+                .take(tenant.group, counted)
+                .ok_or(BackendError::Busy)?,
+            tenants: self,
+            tenant,
+            kind,
+            timeline: Timeline::new(Instant::now()),
+            has_failed: true,
+            turn: None,
+        };
+        let (lane, cost) = match kind {
+            Kind::Renewal => (Lane::Renewals, Cost::MESSAGE),
+            Kind::Write(_) | Kind::Get | Kind::Scan => (Lane::Calls, Cost::of_request(bytes)),
+        };
+        let mut turn = None;
+        if ticket.tenant.is_limited() {
+            let waited = Box::pin(tokio::time::timeout(MOST_WAIT, ticket.tenant.wait(lane)));
+            turn = waited.await.map_err(|_| BackendError::Busy)?;
+        }
+        ticket.tenant.charge(lane, cost);
+        // What a scan costs is known only at its end, so the next request of a throttled group waits for that.
+        ticket.turn = turn.filter(|_| kind == Kind::Scan);
+        Ok(ticket)
+    }
+
+    /// Room for a watch whose keys have so many bytes.
+    pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+        self.memory.take(group, WATCH_BYTES + bytes)
+    }
+
+    /// So many of the groups, the busiest first: their units a second, and whether they are throttled.
+    pub fn busiest(&self, most: usize) -> Vec<(GroupId, f64, bool)> {
+        let now = Instant::now();
+        let load = |tenant: &Arc<Tenant>| {
+            let (units, is_throttled) = tenant.load(now);
+            (units >= 0.1 || is_throttled).then_some((tenant.group, units, is_throttled))
+        };
+        let mut all: Vec<_> = self.groups.read().values().filter_map(load).collect();
+        all.sort_unstable_by(|a, b| b.1.total_cmp(&a.1));
+        all.truncate(most);
+        all
+    }
+
+    /// Forgets the groups that have become quiet, until it is dropped.
+    pub async fn tend(&self) {
+        loop {
+            tokio::time::sleep(TEND_PERIOD).await;
+            let now = Instant::now();
+            self.fairness.tend(now);
+            self.groups
+                .write()
+                .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.is_quiet(now));
+        }
+    }
+}
+
+impl Ticket<'_> {
+    /// These stages have ended now.
+    pub fn stamp(&self, stages: &[Stage]) {
+        let now = Instant::now();
+        for &stage in stages {
+            self.timeline.stamp(stage, now);
+        }
+    }
+
+    /// The request is answered with so many bytes.
+    pub fn succeed(mut self, bytes: usize) {
+        self.has_failed = false;
+        if bytes >= SMALL_BYTES {
+            self.tenant.charge(Lane::Calls, Cost::of_answer(bytes));
+        }
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        if !self.has_failed && self.kind != Kind::Scan {
+            self.tenant.on_served(now - self.timeline.begin(), now);
+        }
+        self.tenants.traces.record(
+            self.tenant.group,
+            self.kind,
+            &self.timeline,
+            now,
+            self.has_failed,
+        );
+    }
+}

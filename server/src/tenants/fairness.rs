@@ -1,0 +1,134 @@
+//! Slows the busiest groups while they hurt the others, and only then.
+//!
+//! All groups share threads, the log and the links, so no order of requests protects a light group from a heavy one. The node
+//! therefore watches the latencies of light groups. Without a heavy group it learns their usual tail. With one, a tail well
+//! above that lowers the ceiling on every group's rate, and a good tail raises it slowly. The ceiling never falls below the
+//! guaranteed rate, and there is none where no light group asks for anything.
+
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+/// Latencies behind one decision. Their tail is the second highest.
+const WINDOW: usize = 100;
+/// The ceiling ends if there is no decision for so long.
+const STALE: Duration = Duration::from_secs(5);
+/// A heavy group counts for so long after its last request: one in debt makes none.
+const HEAVY_TIME: Duration = Duration::from_secs(2);
+/// A tail that is so many times the usual one lowers the ceiling.
+const TOLERANCE: f64 = 1.3;
+/// The highest ceiling, in guaranteed rates.
+const HIGHEST: u32 = 64;
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct Fairness {
+    guaranteed: AtomicU32,
+    /// Units a second; 0: there is none.
+    ceiling: AtomicU32,
+    seen: Mutex<Seen>,
+    pub throttled: Counter,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    latencies: Vec<Duration>,
+    /// Seconds of the usual tail.
+    usual: Option<f64>,
+    heavy: Option<Instant>,
+    decided: Option<Instant>,
+}
+
+impl Fairness {
+    pub fn guarantee(&self, units: u32) {
+        if self.guaranteed.swap(units, Relaxed) != units {
+            self.ceiling.store(0, Relaxed);
+        }
+    }
+
+    pub fn ceiling(&self) -> u32 {
+        self.ceiling.load(Relaxed)
+    }
+
+    pub fn is_heavy(&self, load: f64) -> bool {
+        2.0 * load >= f64::from(self.guaranteed.load(Relaxed))
+    }
+
+    pub fn on_heavy(&self, now: Instant) {
+        self.seen.lock().heavy = Some(now);
+    }
+
+    pub fn on_light(&self, latency: Duration, now: Instant) {
+        let mut seen = self.seen.lock();
+        seen.latencies.push(latency);
+        if seen.latencies.len() < WINDOW {
+            return;
+        }
+        let tail = seen
+            .latencies
+            .select_nth_unstable(WINDOW - 2)
+            .1
+            .as_secs_f64()
+            .max(1e-6);
+        seen.latencies.clear();
+        seen.decided = Some(now);
+        let is_calm = seen.heavy.is_none_or(|at| now - at > HEAVY_TIME);
+        let least = self.guaranteed.load(Relaxed);
+        let highest = least.saturating_mul(HIGHEST);
+        let ceiling = Some(self.ceiling())
+            .filter(|ceiling| *ceiling > 0)
+            .unwrap_or(highest);
+        let is_good = seen.usual.is_some_and(|usual| tail <= usual * TOLERANCE);
+        if is_calm || ceiling == least {
+            // What the lowest ceiling does not mend becomes usual, slowly: a disk may have become slower.
+            let weight = if is_calm || is_good { 0.1 } else { 0.01 };
+            seen.usual = Some(
+                seen.usual
+                    .map_or(tail, |usual| usual * (tail / usual).powf(weight)),
+            );
+        }
+        let next = if is_calm || is_good {
+            ceiling.saturating_add(ceiling.div_ceil(16))
+        } else {
+            (ceiling / 2).max(least)
+        };
+        self.ceiling
+            .store(if next < highest { next } else { 0 }, Relaxed);
+    }
+
+    pub fn tend(&self, now: Instant) {
+        if self.seen.lock().decided.is_some_and(|at| now - at > STALE) {
+            self.ceiling.store(0, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ceiling_follows_the_latency_of_light_groups() {
+        let (fairness, now) = (Fairness::default(), Instant::now());
+        fairness.guarantee(1000);
+        let windows = |count: usize, millis| {
+            (0..count * WINDOW).for_each(|_| fairness.on_light(Duration::from_millis(millis), now));
+            fairness.ceiling()
+        };
+        assert_eq!(
+            (windows(5, 2), windows(1, 9), windows(30, 2)),
+            (0, 0, 0),
+            "no group is to blame"
+        );
+        fairness.on_heavy(now);
+        assert_eq!(windows(5, 2), 0, "the heavy group hurts nobody");
+        assert_eq!((windows(1, 9), windows(9, 9)), (32_000, 1000));
+        assert!((1001..2000).contains(&windows(5, 2)));
+        assert_eq!(windows(400, 9), 0, "throttling has not helped");
+        assert_eq!(windows(9, 90), 1000);
+        fairness.tend(now + 2 * STALE);
+        assert_eq!(fairness.ceiling(), 0, "no light group is left");
+    }
+}

@@ -1,0 +1,153 @@
+//! What was served lately, and where the time of slow requests went. No key or value is kept.
+
+pub(crate) mod otlp;
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant, SystemTime};
+
+use hdrhistogram::Histogram;
+use multiraft_engine::host::Timeline;
+use multiraft_engine::types::GroupId;
+use multiraft_proto::console::{SlowRequest, Stage};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+/// Slow requests that are kept.
+const MOST_KEPT: usize = 256;
+/// One group has one trace in this time at most: an overloaded group must not push the others out.
+const GROUP_PERIOD: Duration = Duration::from_millis(250);
+
+/// What a request asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// An entry in the log, by this call.
+    Write(&'static str),
+    /// A lease's renewal.
+    Renewal,
+    /// One key.
+    Get,
+    /// Any number of keys.
+    Scan,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub struct Traces {
+    recent: Mutex<Recent>,
+    pub(crate) slow: Counter,
+}
+
+#[derive(Debug, Default)]
+struct Recent {
+    threshold: Option<Duration>,
+    served: Served,
+    /// With their ends, the newest first.
+    slow: VecDeque<(Instant, SlowRequest)>,
+    /// So many of them were not exported.
+    new: usize,
+}
+
+/// The requests of some time.
+#[derive(Debug)]
+pub(crate) struct Served {
+    pub writes: u64,
+    pub reads: u64,
+    pub micros: Histogram<u64>,
+}
+
+impl Default for Served {
+    fn default() -> Self {
+        let micros = Histogram::new_with_max(100_000_000, 2).expect("these bounds are valid");
+        Self {
+            writes: 0,
+            reads: 0,
+            micros,
+        }
+    }
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+impl Traces {
+    /// A request is slow from this time on; zero: none is.
+    pub fn set_threshold(&self, threshold: Duration) {
+        self.recent.lock().threshold = Some(threshold).filter(|time| !time.is_zero());
+    }
+
+    pub(crate) fn record(
+        &self,
+        group: GroupId,
+        kind: Kind,
+        timeline: &Timeline,
+        end: Instant,
+        has_failed: bool,
+    ) {
+        let time = end - timeline.begin();
+        let mut recent = self.recent.lock();
+        let (call, count) = match kind {
+            Kind::Write(call) => (call, &mut recent.served.writes),
+            Kind::Renewal => ("LeaseKeepAlive", &mut recent.served.writes),
+            Kind::Get | Kind::Scan => ("Range", &mut recent.served.reads),
+        };
+        *count += u64::from(!has_failed);
+        recent.served.micros.saturating_record(micros(time));
+        if recent.threshold.is_none_or(|threshold| time < threshold) {
+            return;
+        }
+        self.slow.inc();
+        let mut newest = recent
+            .slow
+            .iter()
+            .take_while(|(at, _)| end - *at < GROUP_PERIOD);
+        if newest.any(|(_, request)| request.group_id == group.0) {
+            return;
+        }
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let stages = timeline.stages(end).into_iter();
+        let request = SlowRequest {
+            begin_micros: micros(now.saturating_sub(time)),
+            node_id: 0,
+            group_id: group.0,
+            call: call.to_owned(),
+            has_failed,
+            stages: stages
+                .map(|(name, time)| Stage {
+                    name: name.to_owned(),
+                    micros: micros(time),
+                })
+                .collect(),
+        };
+        recent.slow.truncate(MOST_KEPT - 1);
+        recent.slow.push_front((end, request));
+        recent.new = MOST_KEPT.min(recent.new + 1);
+    }
+
+    /// The requests since the last call.
+    pub(crate) fn take_served(&self) -> Served {
+        std::mem::take(&mut self.recent.lock().served)
+    }
+
+    /// So many slow requests, the newest first.
+    pub(crate) fn newest(&self, most: usize) -> Vec<SlowRequest> {
+        self.recent.lock().newest(most)
+    }
+
+    /// The slow requests since the last call.
+    fn take_new(&self) -> Vec<SlowRequest> {
+        let mut recent = self.recent.lock();
+        let count = std::mem::take(&mut recent.new);
+        recent.newest(count)
+    }
+}
+
+impl Recent {
+    fn newest(&self, most: usize) -> Vec<SlowRequest> {
+        self.slow
+            .iter()
+            .take(most)
+            .map(|(_, request)| request.clone())
+            .collect()
+    }
+}

@@ -1,0 +1,131 @@
+//! A hundred groups, one of which takes all it can.
+//!
+//! Any build shows that this one is throttled and the others are served. A release build also holds their p99 against twice
+//! its usual value: `cargo test --release --test fairness -- --nocapture`. With `MULTIRAFT_GROUP_GUARANTEED_RATE=0` it fails.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod support;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use support::{Cluster, PATIENCE, Process, all, overview, put};
+use tokio::task::JoinSet;
+use tonic::transport::Channel;
+
+const ABUSER: u32 = 100;
+const IS_MEASURED: bool = !cfg!(debug_assertions);
+/// Between two puts of the other groups, whether the first is answered or not.
+const INTERVAL: Duration = Duration::from_millis(if IS_MEASURED { 2 } else { 5 });
+
+#[derive(Debug, Clone, Copy)]
+enum Abuse {
+    SmallPuts,
+    LargePuts,
+    Ranges,
+}
+
+/// The p99 of so many puts to the other groups.
+async fn others(channel: &Channel, puts: usize) -> Duration {
+    let (mut pace, mut tasks) = (tokio::time::interval(INTERVAL), JoinSet::new());
+    for group in (1..ABUSER).cycle().take(puts) {
+        pace.tick().await;
+        let (begin, written) = (Instant::now(), put(channel.clone(), group, "k", "v"));
+        tasks.spawn(async move { written.await.map(|_| begin.elapsed()).unwrap() });
+    }
+    let mut times = tasks.join_all().await;
+    times.sort_unstable();
+    times[puts * 99 / 100]
+}
+
+/// Goes on until it is dropped.
+async fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
+    let (clients, bytes) = match kind {
+        Abuse::SmallPuts => (512, 100),
+        Abuse::LargePuts => (32, 256 << 10),
+        Abuse::Ranges => (64, 0),
+    };
+    let channel = node.channel().await;
+    let client = |_| {
+        let (channel, served, value) = (channel.clone(), Arc::clone(served), "v".repeat(bytes));
+        async move {
+            loop {
+                let is_served = match kind {
+                    Abuse::Ranges => all(channel.clone(), ABUSER).await.is_ok(),
+                    Abuse::SmallPuts | Abuse::LargePuts => {
+                        put(channel.clone(), ABUSER, "k", &value).await.is_ok()
+                    }
+                };
+                served.fetch_add(is_served.into(), Relaxed);
+            }
+        }
+    };
+    (0..clients).map(client).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_group_at_full_load_is_throttled_for_the_sake_of_the_others() {
+    let cluster = Cluster::start(3);
+    cluster.bootstrap_on(&[1, 2, 3], 1..=ABUSER).await;
+    let node = &cluster.nodes[0];
+    let (channel, served) = (node.channel().await, Arc::default());
+    for group in 1..=ABUSER {
+        put(channel.clone(), group, "k", "v").await.unwrap();
+        put(
+            channel.clone(),
+            ABUSER,
+            &group.to_string(),
+            &"v".repeat(10_000),
+        )
+        .await
+        .unwrap();
+    }
+    if IS_MEASURED {
+        measure(node, &channel).await;
+    }
+    others(&channel, 400).await;
+    let (_abuse, begin) = (abuse(node, Abuse::LargePuts, &served).await, Instant::now());
+    let mut throttled = Vec::new();
+    while throttled.is_empty() {
+        assert!(begin.elapsed() < PATIENCE, "the abuser is never throttled");
+        others(&channel, 400).await;
+        let busiest = overview(node).await.activity.unwrap().busiest.into_iter();
+        throttled.extend(
+            busiest
+                .filter(|load| load.is_throttled)
+                .map(|load| load.group_id),
+        );
+    }
+    assert_eq!(throttled, [ABUSER]);
+    assert!(served.load(Relaxed) > 0);
+}
+
+/// Medians of alternating rounds. The node needs a moment to notice an abuser, which is told apart.
+async fn measure(node: &Process, channel: &Channel) {
+    let mut worst: f64 = 0.0;
+    for kind in [Abuse::SmallPuts, Abuse::LargePuts, Abuse::Ranges] {
+        let (mut p99s, mut rates) = ([const { Vec::new() }; 3], Vec::new());
+        for _ in 0..3 {
+            others(channel, 1000).await;
+            p99s[0].push(others(channel, 2500).await);
+            let served = Arc::default();
+            let _abuse = abuse(node, kind, &served).await;
+            p99s[1].push(others(channel, 1000).await);
+            served.store(0, Relaxed);
+            p99s[2].push(others(channel, 2500).await);
+            rates.push(served.load(Relaxed) / (2500 * INTERVAL).as_secs());
+        }
+        let [alone, onset, beside] = p99s.map(|mut rounds| *rounds.select_nth_unstable(1).1);
+        let ratio = beside.div_duration_f64(alone);
+        println!(
+            "{kind:?}: p99 alone {alone:.1?}, in the first 2 s {onset:.1?}, then {beside:.1?}: {ratio:.2} times; the abuser's calls/s {rates:?}"
+        );
+        worst = worst.max(ratio);
+    }
+    assert!(worst <= 2.0);
+}

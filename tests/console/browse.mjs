@@ -1,0 +1,215 @@
+// Drives Chromium through the console of the cluster that server/tests/console.rs has made, and takes the pictures.
+//
+// node browse.mjs faults|measure PID-OF-NODE-1 ADDRESS…
+
+import assert from 'node:assert/strict';
+import { execSync } from 'node:child_process';
+import { readFileSync, readdirSync } from 'node:fs';
+import { setTimeout as sleep } from 'node:timers/promises';
+import axe from 'axe-core';
+import { chromium } from 'playwright-core';
+
+const [task, pid, ...nodes] = process.argv.slice(2);
+const DESKTOP = { width: 1360, height: 860 };
+const browser = await chromium.launch({ executablePath: execSync('command -v chromium').toString().trim() });
+const page = await browser.newPage({ viewport: DESKTOP });
+page.setDefaultTimeout(60_000);
+
+const mistakes = [];
+page.on('pageerror', error => mistakes.push(error.stack));
+page.on('console', message => message.text().includes('Content Security') && mistakes.push(message.text()));
+page.on('request', request => nodes.includes(new URL(request.url()).host) || mistakes.push(`asked ${request.url()}`));
+
+const sees = (text, within = page) => within.getByText(text).first().waitFor();
+const click = (role, name, within = page) => within.getByRole(role, { name }).first().click();
+const card = title => page.locator('section', { has: page.getByRole('heading', { name: title }) });
+const row = (table, text) => page.getByRole('group', { name: table }).locator('tbody tr', { hasText: text }).first();
+
+/** Takes a picture, and judges the view for screen readers and contrast, in both themes, and at a telephone's width. */
+async function picture(name) {
+  await page.mouse.move(0, 0);
+  await page.screenshot({ path: `${name}.png` });
+  await page.evaluate(axe.source);
+  for (const colorScheme of ['dark', 'light']) {
+    await page.emulateMedia({ colorScheme });
+    const { violations } = await page.evaluate('axe.run({ resultTypes: ["violations"] })');
+    mistakes.push(...violations.map(({ id, nodes }) => `${name}, ${colorScheme}: ${id}: ${nodes[0].html}`));
+  }
+  await page.setViewportSize({ width: 375, height: 800 });
+  assert.ok(await page.evaluate('document.documentElement.scrollWidth <= innerWidth'), `${name} is too wide`);
+  await page.setViewportSize(DESKTOP);
+}
+
+async function find(group) {
+  await page.keyboard.press('/');
+  await page.keyboard.type(`${group}\n`);
+  await page.getByRole('heading', { level: 1, name: `Group ${group}` }).waitFor();
+}
+
+async function act(within, label, command, confirm) {
+  await click('button', label, within);
+  const dialog = page.getByRole('dialog');
+  await sees(command, dialog);
+  if (label === 'Remove') await picture('action');
+  await click('button', confirm, dialog);
+  await sees('Done.', dialog);
+  await page.keyboard.press('Escape');
+}
+
+/** Clicks on the map where it has the colour of a state. */
+async function clickCell(state) {
+  const position = await page.waitForFunction(state => {
+    const canvas = document.querySelector('canvas');
+    const want = getComputedStyle(document.querySelector(`.swatch.${state}`)).color;
+    const { data } = canvas.getContext('2d').getImageData(0, 0, canvas.width, canvas.height);
+    const at = data.findIndex((_, at) => at % 4 === 0 && `rgb(${data[at]}, ${data[at + 1]}, ${data[at + 2]})` === want) / 4;
+    return at >= 0 && canvas.width === canvas.clientWidth && { x: at % canvas.width + 3, y: Math.floor(at / canvas.width) + 3 };
+  }, state);
+  await page.locator('canvas').click({ position: await position.jsonValue() });
+}
+
+async function findsFaults() {
+  await sees('1 group cannot take writes');
+  await sees('down', row('Nodes', /^4/));
+  await page.locator('figure', { hasText: /Puts a second[1-9]/ }).waitFor();
+  await page.locator('figure', { hasText: /fsync(0\.)?[1-9]/ }).waitFor();
+  await picture('cluster');
+  await card('Node 4 is down').getByText('How to fix it').click();
+  await sees('multiraft node decommission 4');
+  const filter = row('Events', /node \d/).getByRole('button').first();
+  await filter.click();
+  await sees('Show all events');
+  assert.ok(new Set(await page.locator('#events td:nth-child(2)').allTextContents()).size <= 1);
+
+  await clickCell('NO_LEADER');
+  await sees('It needs 2 of its 2 voters and has 1, because node 4 is down');
+  await sees(new RegExp(`recover-quorum \\d+ --survivors 3 --endpoint ${nodes[2]}$`));
+  await sees('none', card('Leaders'));
+  await picture('no-leader');
+  await click('link', 'Browse keys');
+  await sees('Go on at node 3');
+
+  await click('link', 'Cluster');
+  await page.getByRole('button', { name: '1 lagging member' }).press('Enter');
+  await page.locator('canvas').press('ArrowRight');
+  await page.keyboard.press('Enter');
+  await sees('Node 3 lacks entries');
+  await page.waitForFunction(() => document.querySelector('progress')?.value > 0);
+  await picture('lagging');
+
+  await click('link', 'Why is it slow?');
+  await page.locator('.bar span').first().waitFor({ state: 'attached' });
+  await sees(/^(log|peers|leader|queue|store) [\d,.]+ ms$/);
+  await picture('slow');
+
+  await click('link', 'Cluster');
+  await page.setViewportSize({ width: 390, height: 1100 });
+  await click('button', 'Light / dark');
+  await sees('1 no leader');
+  await sleep(500);
+  await page.screenshot({ path: 'telephone.png' });
+  await page.setViewportSize(DESKTOP);
+  await page.evaluate('localStorage.clear()');
+  await page.reload();
+}
+
+async function browsesKeys() {
+  await find('shop');
+  await sees('60', row('Watches', '/users/'));
+  await sees('3600 s', row('Leases', 'beef'));
+  await sees('of 2 GiB');
+  await click('link', 'Browse keys');
+  const shown = [['/colour', '<img src=x'], ['/config', '"id": 12345678901234567890'], ['/raw', '00 ff'], ['web-0', 'Pod default/web-0']];
+  for (const [key, value] of shown) {
+    await click('button', key);
+    await sees(value, page.locator('pre'));
+  }
+  await picture('keys');
+  await click('button', 'Next keys');
+  await sees('/users/69');
+  await page.getByLabel('Revision').fill('2');
+  await click('button', 'Show');
+  await sees('1 key at revision 2');
+  await click('button', '/colour');
+  await sees('red', page.locator('pre'));
+  await page.getByLabel('Revision').fill('9999');
+  await click('button', 'Show');
+  await sees('future revision');
+  await click('link', 'Back to the group');
+}
+
+async function acts() {
+  const download = page.waitForEvent('download');
+  await act(page, 'Back up', 'group export 1 shop.db', 'Back up group 1');
+  await (await download).saveAs('shop.db');
+  await find('search');
+  const third = row('Members', /^3/);
+  await act(third, 'Promote', 'group promote 2 --node 3', 'Promote node 3');
+  await act(third, 'Snapshot', `group snapshot 2 --endpoint ${nodes[2]}`, 'Make a snapshot');
+  const follower = row('Members', 'follower');
+  const heir = await follower.locator('td').first().textContent();
+  await act(follower, 'Make leader', `group transfer 2 --to ${heir}`, 'the leader');
+  await sees(/^leader$/, row('Members', new RegExp(`^${heir}`)));
+  await act(third, 'Remove', 'The loss of one more stops it', 'Remove node 3');
+  await third.waitFor({ state: 'detached' });
+  await find('nothing');
+  await sees('was not found');
+  await click('link', 'Cluster');
+  await act(row('Nodes', /^3/), 'Drain', `node drain --endpoint ${nodes[2]}`, 'Drain node 3');
+  await sees(/^0$/, row('Nodes', /^3/));
+}
+
+async function keepsToRoles() {
+  process.kill(pid, 'SIGKILL');
+  await sees('This node does not answer');
+  await click('link', 'Ask node 2');
+  await page.getByLabel('Token').fill('the-token-of-a-mere-reader');
+  await click('button', 'Sign in');
+  await sees('Node 1 is down');
+  await find('shop');
+  assert.equal(await page.getByRole('button', { name: '…' }).count(), 0);
+  const ask = (method, request) => page.evaluate(async ([method, request]) =>
+    (await import('/console/api.js')).call(method, request).catch(error => error.status), [method, request]);
+  for (const method of ['etcdserverpb.KV/Range', 'multiraft.admin.v1.Admin/Export', 'multiraft.console.v1.Console/Upkeep']) {
+    assert.equal(await ask(method, {}), 403, method);
+  }
+  const { replicas } = await ask('multiraft.console.v1.Console/Group', { group: 'shop' });
+  assert.deepEqual(replicas.flatMap(replica => [...replica.watches, ...replica.leases]), []);
+}
+
+/** Percent of a core that the node takes in twenty seconds. */
+async function nodeLoad() {
+  const threads = () => new Map(readdirSync(`/proc/${pid}/task`).map(id => [id, parseInt(readFileSync(`/proc/${pid}/task/${id}/schedstat`))]));
+  const before = threads();
+  await sleep(20_000);
+  return [...threads()].reduce((sum, [id, nanos]) => sum + nanos - (before.get(id) ?? 0), 0) / 20e7;
+}
+
+async function measure() {
+  await sees('10,000 well');
+  const frames = page.evaluate(async () => {
+    const times = [];
+    while (times.length < 600) times.push(await new Promise(requestAnimationFrame));
+    return Math.max(...times.slice(1).map((time, at) => time - times[at]));
+  });
+  const { x, y } = await page.locator('canvas').boundingBox();
+  await page.mouse.move(x + 20, y + 20);
+  await page.mouse.move(x + 1200, y + 150, { steps: 300 });
+  const [longest, watched] = [await frames, await nodeLoad()];
+  await page.goto('about:blank');
+  const alone = await nodeLoad();
+  console.log(`longest of 600 frames ${longest.toFixed(0)} ms; node ${watched.toFixed(2)} % of a core with a viewer, ${alone.toFixed(2)} % without`);
+  assert.ok(longest < 100 && watched - alone < 1);
+}
+
+try {
+  await page.goto(`http://${nodes[0]}/`);
+  for (const part of task === 'measure' ? [measure] : [findsFaults, browsesKeys, acts, keepsToRoles]) await part();
+  assert.deepEqual(mistakes, []);
+} catch (error) {
+  console.error(mistakes);
+  await page.screenshot({ path: 'failure.png', fullPage: true });
+  throw error;
+} finally {
+  await browser.close();
+}
