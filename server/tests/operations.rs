@@ -1,0 +1,64 @@
+//! Upgrades, packages, monitoring and OPERATIONS.md. Each test is a program in `tests/operations`.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod support;
+
+use std::process::Command;
+
+use support::judge::{output, source};
+use support::ports::free_base;
+use support::skip::skip;
+
+/// The exit code of a program that cannot run on this machine. The program prints the reason.
+const SKIPPED: i32 = 77;
+
+fn passes(name: &str) {
+    let test = format!("operations/{name}.py");
+    let ended = Command::new("python3")
+        .arg("-B")
+        .arg(source(&test))
+        .arg(env!("CARGO_BIN_EXE_multiraft"))
+        .arg(free_base().to_string())
+        .arg(output("operations"))
+        .output();
+    let ended = match ended {
+        Ok(ended) => ended,
+        Err(error) => return skip(&test, &format!("python3: {error}"), &["python3"]),
+    };
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    if ended.status.code() == Some(SKIPPED) {
+        return skip(&test, printed.trim(), &[]);
+    }
+    println!("{printed}");
+    let errors = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.success(), "{errors}");
+}
+
+#[test]
+fn the_files_of_every_version_give_their_recorded_answers() {
+    passes("golden");
+}
+
+#[test]
+fn a_rolling_upgrade_and_a_roll_back_lose_no_write() {
+    passes("upgrade");
+}
+
+#[test]
+fn the_manual_mends_each_fault_on_machines_with_the_package() {
+    passes("runbook");
+}
+
+#[test]
+fn the_manifests_run_three_nodes_from_the_image() {
+    passes("kubernetes");
+}
+
+#[test]
+fn alerts_and_dashboard_find_their_metrics() {
+    passes("monitoring");
+}

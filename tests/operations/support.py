@@ -1,0 +1,135 @@
+"""Shared by the tests here. Each takes the program's path and a base port, and may use the 199 ports above it."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+REPOSITORY = HERE.parent.parent
+DEPLOY = REPOSITORY / "server/deploy"
+if len(sys.argv) < 3:
+    sys.exit(f"usage: {sys.argv[0]} PROGRAM BASE-PORT")
+PROGRAM, BASE_PORT = Path(sys.argv[1]).resolve(), int(sys.argv[2])
+PATIENCE_SECONDS = 120
+SKIPPED = 77
+
+cleanup = contextlib.ExitStack()
+
+
+def skip(reason):
+    print(reason)
+    sys.exit(SKIPPED)
+
+
+def need(*programs):
+    """Skips the test if a program is missing. CI can install programs, so the test fails there."""
+    if missing := [program for program in programs if not shutil.which(program)]:
+        assert not os.environ.get("CI"), f"CI lacks {missing}"
+        skip(f"it needs {', '.join(missing)}")
+
+
+def attempt(*command, timeout=PATIENCE_SECONDS, input="", **options):
+    words = list(map(str, command))
+    return subprocess.run(words, capture_output=True, text=True, timeout=timeout, input=input, **options)
+
+
+def run(*command, **options):
+    done = attempt(*command, **options)
+    assert done.returncode == 0, f"{done.args} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def spawn(name, *command):
+    """Starts a process that ends with the test. Its output goes to NAME.log."""
+    with open(f"{name}.log", "a") as log:
+        process = subprocess.Popen(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    cleanup.callback(process.wait)
+    cleanup.callback(process.kill)
+    return process
+
+
+def until(what, condition):
+    """Returns the condition's first true result. A failed command or connection counts as false."""
+    deadline, last = time.monotonic() + PATIENCE_SECONDS, None
+    while time.monotonic() < deadline:
+        try:
+            if last := condition():
+                return last
+        except (AssertionError, OSError) as error:
+            last = error
+        time.sleep(0.1)
+    raise AssertionError(f"never true: {what}: {last}")
+
+
+def fetch(url):
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=PATIENCE_SECONDS) as answer:
+        return answer.read().decode()
+
+
+def metric(address, series):
+    found = re.search(rf"^multiraft_{re.escape(series)} (\S+)$", fetch(f"http://{address}/metrics"), re.M)
+    return float(found[1]) if found else 0
+
+
+def manual():
+    """The sections of OPERATIONS.md, by their anchors."""
+    parts = re.split(r"^## (.*)\n", (REPOSITORY / "OPERATIONS.md").read_text(), flags=re.M)
+    return {title.lower().replace(" ", "-"): text for title, text in zip(parts[1::2], parts[2::2])}
+
+
+def blocks(section):
+    return re.findall(r"^```sh\n(.*?)^```", manual()[section], re.M | re.S)
+
+
+class Node:
+    """A node on loopback ports."""
+
+    def __init__(self, number, *flags):
+        self.id, self.data = number, Path(f"node-{number}")
+        self.port = BASE_PORT + 3 * number
+        self.api, self.metrics = f"127.0.0.1:{self.port}", f"127.0.0.1:{self.port + 2}"
+        self.arguments = ["serve", "--node", number, "--data-dir", self.data, "--api-port", self.port]
+        self.arguments += ["--raft-port", self.port + 1, "--metrics-port", self.port + 2, *flags]
+
+    def try_start(self, program=PROGRAM):
+        self.process = spawn(self.data, program, *self.arguments)
+        until(f"node {self.id} starts", lambda: self.process.poll() is not None or self.ask("node", "status"))
+        return self.process.poll() is None
+
+    def start(self, program=PROGRAM):
+        assert self.try_start(program), f"node {self.id} has ended"
+        return self
+
+    def stop(self):
+        self.process.terminate()
+        assert self.process.wait(PATIENCE_SECONDS) == 0
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def ask(self, *verb):
+        return run(PROGRAM, *verb, "--endpoint", self.api, "--timeout", "60s")
+
+    def status(self, *groups):
+        return json.loads(self.ask("group", "status", *groups, "--json"))
+
+
+def main(test):
+    """Runs a test in a temporary directory. A failure shows the ends of all logs."""
+    with cleanup:
+        os.chdir(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        try:
+            test()
+        except Exception:
+            for log in sorted(Path().glob("*.log")):
+                print(f"--- {log}", *log.read_text(errors="replace").splitlines()[-15:], sep="\n", file=sys.stderr)
+            raise

@@ -1,0 +1,120 @@
+#!/usr/bin/env python3
+"""A rolling upgrade and roll-back under load.
+
+MULTIRAFT_PREVIOUS may name the older program. Otherwise it is built, and kept in the directory of the third argument.
+"""
+
+import itertools
+import os
+import sys
+import threading
+from pathlib import Path
+
+from etcd import call
+from support import HERE, PROGRAM, REPOSITORY, SKIPPED, Node, attempt, cleanup, main, metric, run, skip, until
+
+GROUPS = ["orders", "bills"]
+
+
+def previous():
+    if ready := os.environ.get("MULTIRAFT_PREVIOUS"):
+        return Path(ready).resolve()
+    cache = sys.argv[3] if len(sys.argv) > 3 else REPOSITORY / "target/tmp/operations"
+    built = attempt(HERE / "build-previous", cache, timeout=3600)
+    if built.returncode == SKIPPED:
+        skip("this checkout lacks the previous version: fetch the history, or set MULTIRAFT_PREVIOUS to its program")
+    assert built.returncode == 0, built.stderr
+    return built.stdout.strip()
+
+
+class Writer(threading.Thread):
+    """Puts new keys into one group through one node."""
+
+    def __init__(self, node, group):
+        super().__init__(daemon=True)
+        self.node, self.group, self.acknowledged, self.ended = node, group, [], threading.Event()
+        cleanup.callback(self.ended.set)
+        self.start()
+
+    def run(self):
+        for number in itertools.count():
+            if self.ended.wait(0.02):
+                return
+            key, value = f"{self.node.id}/{number}", f"{self.group} {number}"
+            try:
+                call(self.node, self.group, "KV/Put", (1, key), (2, value))
+            except OSError:
+                continue
+            self.acknowledged.append(f"{key}\t{value}")
+
+
+def progress(writers):
+    for writer, before in [(writer, len(writer.acknowledged)) for writer in writers]:
+        until(f"node {writer.node.id} takes writes", lambda: len(writer.acknowledged) >= before + 5)
+
+
+def check_data(nodes, writers):
+    for node, group in itertools.product(nodes, GROUPS):
+        promised = {line for writer in writers if writer.group == group for line in list(writer.acknowledged)}
+        found = until("the node answers", lambda: node.ask("kv", "get", "--group", group))
+        lost = promised - set(found.splitlines())
+        assert not lost, f"node {node.id} has lost {sorted(lost)}"
+
+
+def lead_and_send_snapshot(leader, follower, writers):
+    """Returns false if another node took the leadership meanwhile."""
+    group, sent = GROUPS[0], f'transport_snapshot_completed_sends_total{{peer="{follower.id}"}}'
+    follower.kill()
+    try:
+        before = metric(leader.metrics, sent)
+        progress([writer for writer in writers if writer.node != follower])
+        for node in {writer.node for writer in writers} - {follower}:
+            node.ask("group", "snapshot", group)
+            node.ask("group", "compact-log", group)
+        leader.ask("group", "transfer", group, "--to", leader.id)
+    finally:
+        follower.start(follower.process.args[0])
+    progress(writers)
+    return metric(leader.metrics, sent) > before and leader.status(group)["groups"][0].get("leaderId") == leader.id
+
+
+def version(node):
+    status = node.status()
+    return status["version"], status.get("peerProtocol"), status.get("commandFormat", 1)
+
+
+def test(older):
+    Path("secret").write_text("the secret of this cluster")
+    nodes = [Node(n, "--segment-size", "1MiB", "--cluster-secret-file", "secret").start(older) for n in (1, 2, 3)]
+    one, two, three = nodes
+    for group in GROUPS:
+        run(older, "group", "create", group, "--endpoint", ",".join(node.api for node in nodes))
+    writers = [Writer(node, group) for node in nodes for group in GROUPS]
+    progress(writers)
+
+    def roll(program, *chosen):
+        for node in chosen:
+            node.stop()
+            node.start(program)
+            progress(writers)
+            check_data(nodes, writers)
+            # Right after a release both programs have one version.
+            verdict = "are mixed" if len(set(map(version, nodes))) > 1 else "one version, and their groups use all"
+            until(verdict, lambda: verdict in node.ask("cluster", "version"))
+            print(f"node {node.id} runs {version(node)}: {verdict}")
+
+    roll(PROGRAM, one)
+    for leader, follower in [(one, two), (two, one)]:
+        until(f"node {leader.id} sends a snapshot", lambda: lead_and_send_snapshot(leader, follower, writers))
+        check_data(nodes, writers)
+    # A group takes up a new command format with its last member, and then has no way back.
+    rest = [two, three] if version(one)[2] == version(two)[2] else [two]
+    roll(PROGRAM, *rest)
+    roll(older, one, *rest)
+    roll(PROGRAM, *nodes)
+    print(sum(len(writer.acknowledged) for writer in writers), "writes were acknowledged")
+
+
+if __name__ == "__main__":
+    older_program = previous()
+    main(lambda: test(older_program))

@@ -1,0 +1,95 @@
+#!/usr/bin/env python3
+"""Writes golden/VERSION for a release. The set of a released version never changes."""
+
+import json
+import lzma
+import re
+import shutil
+from pathlib import Path
+
+from etcd import call
+from golden import GROUP, LEASE, READER, ROOT, answers, current_set, new_node
+from support import PROGRAM, main, run, until
+
+# A value for each setting that has no default.
+FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics-port 8081 --otlp-endpoint http://localhost:4317
+    --group-quota-of orders=8GiB,7=0 --group-rate-of orders=500 --cert-file node.pem --key-file node.key
+    --trusted-ca-file ca.pem --client-crl-file ca.crl --token-file tokens --client-cert-auth --writer deploy --reader monitor
+    --client shop --peer-cert-file peer.pem --peer-key-file peer.key --peer-trusted-ca-file peer-ca.pem
+    --peer-crl-file peer-ca.crl --refuse-node 8,9""".split()
+# These exclude certificates, so they have a file of their own.
+INSECURE_FLAGS = "--node 1 --cluster-secret-file secret --insecure-peers --insecure-clients".split()
+
+
+def write_settings(out):
+    unset = []
+    for name, flags in [("settings.toml", FLAGS), ("insecure.toml", INSECURE_FLAGS)]:
+        printed = run(PROGRAM, "config", "print", *flags)
+        unset.append(set(re.findall(r"^(?:# )?(\S+).*# not set", printed, re.M)))
+        (out / name).write_text(re.sub(r"^#.*\n| +#.*", "", printed, flags=re.M))
+    assert not set.intersection(*unset), f"add {set.intersection(*unset)} to FLAGS"
+
+
+def write_stage(node, stage):
+    """Changes keys, and leaves one that is named after the stage."""
+    until("the group serves", lambda: call(node, GROUP, "KV/Range", (1, "any")))
+    call(node, GROUP, "KV/Put", (1, "key/changed"), (2, stage))
+    call(node, GROUP, "KV/Put", (1, "key/deleted"), (2, b"\0\xff" + stage.encode() * 20))
+    call(node, GROUP, "KV/Put", (1, f"key/{stage}"), (2, stage), (3, LEASE))
+    call(node, GROUP, "KV/DeleteRange", (1, "key/deleted"))
+
+
+def write_bulk(node):
+    """Writes enough short and long values for the store to make tables of both. They compress to almost nothing."""
+    for batch in range(400):
+        puts = [(2, [(2, [(1, f"bulk/short/{batch % 2}/{n}"), (2, "s" * 900)])]) for n in range(16)]
+        call(node, GROUP, "KV/Txn", *puts)
+    for number in range(600):
+        call(node, GROUP, "KV/Put", (1, f"bulk/long/{number % 2}"), (2, "l" * 15000))
+
+
+def add_user(node, user):
+    name, password = user.split(":")
+    call(node, GROUP, "Auth/RoleAdd", (1, name))
+    call(node, GROUP, "Auth/RoleGrantPermission", (1, name), (2, [(2, "key/changed")]))
+    call(node, GROUP, "Auth/UserAdd", (1, name), (2, password))
+    call(node, GROUP, "Auth/UserGrantRole", (1, name), (2, name))
+
+
+def write():
+    assert not current_set().exists(), f"{current_set()} exists: raise the version first"
+    out = Path("set")
+    out.mkdir()
+    write_settings(out)
+
+    node = new_node("--spare-segments", 1).start()
+    node.ask("group", "create", GROUP)
+    call(node, GROUP, "Lease/LeaseGrant", (1, 3_000_000_000), (2, LEASE))
+    write_stage(node, "snapshot")
+    add_user(node, ROOT)
+    call(node, GROUP, "KV/Compact", (1, 3))
+    write_bulk(node)
+    node.ask("group", "snapshot", GROUP)
+    node.ask("group", "compact-log", GROUP)
+    write_stage(node, "store")
+    node.stop()
+    shutil.copytree(node.data / "kv", "flushed")
+
+    node = new_node("--spare-segments", 1, "--entry-compression", "lz4").start()
+    write_stage(node, "log")
+    call(node, GROUP, "KV/Txn", (2, [(2, [(1, "bulk/compressed"), (2, "c" * 4000)])]))
+    add_user(node, READER)
+    call(node, GROUP, "Auth/AuthEnable")
+    (out / "answers.json").write_text(json.dumps(answers(node), indent=1) + "\n")
+    node.ask("group", "export", GROUP, "backup.db")
+    (out / "backup.db.xz").write_bytes(lzma.compress(Path("backup.db").read_bytes()))
+    # As in a power cut, the log is not closed and the store loses what it has not flushed.
+    node.kill()
+    shutil.rmtree(node.data / "kv")
+    shutil.move("flushed", node.data / "kv")
+    run("tar", "-cJf", out / "data.tar.xz", "--owner=0", "--group=0", "-C", node.data, ".")
+    shutil.copytree(out, current_set())
+
+
+if __name__ == "__main__":
+    main(write)
