@@ -1,22 +1,22 @@
 //! Who may do what with the node itself, and the audit of what was done. Keys are a matter of each group's `Auth`.
 
 mod guard;
+mod visitor;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use axum::http::{Request, header};
 use multiraft_transport::PemFile;
 use multiraft_transport::certificates::CertificateError;
-use parking_lot::RwLock;
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
 use tonic::Status;
 
 pub(crate) use self::guard::guard;
+pub(crate) use self::visitor::Visitor;
 use crate::config::Config;
-use crate::etcd::certificate::ClientCertificate;
-use crate::front::is_grpc;
+use crate::etcd::certificate::{ClientCertificate, ClientNames};
 
 const NODE: &str = "atomix.multiraft.v1.Node";
 const ADMIN: &str = "multiraft.admin.v1.Admin";
@@ -65,7 +65,7 @@ impl Role {
 }
 
 /// The rules in force; a reload replaces them.
-pub type Guarded = Arc<RwLock<Access>>;
+pub type Guarded = watch::Sender<Arc<Access>>;
 
 /// Which names there are, and what they open.
 pub struct Access {
@@ -93,35 +93,18 @@ impl Access {
         }))
     }
 
-    /// Puts the name of a request's token in the place of its certificate. Any other token may be one of a group's `Auth`.
-    /// A stranger's call is refused before its message is read.
-    pub(crate) fn identify<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
-        let token = request.headers().get(header::AUTHORIZATION);
-        let token = token.and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
-        if let Some(named) = token.and_then(|token| self.tokens.get(&hash(token))) {
-            request.headers_mut().remove(header::AUTHORIZATION);
-            request.extensions_mut().insert(named.clone());
-        }
-        let is_stranger =
-            self.needs_identity && request.extensions().get::<ClientCertificate>().is_none();
-        if is_stranger && is_grpc(request) {
-            Err(unknown())
-        } else {
-            Ok(())
-        }
-    }
-
     pub(crate) fn role(&self, name: Option<&str>) -> Option<Role> {
         self.roles.get(name?).copied()
     }
 
     /// Whether a name that is bound to no group reaches the keys of all.
-    pub(crate) fn check_keys(&self, name: Option<&str>) -> Result<(), Status> {
+    pub(crate) fn check_keys(&self, names: &ClientNames) -> Result<(), Status> {
+        let name = names.common.as_deref();
         let is_listed = |name: &str| self.clients.iter().any(|client| client == name);
         match self.role(name) {
             Some(Role::Operate) => Ok(()),
             _ if name.is_some_and(is_listed) => Ok(()),
-            None if is_listed("*") => Ok(()),
+            None if is_listed("*") && !names.is_token => Ok(()),
             Some(Role::Read | Role::Write) | None => Err(Status::permission_denied(
                 "the client's name opens no group: a certificate for a group's host name opens that one, and `serve --client NAME` all",
             )),

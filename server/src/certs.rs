@@ -66,7 +66,11 @@ pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     made.map_err(|source| file_failure(dir, source))?;
     let mut files = Vec::new();
     for (name, whose) in [(CLIENTS, "clients"), (PEERS, "nodes")] {
-        let mut params = params(&format!("multiraft {whose}"), AUTHORITY_DAYS)?;
+        // While an authority is replaced, revocation lists tell the two apart by their names.
+        let mut params = params(
+            &format!("multiraft {whose} {:08x}", rand::random::<u32>()),
+            AUTHORITY_DAYS,
+        )?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let cluster = cluster_uri(cluster).try_into().map_err(failure)?;

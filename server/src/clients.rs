@@ -61,6 +61,8 @@ pub(crate) struct Port {
     greetings: JoinSet<io::Result<Connection>>,
     greeting_time: Duration,
     places: Arc<Shares<IpAddr>>,
+    /// The part of the places for connections that were asked for a certificate and have none.
+    guests: Arc<Shares<IpAddr>>,
     warnings: Throttle,
 }
 
@@ -93,12 +95,13 @@ impl Port {
             greetings: JoinSet::new(),
             greeting_time: GREETING_TIME,
             places: Shares::new(files - greetings),
+            guests: Shares::new(files / 8),
             warnings: Throttle::default(),
         }
     }
 
     /// The next connection that is let in, and its place. Dropping the future loses none.
-    pub async fn next(&mut self) -> (Connection, Share<IpAddr>) {
+    pub async fn next(&mut self) -> (Connection, [Share<IpAddr>; 2]) {
         loop {
             let greeted = tokio::select! {
                 biased;
@@ -116,7 +119,7 @@ impl Port {
             };
             match greeted.unwrap_or_else(|error| Err(error.into())) {
                 Ok(connection) => {
-                    if let Some(place) = self.take_place(connection.from) {
+                    if let Some(place) = self.take_place(&connection) {
                         return (connection, place);
                     }
                 }
@@ -161,8 +164,20 @@ impl Port {
         });
     }
 
-    fn take_place(&self, from: SocketAddr) -> Option<Share<IpAddr>> {
-        let place = self.places.take(holder(from.ip()), 1);
+    fn take_place(
+        &self,
+        Connection {
+            from, certificate, ..
+        }: &Connection,
+    ) -> Option<[Share<IpAddr>; 2]> {
+        let is_guest =
+            certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
+        let holder = holder(from.ip());
+        let place = self
+            .guests
+            .take(holder, is_guest.into())
+            .zip(self.places.take(holder, 1))
+            .map(Into::into);
         if place.is_none()
             && let Some(refused) = self.warnings.pass()
         {

@@ -23,12 +23,12 @@ use multiraft_proto::admin::group_status::Role as ReplicaRole;
 use multiraft_proto::console::console_server::Console;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::{
-    GroupRequest, GroupResponse, Inquiry, Node, OverviewRequest, OverviewResponse, Report,
+    GroupRequest, GroupResponse, Inquiry, Node, OverviewRequest, OverviewResponse, Replica, Report,
     UpkeepRequest, UpkeepResponse,
 };
 use multiraft_transport::inquiry::INQUIRY_TIME;
 use prost::Message;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 
@@ -50,6 +50,8 @@ const MOST_NODES: usize = 256;
 pub(crate) struct ConsoleService {
     reporter: Arc<Reporter>,
     seen: Mutex<Seen>,
+    /// A peer serves only a few inquiries at a time.
+    group_turns: Semaphore,
 }
 
 #[derive(Default)]
@@ -65,6 +67,7 @@ impl ConsoleService {
         Arc::new(Self {
             reporter: Arc::new(Reporter::new(admin)),
             seen: Mutex::default(),
+            group_turns: Semaphore::new(2),
         })
     }
 
@@ -182,10 +185,9 @@ impl ConsoleService {
         let mut seen = self.seen.lock().await;
         if seen.at.is_none_or(|at| at.elapsed() >= FRESH) {
             let reports = self.gather(&seen.reports).await;
-            let overview = Arc::new(merge::overview(
-                self.reporter.node().about.node.get(),
-                &reports,
-            ));
+            let mut overview = merge::overview(self.reporter.node().about.node.get(), &reports);
+            self.explain_worst(&mut overview).await;
+            let overview = Arc::new(overview);
             *seen = Seen {
                 at: Some(Instant::now()),
                 reports,
@@ -193,6 +195,25 @@ impl ConsoleService {
             };
         }
         Arc::clone(&seen.overview)
+    }
+
+    /// The worst group is shown with its cause at once.
+    async fn explain_worst(&self, overview: &mut OverviewResponse) {
+        let Some(worst) = overview
+            .problems
+            .iter_mut()
+            .find(|problem| problem.group_id != 0)
+        else {
+            return;
+        };
+        let nodes = &mut overview.nodes.clone();
+        let replicas = self.replicas(nodes, worst.group_id.to_string()).await;
+        let mut found = diagnosis::of_group(&replicas, nodes).into_iter();
+        if let Some(same) = found
+            .find(|problem| (problem.group_id, problem.health) == (worst.group_id, worst.health))
+        {
+            *worst = same;
+        }
     }
 
     fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
@@ -204,14 +225,36 @@ impl ConsoleService {
             .unwrap_or(Role::Read))
     }
 
-    /// The reports of all nodes that answer.
-    async fn ask_all(&self, nodes: &[Node], group: String) -> Vec<Report> {
+    /// The replicas of a group. A node that fails to answer is marked as silent: it may well have one.
+    async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
+        let _turn = self.group_turns.acquire().await;
         let about = About::Group(GroupRequest { group });
-        let live = nodes.iter().filter(|node| node.silence.is_empty());
-        let asking: JoinSet<_> = live
-            .map(|node| self.ask(node.node_id, &node.raft_address, about.clone()))
-            .collect();
-        asking.join_all().await.into_iter().flatten().collect()
+        let live = nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, node)| node.silence.is_empty());
+        let asking = live.map(|(at, node)| {
+            let asked = self.ask(node.node_id, &node.raft_address, about.clone());
+            async move { (at, asked.await) }
+        });
+        let mut replicas = Vec::new();
+        for (at, answer) in asking.collect::<JoinSet<_>>().join_all().await {
+            match answer {
+                Ok(report) => replicas.extend(report.replica.map(|replica| Replica {
+                    node_id: nodes[at].node_id,
+                    ..replica
+                })),
+                Err(silence) => (nodes[at].silence, nodes[at].is_connected) = (silence, true),
+            }
+        }
+        replicas.sort_by_key(|replica| {
+            let informed = replica
+                .status
+                .as_ref()
+                .map(|s| (s.term, s.role() == ReplicaRole::Leader, s.commit_index));
+            (Reverse(informed), replica.node_id)
+        });
+        replicas
     }
 }
 
@@ -240,28 +283,17 @@ impl Console for ConsoleService {
             self.role(&request)?,
             request.into_inner().group.parse::<Named>()?,
         );
-        let nodes = &self.look().await.nodes;
-        let mut reports = self.ask_all(nodes, named.to_string()).await;
-        let found = reports
+        let nodes = &mut self.look().await.nodes.clone();
+        let mut replicas = self.replicas(nodes, named.to_string()).await;
+        let found = replicas
             .iter()
-            .find_map(|report| Some(report.replica.as_ref()?.status.as_ref()?.group_id));
+            .find_map(|replica| Some(replica.status.as_ref()?.group_id));
         let id = found.ok_or_else(|| {
             Status::not_found(format!("no node that answers has the group {named}"))
         })?;
         if matches!(named, Named::Name(_)) {
-            reports = self.ask_all(nodes, id.to_string()).await; // a replica without data knows no name
+            replicas = self.replicas(nodes, id.to_string()).await; // a replica without data knows no name
         }
-        let mut replicas: Vec<_> = reports
-            .into_iter()
-            .filter_map(|report| report.replica)
-            .collect();
-        replicas.sort_by_key(|replica| {
-            let informed = replica
-                .status
-                .as_ref()
-                .map(|s| (s.term, s.role() == ReplicaRole::Leader, s.commit_index));
-            (Reverse(informed), replica.node_id)
-        });
         for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
             replica.watches.clear();
             replica.leases.clear();

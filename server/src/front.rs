@@ -34,14 +34,13 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
-use crate::access::Guarded;
+use crate::access::{Guarded, Visitor};
 use crate::account::{Account, Budgets, OpenCall, Verdict};
 use crate::clients::Port;
 use crate::config::ClientLimits;
 use crate::convert;
 use crate::etcd::BackendError;
 use crate::etcd::backend::ELSEWHERE;
-use crate::etcd::certificate::ClientCertificate;
 use crate::etcd::route::keep_authority;
 use crate::requests::{Call, Requests};
 use crate::uploads::Upload;
@@ -90,11 +89,13 @@ where
             Future = BoxFuture<Response<Body>, Infallible>,
         > + Clone,
 {
-    fn answer(&self, mut request: Request<Incoming>, open: Option<Arc<OpenCall>>) -> Answering {
-        let known = self
-            .access
-            .as_ref()
-            .map_or(Ok(()), |access| access.read().identify(&mut request));
+    fn answer(
+        &self,
+        mut request: Request<Incoming>,
+        visitor: &Visitor,
+        open: Option<Arc<OpenCall>>,
+    ) -> Answering {
+        let known = visitor.identify(&mut request);
         keep_authority(&mut request);
         let path = request.uri().path();
         let is_call = is_grpc(&request);
@@ -200,7 +201,7 @@ pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
 /// One client's connection.
 struct Client<K> {
     front: Arc<Front<K>>,
-    certificate: Option<ClientCertificate>,
+    visitor: Arc<Visitor>,
     from: SocketAddr,
     account: Arc<Account>,
 }
@@ -219,13 +220,11 @@ where
     type Future = Answering;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        if let Some(certificate) = &self.certificate {
-            request.extensions_mut().insert(certificate.clone());
-        }
         if !request.uri().path().starts_with(KEYS_PATH) {
             request.extensions_mut().insert(self.from); // for the audit
         }
-        self.front.answer(request, self.account.open())
+        self.front
+            .answer(request, &self.visitor, self.account.open())
     }
 }
 
@@ -271,10 +270,11 @@ pub(crate) async fn serve<K>(
         let lapse = port.lapse(&mut connection);
         let client = Client {
             front: Arc::clone(&front),
-            certificate: connection.certificate.clone(),
+            visitor: Visitor::new(front.access.clone(), connection.certificate.clone()),
             from: connection.from,
             account: budgets.account(holder(connection.from.ip())),
         };
+        let unwelcome = Arc::clone(&client.visitor).lapse();
         let judged =
             Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
         let (builder, mut stopping) = (builder.clone(), stopping.clone());
@@ -285,6 +285,7 @@ pub(crate) async fn serve<K>(
             let ended = tokio::select! {
                 ended = served.as_mut() => ended,
                 () = lapse => Err("its certificate has expired, or is revoked".into()),
+                () = unwelcome => Err("it has no name, or has lost a right".into()),
                 verdict = judged => {
                     if verdict == Verdict::Idle {
                         served.as_mut().graceful_shutdown();

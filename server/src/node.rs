@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::access::Access;
+use crate::access::{Access, Guarded};
 use crate::api::admin::{About, AdminService, NodeParts};
 use crate::backend::HostBackend;
 use crate::clients::{Port, files_for_clients};
@@ -128,7 +128,7 @@ impl Node {
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
         check_exposure(config, &api)?;
         let tls = certificates(config)?;
-        let access = Access::load(config)?.map(|access| Arc::new(access.into()));
+        let access = Access::load(config)?.map(|access| Guarded::new(access.into()));
         let collector = config
             .otlp_endpoint
             .as_deref()
@@ -211,8 +211,8 @@ impl Node {
     /// Takes the settings that can change while the node runs: all of them, or none.
     pub fn reload(&self, config: &Config) -> Result<(), NodeError> {
         match (self.parts.gate.backend().access(), Access::load(config)?) {
-            (Some(access), Some(new)) if access.read().needs_identity == new.needs_identity => {
-                *access.write() = new;
+            (Some(access), Some(new)) if access.borrow().needs_identity == new.needs_identity => {
+                access.send_replace(Arc::new(new));
             }
             (None, None) => {}
             _ => return Err(NodeError::NeedsRestart),
@@ -351,9 +351,9 @@ async fn open(
     };
     tokio::task::spawn_blocking(move || {
         let log = LogDb::open_with(disk, options)?;
-        multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
         let machine = KvMachine::open(&data_dir.join("kv"), kv);
         let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
+        multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
         check_together(&machine, &log)?;
         Ok((log, machine))
     })

@@ -47,6 +47,12 @@ fn reload(given: &Given, first: &Settings, node: &Node, logging: &Logging) -> Re
     node.reload(&new.config)
         .map_err(|error| Failure::node("reload", error))?;
     logging.set_level(&new.logging)?;
+    for setting in &new.overridden {
+        tracing::warn!(
+            setting,
+            "the file has no effect on the setting: a flag or the environment gives it"
+        );
+    }
     for setting in first.needing_restart(&new) {
         tracing::warn!(
             setting,

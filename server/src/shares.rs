@@ -63,10 +63,28 @@ impl<K: Copy + Eq + Hash> Shares<K> {
         share.grow_to(amount).then_some(share)
     }
 
+    /// Whether [`Self::take`] would succeed now.
+    pub fn has_room(&self, holder: K, amount: usize) -> bool {
+        let taken = self.taken.lock();
+        self.fits(
+            taken.by_holder.get(&holder).unwrap_or(&0) + amount,
+            taken.total + amount,
+        )
+    }
+
+    fn fits(&self, own: usize, total: usize) -> bool {
+        let limit = if own <= self.limit / 16 {
+            self.limit
+        } else {
+            self.most()
+        };
+        own <= self.floor || total <= limit
+    }
+
     /// Counts what is there already, with or without room.
     pub fn overdraw(self: &Arc<Self>, holder: K, amount: usize) -> Share<K> {
         let mut share = self.nothing(holder);
-        share.add_if(amount, |_, _| true);
+        share.add_if(amount, |_, _, _| true);
         share
     }
 
@@ -83,19 +101,16 @@ impl<K: Copy + Eq + Hash> Shares<K> {
 impl<K: Copy + Eq + Hash> Share<K> {
     /// Whether the share has this amount now.
     pub fn grow_to(&mut self, amount: usize) -> bool {
-        let (limit, floor, most) = (self.shares.limit, self.shares.floor, self.shares.most());
-        self.add_if(amount.saturating_sub(self.amount), |own, total| {
-            own <= floor || total <= if own <= limit / 16 { limit } else { most }
-        })
+        self.add_if(amount.saturating_sub(self.amount), Shares::fits)
     }
 
-    fn add_if(&mut self, more: usize, fits: impl Fn(usize, usize) -> bool) -> bool {
+    fn add_if(&mut self, more: usize, fits: impl Fn(&Shares<K>, usize, usize) -> bool) -> bool {
         if more == 0 {
             return true;
         }
         let mut taken = self.shares.taken.lock();
         let own = taken.by_holder.get(&self.holder).unwrap_or(&0) + more;
-        if !fits(own, taken.total + more) {
+        if !fits(&self.shares, own, taken.total + more) {
             return false;
         }
         taken.total += more;

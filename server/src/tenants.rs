@@ -30,8 +30,8 @@ const MOST_WAIT: Duration = Duration::from_secs(30);
 const TEND_PERIOD: Duration = Duration::from_secs(2);
 /// Smaller requests are not counted against their group's memory.
 const SMALL_BYTES: usize = 4 << 10;
-/// What a watch takes beside its keys.
-const WATCH_BYTES: usize = 512;
+/// What a watch or a renewal takes at least.
+const ITEM_BYTES: usize = 512;
 
 /// All groups with recent requests.
 #[derive(Debug)]
@@ -48,6 +48,7 @@ pub struct Tenants {
 pub struct Ticket<'a> {
     tenants: &'a Tenants,
     tenant: Arc<Tenant>,
+    lane: Lane,
     kind: Kind,
     /// Where its time goes.
     pub timeline: Arc<Timeline>,
@@ -102,6 +103,7 @@ impl Tenants {
     pub async fn admit(
         &self,
         tenant: Arc<Tenant>,
+        lane: Lane,
         kind: Kind,
         bytes: usize,
     ) -> Result<Ticket<'_>, BackendError> {
@@ -113,14 +115,16 @@ impl Tenants {
                 .ok_or(BackendError::Busy)?,
             tenants: self,
             tenant,
+            lane,
             kind,
             timeline: Timeline::new(Instant::now()),
             has_failed: true,
             turn: None,
         };
-        let (lane, cost) = match kind {
-            Kind::Renewal => (Lane::Renewals, Cost::MESSAGE),
-            Kind::Write(_) | Kind::Get | Kind::Scan => (Lane::Calls, Cost::of_request(bytes)),
+        let cost = if kind == Kind::Renewal {
+            Cost::MESSAGE
+        } else {
+            Cost::of_request(bytes)
         };
         let mut turn = None;
         if ticket.tenant.is_limited() {
@@ -128,14 +132,14 @@ impl Tenants {
             turn = waited.await.map_err(|_| BackendError::Busy)?;
         }
         ticket.tenant.charge(lane, cost);
-        // What a scan costs is known only at its end, so the next request of a throttled group waits for that.
+        // What a scan costs is known only at its end, so the next scan of a throttled group waits for that.
         ticket.turn = turn.filter(|_| kind == Kind::Scan);
         Ok(ticket)
     }
 
-    /// Room for a watch whose keys have so many bytes.
-    pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
-        self.memory.take(group, WATCH_BYTES + bytes)
+    /// Room for something that a stream keeps, a watch or a renewal, with so many bytes of its own.
+    pub fn room_in_stream(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+        self.memory.take(group, ITEM_BYTES + bytes)
     }
 
     /// So many of the groups, the busiest first: their units a second, and whether they are throttled.
@@ -177,7 +181,7 @@ impl Ticket<'_> {
     pub fn succeed(mut self, bytes: usize) {
         self.has_failed = false;
         if bytes >= SMALL_BYTES {
-            self.tenant.charge(Lane::Calls, Cost::of_answer(bytes));
+            self.tenant.charge(self.lane, Cost::of_answer(bytes));
         }
     }
 }

@@ -39,6 +39,11 @@ impl Certificates {
         .map(Self)
     }
 
+    /// Whether clients are asked for certificates.
+    pub fn asks(&self) -> bool {
+        self.0.current().1.is_some()
+    }
+
     /// For one handshake.
     pub fn acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(self.0.current().0)

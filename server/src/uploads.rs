@@ -102,7 +102,7 @@ impl Upload {
 
     /// Ready when the call may wait no longer for its client.
     fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        if self.framing.received == 0 && self.held.is_none() {
+        if self.is_stream && self.framing.received == 0 {
             return Poll::Pending;
         }
         let deadline = self

@@ -12,6 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
+use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
+use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use support::cli::done;
 use support::{Cluster, PATIENCE, Process, all, put};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
@@ -193,16 +197,17 @@ async fn start(arguments: &[&str]) -> Cluster {
 async fn unread_answers_are_refused_beyond_their_budget() {
     const READ_K: &[u8] = b"\x12\x05\x0a\x03\x0a\x01k";
     let write_and_read = [READ_K, b"\x12\x05\x12\x03\x0a\x01w"].concat();
-    for (method, message, told) in [
-        ("KV/Range", RANGE_K, "too many"),
-        ("KV/Txn", READ_K, "too many"),
-        ("KV/Txn", &write_and_read, "has taken effect"),
+    for (method, message) in [
+        ("KV/Range", RANGE_K),
+        ("KV/Txn", READ_K),
+        ("KV/Txn", &write_and_read),
     ] {
         let cluster = start(&[]).await;
         let node = &cluster.nodes[0];
-        let (_unread, refusal) = Deaf::connect(node).await.fill(method, message, 200).await;
+        let (_unread, refusal) = Deaf::connect(node).await.fill(method, message, 240).await;
         assert!(
-            refusal.code() == Code::ResourceExhausted && refusal.message().contains(told),
+            refusal.code() == Code::ResourceExhausted
+                && refusal.message().contains("too many requests"),
             "{refusal}"
         );
         serves(node).await;
@@ -271,6 +276,10 @@ async fn bombs_are_refused_before_they_take_memory() {
     ] {
         assert_eq!(client.fill("KV/Txn", &message, 0).await.1.code(), code);
     }
+    let unknown_fields = [[0x0b; 50], [0x0c; 50]].concat().repeat(41_000);
+    client
+        .fill("Maintenance/Snapshot", &unknown_fields, 0)
+        .await;
     let mut compressed = request("KV/Put");
     compressed
         .headers_mut()
@@ -308,5 +317,79 @@ async fn bombs_are_refused_before_they_take_memory() {
             .unwrap_err()
             .message()
             .contains("in pages")
+    );
+}
+
+/// The first events of an honest watcher of a prefix of one letter.
+async fn first_events(
+    node: &Process,
+    prefix: u8,
+    start_revision: i64,
+) -> Result<WatchResponse, Status> {
+    let create = WatchCreateRequest {
+        key: vec![prefix].into(),
+        range_end: vec![prefix + 1].into(),
+        start_revision,
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+    let mut client = WatchClient::new(node.channel().await).max_decoding_message_size(usize::MAX);
+    let mut told = client
+        .watch(tokio_stream::once(request))
+        .await?
+        .into_inner();
+    assert!(told.message().await?.unwrap().created);
+    Ok(timeout(PATIENCE, told.message()).await.unwrap()?.unwrap())
+}
+
+#[tokio::test]
+async fn unread_previous_values_are_bounded_and_silence_no_other_watcher() {
+    const WATCH_P_WITH_PREVIOUS_FROM_33: &[u8] = b"\x0a\x0a\x0a\x01p\x12\x01q\x18\x21\x30\x01";
+    let mut cluster = start(&["--client-timeout=1h"]).await;
+    let node = &mut cluster.nodes[0];
+    for key in 0..30 {
+        put(
+            node.channel().await,
+            1,
+            &format!("p{key}"),
+            &"v".repeat(1 << 20),
+        )
+        .await
+        .unwrap();
+    }
+    done(&[node], &["kv", "del", "--prefix", "p"]);
+    let whole = first_events(node, b'p', 33).await.unwrap();
+    assert_eq!(
+        whole
+            .events
+            .iter()
+            .filter(|event| event.prev_kv.is_some())
+            .count(),
+        30
+    );
+    let (mut client, mut unread) = (Deaf::connect(node).await, Vec::new());
+    for _ in 0..40 {
+        unread.push(
+            client
+                .send(request("Watch/Watch"), 0, WATCH_P_WITH_PREVIOUS_FROM_33)
+                .await
+                .await
+                .unwrap(),
+        );
+    }
+    put(node.channel().await, 1, "small", "v").await.unwrap();
+    assert_eq!(first_events(node, b's', 1).await.unwrap().events.len(), 1);
+    serves(node).await;
+    node.restart_with(&["--answer-memory=16MiB"]);
+    serves(node).await;
+    assert!(
+        first_events(node, b'p', 33)
+            .await
+            .unwrap_err()
+            .message()
+            .contains("--answer-memory")
     );
 }

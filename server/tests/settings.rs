@@ -12,6 +12,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use multiraft_proto::node::{WatchRequest, node_client::NodeClient};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -101,10 +102,24 @@ async fn a_reload_changes_tokens_roles_and_quotas_or_nothing() {
     .await;
     refused(&[node], &["node", "drain", BEN]);
 
+    let mut watch = Request::new(WatchRequest::default());
+    watch.metadata_mut().insert(
+        "authorization",
+        format!("Bearer {}", &ANN[8..]).parse().unwrap(),
+    );
+    let mut events = NodeClient::new(node.channel().await)
+        .watch(watch)
+        .await
+        .unwrap()
+        .into_inner();
     std::fs::write(&tokens, format!("ben {}", &BEN[8..])).unwrap();
-    let settings = "operator = ['ann', 'ben']\ngroup-quota-of = ['orders=1KiB']\ngroup-rate-of = ['1=20']\nlog-level = 'trace'\nmax-calls = 9";
+    let settings = "operator = ['ann', 'ben']\ngroup-quota-of = ['orders=1KiB']\ngroup-rate-of = ['1=20']\nlog-level = 'trace'\nmax-calls = 9\nnode = 5";
     reload(node, settings, "are reloaded").await;
     refused(&[node], &["node", "status", ANN]);
+    while let Ok(Some(_)) = tokio::time::timeout(PATIENCE, events.message())
+        .await
+        .expect("the stream ends with its token")
+    {}
     done(&[node], &["group", "snapshot", "1", BEN]);
     assert!(refused(&[node], &write).contains("database space exceeded"));
     let begin = Instant::now();
@@ -118,6 +133,7 @@ async fn a_reload_changes_tokens_roles_and_quotas_or_nothing() {
         "client=\"ben\"",
         "next start on setting=\"max-calls\"",
         "TRACE",
+        "gives it setting=\"node\"",
     ] {
         assert!(log.contains(told), "{told}");
     }

@@ -491,4 +491,12 @@ async fn a_revoked_client_is_cut_off_and_a_token_stands_in_for_a_certificate() {
     assert!(!watch.ended().expect("its connection ends").success());
     assert!(!run(&format!("kv get k {shop}")).0);
     assert!(run(&format!("kv get k --token {token}")).0);
+    let swapped = "serve --node 2 --api-port 0 --raft-port 0 --cert-file certs/node-1.pem --key-file certs/node-1.key \
+        --trusted-ca-file certs/ca.pem --client-crl-file certs/peer-ca.crl";
+    assert!(
+        !Running::spawn(&mut verb(swapped))
+            .ended()
+            .expect("the list of another authority is refused")
+            .success()
+    );
 }

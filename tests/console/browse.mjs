@@ -10,7 +10,7 @@ import axe from 'axe-core';
 import { chromium } from 'playwright-core';
 
 const [task, pid, ...nodes] = process.argv.slice(2);
-const DESKTOP = { width: 1360, height: 860 };
+const DESKTOP = { width: 1360, height: 940 };
 const browser = await chromium.launch({ executablePath: execSync('command -v chromium').toString().trim() });
 const page = await browser.newPage({ viewport: DESKTOP });
 page.setDefaultTimeout(60_000);
@@ -73,8 +73,10 @@ async function findsFaults() {
   await sees('down', row('Nodes', /^4/));
   await page.locator('figure', { hasText: /Puts a second[1-9]/ }).waitFor();
   await page.locator('figure', { hasText: /fsync(0\.)?[1-9]/ }).waitFor();
+  await sees('Group orders');
   await picture('cluster');
   await card('Node 4 is down').getByText('How to fix it').click();
+  await card('Node 4 is down').getByText('Last resort').click();
   await sees('multiraft node decommission 4');
   const filter = row('Events', /node \d/).getByRole('button').first();
   await filter.click();
@@ -82,7 +84,9 @@ async function findsFaults() {
   assert.ok(new Set(await page.locator('#events td:nth-child(2)').allTextContents()).size <= 1);
 
   await clickCell('NO_LEADER');
-  await sees('It needs 2 of its 2 voters and has 1, because node 4 is down');
+  await sees('Cause: It needs 2 of its 2 voters and has 1, because node 4 is down');
+  await sees('Start node 4 again: run this on 127.0.0.1');
+  await page.getByText('Last resort').click();
   await sees(new RegExp(`recover-quorum \\d+ --survivors 3 --endpoint ${nodes[2]}$`));
   await sees('none', card('Leaders'));
   await picture('no-leader');
@@ -100,6 +104,7 @@ async function findsFaults() {
   await click('link', 'Why is it slow?');
   await page.locator('.bar span').first().waitFor({ state: 'attached' });
   await sees(/^(log|peers|leader|queue|store) [\d,.]+ ms$/);
+  await sees('% of the time of these requests went to');
   await picture('slow');
 
   await click('link', 'Cluster');

@@ -189,6 +189,22 @@ impl CertificateFiles {
             if usable == 0 {
                 return Err(file.unusable("there is no authority's certificate in it"));
             }
+            // The list of another authority would take back every revocation.
+            let is_ours = |list: &CertificateRevocationListDer| {
+                let list = BorrowedCertRevocationList::from_der(list).map(CertRevocationList::from);
+                list.is_ok_and(|list| {
+                    roots
+                        .roots
+                        .iter()
+                        .any(|root| *root.subject == *list.issuer())
+                })
+            };
+            if let Some(crl) = self.crl.as_ref().filter(|_| !lists.iter().any(is_ours)) {
+                return Err(crl.unusable(format!(
+                    "no list in it is of an authority in {}",
+                    file.path.display()
+                )));
+            }
             let roots = Arc::clone(authorities.insert(Arc::new(roots)));
             let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
             // An authority without a list has revoked nothing.

@@ -193,7 +193,8 @@ impl Selected {
             .unwrap_or_default())
     }
 
-    /// As [`Self::answer`]. `goes_on` is told of each change, and how many bytes the answer keeps of it. `None`: it has said no.
+    /// As [`Self::answer`]. `goes_on` is told of each change, and by how many bytes the answer has grown.
+    /// `None`: it has said no.
     pub fn answer_while(
         self,
         mut goes_on: impl FnMut(&Change, usize) -> bool,
@@ -210,7 +211,13 @@ impl Selected {
             }
             cut(&mut found, request.limit);
         }
-        let mut kvs = Vec::with_capacity(found.len());
+        // A sorted answer keeps only the best keys so far, and one more that tells whether something is left out.
+        let best = usize::try_from(request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .map_or(usize::MAX, |limit| limit.saturating_add(1));
+        let size = |kv: &KeyValue| size_of::<KeyValue>() + kv.key.len() + kv.value.len();
+        let (mut kvs, mut freed) = (Vec::with_capacity(found.len().min(best)), 0);
         for found in found {
             let change = found.change(&mut fetch)?;
             let mut kept = 0;
@@ -220,8 +227,13 @@ impl Selected {
                     // The key shares its memory with the value.
                     (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
                 }
-                kept = size_of::<KeyValue>() + kv.key.len() + kv.value.len();
+                kept = size(&kv).saturating_sub(freed);
+                freed -= size(&kv) - kept;
                 kvs.push(kv);
+                if kvs.len() / 2 >= best {
+                    sort(&mut kvs, request);
+                    freed += kvs.drain(best..).map(|kv| size(&kv)).sum::<usize>();
+                }
             }
             if !goes_on(&change, kept) {
                 return Ok(None);
@@ -300,7 +312,7 @@ fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
     );
     match (is_by_key, is_by_value, descends(request)) {
         (true, _, false) => {} // they come sorted by key
-        (true, _, true) => kvs.reverse(),
+        (true, _, true) => kvs.sort_by(|a, b| b.key.cmp(&a.key)),
         (_, true, false) => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
         (_, true, true) => kvs.sort_by(|a, b| b.value.cmp(&a.value)),
         (_, _, false) => kvs.sort_by_key(number),

@@ -22,6 +22,8 @@ use crate::uploads::PREFIX_BYTES;
 
 /// The largest request that a service takes.
 const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
+/// The same of calls that are not for operators. Unknown fields take a hundred times their bytes here.
+const SMALL_REQUEST_BYTES: usize = 1 << 10;
 /// What a group's own clients may do, and the audit tells of.
 const AUDITED: [&str; 2] = [
     "/etcdserverpb.Maintenance/Snapshot",
@@ -78,7 +80,12 @@ pub(crate) async fn guard(
         request: String::new(),
         code: Code::Cancelled,
     };
-    let response = match audit.read(request, input_of(service, method)).await {
+    let most = if role == Some(Role::Operate) {
+        REQUEST_BYTES
+    } else {
+        SMALL_REQUEST_BYTES
+    };
+    let response = match audit.read(request, most, input_of(service, method)).await {
         Ok(request) => {
             audit.write("begun"); // also for a call whose end this process does not see
             next.run(request).await
@@ -113,13 +120,14 @@ impl Audit<'_> {
     async fn read(
         &mut self,
         request: Request,
+        most_bytes: usize,
         input: Option<MessageDescriptor>,
     ) -> Result<Request, Status> {
         let Some(input) = input else {
             return Ok(request);
         };
         let (head, body) = request.into_parts();
-        let body = to_bytes(body, REQUEST_BYTES).await;
+        let body = to_bytes(body, most_bytes).await;
         let body = body.map_err(|error| Status::from_error(error.into_inner()))?;
         // Bytes behind the message would hide it from the audit, and not from the service.
         let message = DynamicMessage::decode(input, body.get(PREFIX_BYTES..).unwrap_or_default());

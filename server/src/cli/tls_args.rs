@@ -78,7 +78,7 @@ pub struct TlsArgs {
         requires = "names"
     )]
     pub reader: Vec<String>,
-    /// The same for clients that reach the keys of all groups, as far as each group's `Auth` allows; * stands for every name
+    /// The same for clients that reach the keys of all groups, as far as each group's `Auth` allows; * stands for every certificate
     /// without a role.
     #[arg(
         long,

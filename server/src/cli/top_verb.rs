@@ -7,7 +7,7 @@ use bytesize::ByteSize;
 use clap::Args;
 use crossterm::{cursor, execute, queue, terminal};
 use multiraft_proto::console::{
-    Activity, GroupRequest, Health, Node, OverviewRequest, OverviewResponse, Problem,
+    Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
@@ -78,26 +78,11 @@ pub(super) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
     ended
 }
 
-/// The overview, with the cause of its worst problem: a terminal has nothing to click on.
 async fn look(args: &ConnectionArgs) -> Result<OverviewResponse, Failure> {
     let client = Client::connect_any(args).await?;
-    let mut overview = client
+    client
         .answer("top", client.console().overview(OverviewRequest {}))
-        .await?;
-    if let Some(worst) = overview
-        .problems
-        .first_mut()
-        .filter(|problem| problem.group_id != 0)
-    {
-        let group = GroupRequest {
-            group: worst.group_id.to_string(),
-        };
-        let group = client.answer("top", client.console().group(group)).await;
-        if let Some(found) = group.into_iter().flat_map(|group| group.problems).next() {
-            *worst = found;
-        }
-    }
-    Ok(overview)
+        .await
 }
 
 fn draw(seen: &Result<OverviewResponse, Failure>) -> Result<(), Failure> {

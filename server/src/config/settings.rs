@@ -40,6 +40,8 @@ pub struct Settings {
     pub config: Config,
     /// For its process.
     pub logging: LoggingArgs,
+    /// Fields of the file that a flag or the environment overrides.
+    pub overridden: Vec<String>,
     rows: Vec<Row>,
 }
 
@@ -94,6 +96,7 @@ impl Given {
             .map(|path| file::read(path, &names))
             .transpose()?
             .unwrap_or_default();
+        let in_file: Vec<_> = fields.keys().map(ToString::to_string).collect();
         let rows = flags.iter().map(|&flag| {
             let id = flag.get_id().as_str();
             let given = self
@@ -146,6 +149,13 @@ impl Given {
         Ok(Settings {
             config,
             logging: args.logging,
+            overridden: in_file
+                .into_iter()
+                .filter(|name| {
+                    rows.iter()
+                        .any(|row| row.name() == name && row.source != Source::File)
+                })
+                .collect(),
             rows,
         })
     }

@@ -9,6 +9,7 @@ use multiraft_proto::console::{Health, Node, Problem, Remedy, Replica};
 use multiraft_proto::node::member_config::Role;
 
 use crate::config::is_near_quota;
+use crate::etcd::route::host_of;
 
 /// A member that lacks so many entries lags.
 pub(super) const LAG_ENTRIES: u64 = 1000;
@@ -38,6 +39,14 @@ fn remedy(text: impl Into<String>, command: impl Into<String>) -> Remedy {
     Remedy {
         text: text.into(),
         command: command.into(),
+        is_last_resort: false,
+    }
+}
+
+fn last_resort(text: impl Into<String>, command: String) -> Remedy {
+    Remedy {
+        is_last_resort: true,
+        ..remedy(text, command)
     }
 }
 
@@ -64,10 +73,12 @@ fn list(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> Stri
         .join(separator)
 }
 
-fn start(node: u32) -> Remedy {
+fn start(id: u32, nodes: &[Node]) -> Remedy {
+    let node = nodes.iter().find(|node| node.node_id == id);
+    let host = node.map_or("its machine", |node| host_of(&node.raft_address));
     remedy(
         format!(
-            "Start node {node} again, on its machine. It catches up by itself, and nothing is lost."
+            "Start node {id} again: run this on {host}. It catches up by itself, and nothing is lost."
         ),
         "systemctl restart multiraft",
     )
@@ -85,8 +96,27 @@ fn title(id: u32, name: &str, health: Health) -> String {
     if name.is_empty() {
         format!("Group {id} {state}")
     } else {
-        format!("Group {name} ({id}) {state}")
+        format!("Group {name} (id {id}) {state}")
     }
+}
+
+/// A console on the small side of a partition sees the same as one whose peers are down.
+fn partition(nodes: &[Node]) -> Option<Problem> {
+    let (all, up) = (
+        nodes.len(),
+        nodes.iter().filter(|node| !is_down(node)).count(),
+    );
+    let cause = format!(
+        "It reaches {up} of {all} nodes, itself included. The others may be serving without it: open the console of one of them before you change anything."
+    );
+    (2 * up <= all).then(|| {
+        problem(
+            Health::NoLeader,
+            "This node may be the one that is cut off".to_owned(),
+            cause,
+            Vec::new(),
+        )
+    })
 }
 
 /// A node that is down stands for all groups that merely miss it.
@@ -141,16 +171,55 @@ pub(super) fn of_cluster(
         }));
     }
     problems.sort_by_key(|problem| (Reverse(problem.health), problem.node_id));
-    problems
+    partition(nodes).into_iter().chain(problems).collect()
 }
 
-fn of_node(node: &Node, nodes: &[Node]) -> Option<Problem> {
+fn of_silent_node(node: &Node, nodes: &[Node]) -> Problem {
     let Node {
         node_id: id,
         silence,
         raft_address,
         ..
     } = node;
+    if node.is_connected {
+        let cause = format!("Its peers still reach it. The console was told: {silence}.");
+        return problem(
+            Health::Degraded,
+            format!("Node {id} does not answer the console"),
+            cause,
+            Vec::new(),
+        );
+    }
+    let mut cause = format!(
+        "Its groups are missing a member. It does not answer at {raft_address}: {silence}."
+    );
+    if node.version.is_empty() {
+        cause += " Groups without a replica on a running node are not shown.";
+    }
+    let command = format!(
+        "multiraft node decommission {id} {}",
+        endpoints(nodes, |_| true)
+    );
+    let remedies = vec![
+        start(*id, nodes),
+        last_resort(
+            "Only if it is lost for good: take it out of all its groups.",
+            command,
+        ),
+    ];
+    problem(
+        Health::NoLeader,
+        format!("Node {id} is down"),
+        cause,
+        remedies,
+    )
+}
+
+fn of_node(node: &Node, nodes: &[Node]) -> Option<Problem> {
+    if !node.silence.is_empty() {
+        return Some(of_silent_node(node, nodes));
+    }
+    let id = node.node_id;
     let found = |health, state: &str, cause: &str, remedies| {
         Some(problem(
             health,
@@ -171,35 +240,6 @@ fn of_node(node: &Node, nodes: &[Node]) -> Option<Problem> {
             "journalctl -u multiraft -n 50",
         )]
     };
-    if is_down(node) {
-        let command = format!(
-            "multiraft node decommission {id} {}",
-            endpoints(nodes, |_| true)
-        );
-        let remedies = vec![
-            start(*id),
-            remedy(
-                "Only if it is lost for good: take it out of all its groups.",
-                command,
-            ),
-        ];
-        return found(
-            Health::NoLeader,
-            "is down",
-            &format!(
-                "It does not answer at {raft_address}: {silence}. Its groups are missing a member."
-            ),
-            remedies,
-        );
-    }
-    if !silence.is_empty() {
-        return found(
-            Health::Degraded,
-            "does not answer the console",
-            &format!("Its peers still reach it. The console was told: {silence}."),
-            Vec::new(),
-        );
-    }
     match (
         node.condition(),
         node.certificate_days,
@@ -274,7 +314,7 @@ pub(super) fn of_group(replicas: &[Replica], nodes: &[Node]) -> Vec<Problem> {
             .chain(group.quota()),
     );
     problems.sort_by_key(|problem| Reverse(problem.health));
-    problems
+    partition(nodes).into_iter().chain(problems).collect()
 }
 
 struct Group<'a> {
@@ -314,10 +354,10 @@ impl Group<'_> {
             .iter()
             .find(|node| node.node_id == id && !is_down(node))
         else {
-            return Some((format!("node {id} is down"), start(id)));
+            return Some((format!("node {id} is down"), start(id, self.nodes)));
         };
         if node.condition() == NodeCondition::Failed {
-            return Some((format!("node {id} has failed"), start(id)));
+            return Some((format!("node {id} has failed"), start(id, self.nodes)));
         }
         (node.silence.is_empty() && self.status(id).is_none()).then(|| {
             let command = format!(
@@ -363,8 +403,8 @@ impl Group<'_> {
         }
         let members = self.best.members.iter().map(|member| member.node_id);
         let survivors = list(members.filter(|node| self.absence(*node).is_none()), ",");
-        remedies.push(remedy(
-            "Only if the missing voters are lost for good: go on without them. Acknowledged writes can be lost. The command shows a plan first.",
+        remedies.push(last_resort(
+            "Only if the missing voters are lost for good, and not just out of reach: go on without them. Acknowledged writes can be lost. The command shows a plan first.",
             format!("multiraft group recover-quorum {id} --survivors {survivors} {reach}"),
         ));
         let cause = format!(
@@ -375,7 +415,7 @@ impl Group<'_> {
     }
 
     fn removal(&self, node: u32, when: &str) -> Remedy {
-        remedy(
+        last_resort(
             format!("{when}: take it out of the group."),
             format!(
                 "multiraft group remove {} --node {node} {}",
@@ -413,7 +453,7 @@ impl Group<'_> {
                 format!(
                     "Node {node} lacks entries that the log no longer has, and is being sent a snapshot."
                 ),
-                "Wait: it catches up by itself. The leader's `--snapshot-rate` bounds how fast.",
+                "Wait: it catches up by itself. The leader's --snapshot-rate bounds how fast.",
             )
         } else if lag >= LAG_ENTRIES {
             (
@@ -478,13 +518,13 @@ impl Group<'_> {
         let remedies = vec![
             remedy(
                 format!(
-                    "Raise it: add `{id}={}MiB` to `group-quota-of` in each node's configuration file, and reload.",
+                    "Raise it: add {id}={}MiB to group-quota-of in each node's configuration file, and reload.",
                     (quota >> 19).max(1)
                 ),
                 "systemctl reload multiraft",
             ),
-            remedy(
-                "Or forget its history. The newest value of each key stays.",
+            last_resort(
+                "Forget its history. The newest value of each key stays.",
                 format!("multiraft kv compact --group {id} {reach}"),
             ),
         ];
@@ -497,5 +537,76 @@ impl Group<'_> {
             ),
             remedies,
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::node::MemberConfig;
+
+    use super::*;
+
+    /// The titles for a group of three of which only this replica answers.
+    fn titles(replica: Replica, others_are_connected: bool) -> Vec<String> {
+        let nodes = [1, 2, 3].map(|node_id| Node {
+            node_id,
+            silence: if node_id == 1 {
+                String::new()
+            } else {
+                "timed out".to_owned()
+            },
+            is_connected: others_are_connected,
+            ..Node::default()
+        });
+        let members = [1, 2, 3]
+            .map(|node_id| MemberConfig {
+                node_id,
+                ..MemberConfig::default()
+            })
+            .into();
+        let status = Some(GroupStatus {
+            group_id: 7,
+            leader_id: 2,
+            members,
+            ..GroupStatus::default()
+        });
+        let found = of_group(
+            &[Replica {
+                node_id: 1,
+                status,
+                ..replica
+            }],
+            &nodes,
+        );
+        found.into_iter().map(|problem| problem.title).collect()
+    }
+
+    #[test]
+    fn slow_peers_are_no_lost_quorum_and_a_lone_node_doubts_itself() {
+        assert_eq!(titles(Replica::default(), true), [""; 0]);
+        assert_eq!(
+            titles(Replica::default(), false),
+            [
+                "This node may be the one that is cut off",
+                "Group 7 has no leader"
+            ]
+        );
+    }
+
+    #[test]
+    fn damage_comes_before_a_quota() {
+        let replica = Replica {
+            bytes: 80,
+            quota: 100,
+            is_corrupt: true,
+            ..Replica::default()
+        };
+        assert_eq!(
+            titles(replica, true),
+            [
+                "Group 7 has a damaged replica",
+                "Group 7 is running out of its quota"
+            ]
+        );
     }
 }

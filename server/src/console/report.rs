@@ -5,8 +5,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use multiraft_engine::shard::GroupSummary;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_logdb::LogSpace;
+use multiraft_proto::admin::PeerStatus;
 use multiraft_proto::admin::admin_server::Admin;
-use multiraft_proto::admin::{LogStatus, PeerStatus};
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::upkeep_request::Action;
 use multiraft_proto::console::{
@@ -23,7 +24,7 @@ use crate::cli::describe;
 use crate::condition::condition;
 use crate::config::is_near_quota;
 use crate::etcd::Backend;
-use crate::process;
+use crate::{convert, process};
 
 /// Watches and leases that are told of.
 const MOST_LISTED: usize = 8;
@@ -38,7 +39,7 @@ pub(super) struct Reporter {
     admin: Arc<AdminService>,
     pub history: History,
     report: Cached<Report>,
-    log: Cached<LogStatus>,
+    log: Cached<Arc<LogSpace>>,
 }
 
 #[derive(Default)]
@@ -74,7 +75,7 @@ impl Reporter {
                 self.replica(from, &asked.group)
                     .await
                     .map(|replica| Report {
-                        replica: Some(replica),
+                        replica,
                         ..Report::default()
                     })
             }
@@ -154,10 +155,7 @@ impl Reporter {
             .as_secs()
             .cast_signed();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let space = self
-            .log
-            .get(LOG_FRESH, async { self.admin.log_status(&log.space()) })
-            .await;
+        let space = self.admin.log_status(&*self.space().await);
         let node = Node {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -189,6 +187,12 @@ impl Reporter {
             activity: Some(self.activity()),
             ..Report::default()
         }
+    }
+
+    async fn space(&self) -> Arc<LogSpace> {
+        self.log
+            .get(LOG_FRESH, async { Arc::new(self.node().log.space()) })
+            .await
     }
 
     fn activity(&self) -> Activity {
@@ -243,7 +247,7 @@ impl Reporter {
     }
 
     /// Watches and leases tell of a group's data, so only its members learn of them.
-    async fn replica(&self, from: NodeId, group: &str) -> Result<Replica, Status> {
+    async fn replica(&self, from: NodeId, group: &str) -> Result<Option<Replica>, Status> {
         let NodeParts {
             about,
             host,
@@ -252,8 +256,24 @@ impl Reporter {
             transport,
             ..
         } = self.node();
-        let group = gate.find(group.parse()?)?;
-        let status = self.admin.tell_status(&[group]).await?.groups.pop();
+        let Ok(group) = gate.find(group.parse()?) else {
+            return Ok(None);
+        };
+        let Some(status) = host.status(&[group]).await.pop() else {
+            return Ok(None);
+        };
+        let log_bytes = self
+            .space()
+            .await
+            .groups
+            .get(&group)
+            .copied()
+            .unwrap_or_default();
+        let status = Some(convert::group_status(
+            &status,
+            log_bytes,
+            host.machine().name(group).unwrap_or_default(),
+        ));
         let transfers = transport
             .transfers()
             .into_iter()
@@ -275,7 +295,7 @@ impl Reporter {
             ..Replica::default()
         };
         if gate.backend().check_local(group).is_err() {
-            return Ok(replica);
+            return Ok(Some(replica));
         }
         // A group that is busy or being loaded is still told of.
         let asked = gate.ask(group, move |machine| {
@@ -301,13 +321,29 @@ impl Reporter {
                 })
                 .collect();
         }
-        Ok(replica)
+        Ok(Some(replica))
     }
 
     async fn upkeep(&self, from: NodeId, action: Option<Action>) -> Result<String, Status> {
         let action =
             action.ok_or_else(|| Status::invalid_argument("say what the node is to do"))?;
         if from != self.node().about.node {
+            let is_member = |group| {
+                self.node()
+                    .gate
+                    .backend()
+                    .is_member(GroupId(group), from.get().into())
+            };
+            let is_allowed = match action {
+                Action::Drain(_) => self.node().transport.peers().contains_key(&from),
+                Action::Snapshot(request) => is_member(request.group_id),
+                Action::Transfer(request) => is_member(request.group_id),
+            };
+            if !is_allowed {
+                return Err(Status::permission_denied(
+                    "it takes this only from a fellow member: use its own console, or the command",
+                ));
+            }
             tracing::info!(target: "audit", call = "Upkeep", peer = %from, ?action);
         }
         Ok(match action {

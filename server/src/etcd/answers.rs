@@ -19,10 +19,16 @@ use crate::shares::{Share, Shares, keeping};
 const UNIT_BYTES: usize = 4 << 10;
 /// What a group may have, whatever the others hold.
 const FLOOR_BYTES: usize = 64 << 10;
+/// A write whose answer may have values begins only with so much room: more than any one value.
+const WRITE_BYTES: usize = 2 << 20;
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
-pub struct Answers(Arc<Shares<GroupId>>);
+pub struct Answers {
+    all: Arc<Shares<GroupId>>,
+    /// For answers to writes, which cannot be asked for again.
+    reserve: Arc<Shares<GroupId>>,
+}
 
 /// Goes with an answer as long as it is here: in its extensions, then with its bytes.
 #[derive(Debug, Clone)]
@@ -38,15 +44,18 @@ pub struct Growing {
 impl Answers {
     /// With so many bytes for all.
     pub fn new(bytes: usize) -> Self {
-        Self(Shares::with_floor(bytes, FLOOR_BYTES))
+        Self {
+            all: Shares::with_floor(bytes, FLOOR_BYTES),
+            reserve: Shares::with_floor(bytes / 4, WRITE_BYTES),
+        }
     }
 
     /// An answer without bytes so far.
     pub fn begin(&self, group: GroupId) -> Growing {
         Growing {
-            share: self.0.nothing(group),
+            share: self.all.nothing(group),
             bytes: 0,
-            most: self.0.most(),
+            most: self.all.most(),
         }
     }
 
@@ -66,14 +75,42 @@ impl Answers {
         Ok(counted(response, held))
     }
 
-    /// Room for what cannot be asked for in parts: it may have any size if it is alone.
+    /// The most that one group can have.
+    pub fn most(&self) -> usize {
+        self.all.most()
+    }
+
+    /// Whether a write may begin whose answer may have values.
+    pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
+        self.reserve
+            .has_room(group, WRITE_BYTES)
+            .then_some(())
+            .ok_or(BackendError::Busy)
+    }
+
+    /// As [`Self::reply`], for a write that has taken effect.
+    pub fn reply_to_write<T: Message>(&self, group: GroupId, response: T) -> Option<Reply<T>> {
+        let bytes = response.encoded_len();
+        let held = match self.hold(group, bytes) {
+            Ok(held) => held,
+            Err(_) => Some(Held(Arc::new(self.reserve.take(group, bytes)?))),
+        };
+        Some(counted(response, held))
+    }
+
+    /// Room for events, which cannot be asked for in parts: a quarter of a group's room does for any size. Large events leave a
+    /// little for small ones, so that stuck watchers do not silence the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
-        self.0.take(group, bytes.clamp(1, self.0.most()))
+        let bytes = bytes.min(self.most() / 4);
+        if bytes >= FLOOR_BYTES / 2 && !self.all.has_room(group, bytes + self.most() / 64) {
+            return None;
+        }
+        self.all.take(group, bytes)
     }
 
     /// The same bytes, counted as long as they live.
     pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
-        let share = self.0.overdraw(group, bytes.len());
+        let share = self.all.overdraw(group, bytes.len());
         keeping(bytes, share)
     }
 }

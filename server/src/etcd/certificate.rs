@@ -25,6 +25,8 @@ pub struct ClientNames {
     pub hosts: Vec<String>,
     /// Whether [`TENANT_URI`] is among them.
     pub is_tenant: bool,
+    /// The name is that of a token.
+    pub is_token: bool,
 }
 
 /// The certificate of a connection, read once: each of its requests has it in its extensions.
@@ -44,9 +46,15 @@ impl ClientCertificate {
     pub fn named(name: &str) -> Self {
         let names = ClientNames {
             common: Some(name.to_owned()),
+            is_token: true,
             ..ClientNames::default()
         };
         Self(Arc::new(Ok(names)), None)
+    }
+
+    /// Its names, if they can be read.
+    pub fn names(&self) -> Option<&ClientNames> {
+        self.0.as_ref().as_ref().ok()
     }
 
     /// How long it is valid from now on; its last second counts. One that cannot be read has its requests refused.
@@ -95,6 +103,7 @@ impl ClientNames {
             common: common.map(str::to_owned),
             hosts,
             is_tenant,
+            is_token: false,
         })
     }
 }

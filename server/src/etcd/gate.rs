@@ -18,7 +18,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::answer::Answer;
-use super::answers::Answers;
+use super::answers::{Answers, Held};
 use super::backend::{Backend, BackendError};
 use super::outage::Lookout;
 use super::status::{failed, refused};
@@ -94,10 +94,22 @@ impl<B: Backend> Gate<B> {
     pub async fn ticket(
         &self,
         group: GroupId,
+        from: &Credentials,
         kind: Kind,
         bytes: usize,
     ) -> Result<Ticket<'_>, BackendError> {
-        self.tenants.admit(self.tenant(group), kind, bytes).await
+        let (tenant, machine) = (self.tenant(group), self.backend.machine());
+        let is_known = || {
+            machine.is_open(group)
+                || (!matches!(from, Credentials::None) && machine.caller_now(group, from).is_some())
+        };
+        let lane = match kind {
+            _ if tenant.is_limited() && !is_known() => Lane::Strangers,
+            Kind::Write(_) | Kind::Get => Lane::Calls,
+            Kind::Scan => Lane::Scans,
+            Kind::Renewal => Lane::Renewals,
+        };
+        self.tenants.admit(tenant, lane, kind, bytes).await
     }
 
     /// The answers on their way to clients.
@@ -138,7 +150,7 @@ impl<B: Backend> Gate<B> {
         request: command::Request,
     ) -> Result<A, Status> {
         let (kind, bytes) = weigh(&request);
-        let ticket = self.ticket(group, kind, bytes).await?;
+        let ticket = self.ticket(group, from, kind, bytes).await?;
         if grows(&request) && !self.has_room_for(group, &request) {
             return Err(BackendError::DiskFull.into());
         }
@@ -310,6 +322,30 @@ impl<B: Backend> Gate<B> {
     ) -> Result<T, Status> {
         let turn = self.turn(group).await;
         self.ask_in(turn, group, ask).await
+    }
+
+    /// Reads on a thread of its own, for as long as the answer has room and the client waits.
+    pub async fn read_counted<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        read: impl Fn(&KvMachine, &Credentials, &mut dyn FnMut(usize) -> bool) -> Result<T, KvError>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Result<(T, Option<Held>), Status> {
+        let client = Arc::new(());
+        let (answers, waiting) = (self.answers().clone(), Arc::downgrade(&client));
+        let asked = self.ask_about(group, from, move |machine, from| {
+            let mut answer = answers.begin(group);
+            match read(machine, from, &mut |bytes| {
+                waiting.strong_count() > 0 && answer.add(bytes)
+            }) {
+                Err(KvError::Interrupted) => Ok(Err(answer.refusal())),
+                response => Ok(Ok((response?, answer.end()))),
+            }
+        });
+        asked.await?
     }
 
     /// The group's next turn for [`Self::ask_in`].

@@ -1,13 +1,14 @@
 //! `etcdserverpb.KV`: keys are read and changed.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use multiraft_engine::backoff::Backoff;
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::check::{check_delete, check_put, check_range, check_txn};
 use multiraft_kv::machine::Consultation;
-use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, command};
+use multiraft_kv::{Credentials, Refusal, command};
 use multiraft_proto::etcdserverpb::kv_server::Kv;
 use multiraft_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -19,7 +20,7 @@ use tonic::{Code, Request, Response as Reply, Status};
 
 use super::answer::Answer;
 use super::answers::{Held, counted};
-use super::backend::Backend;
+use super::backend::{Backend, BackendError};
 use super::gate::{Gate, txn_bytes, unanswered};
 use super::status::refused;
 use crate::tenants::Ticket;
@@ -27,6 +28,8 @@ use crate::traces::Kind;
 
 /// Bytes of keys and values in one part of a streamed range, about.
 const PART_BYTES: usize = 1 << 20;
+/// How long a range waits for other answers to leave. An API server lists all it has at once when it starts.
+const ROOM_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The service; give it to `KvServer::new`.
 #[derive(Debug, Clone)]
@@ -48,7 +51,21 @@ impl<B: Backend> KvService<B> {
     ) -> Result<(RangeResponse, Option<Held>), Status> {
         check_range(&request).map_err(refused)?;
         let ask = |is_serializable| self.read_after(group, &from, &request, is_serializable);
-        here_or_newest(request.serializable, ask).await
+        let (begin, mut backoff) = (
+            Instant::now(),
+            Backoff::between(ROOM_PATIENCE / 16, ROOM_PATIENCE / 2),
+        );
+        loop {
+            match here_or_newest(request.serializable, ask).await {
+                Err(status)
+                    if begin.elapsed() < ROOM_PATIENCE
+                        && status.message() == BackendError::Busy.to_string() =>
+                {
+                    backoff.pause().await;
+                }
+                answer => return answer,
+            }
+        }
     }
 
     async fn read_after(
@@ -65,7 +82,12 @@ impl<B: Backend> KvService<B> {
         };
         let ticket = self
             .gate
-            .ticket(group, kind, request.key.len() + request.range_end.len())
+            .ticket(
+                group,
+                from,
+                kind,
+                request.key.len() + request.range_end.len(),
+            )
             .await?;
         let needed = self.barrier(&ticket, group, is_serializable).await?;
         let now = self
@@ -78,9 +100,11 @@ impl<B: Backend> KvService<B> {
             (response, held)
         } else {
             let request = request.clone();
-            let read = self.read_counted(group, from, move |machine, from, goes_on| {
-                machine.range_while(group, needed, from, &request, goes_on)
-            });
+            let read = self
+                .gate
+                .read_counted(group, from, move |machine, from, goes_on| {
+                    machine.range_while(group, needed, from, &request, goes_on)
+                });
             Box::pin(read).await?
         };
         self.gate.sign(&mut response.header);
@@ -101,41 +125,20 @@ impl<B: Backend> KvService<B> {
         Ok(needed)
     }
 
-    /// Reads on a thread of its own, for as long as the answer has room and the client waits.
-    async fn read_counted<T: Send + 'static>(
-        &self,
-        group: GroupId,
-        from: &Credentials,
-        read: impl Fn(&KvMachine, &Credentials, &mut dyn FnMut(usize) -> bool) -> Result<T, KvError>
-        + Clone
-        + Send
-        + 'static,
-    ) -> Result<(T, Option<Held>), Status> {
-        let client = Arc::new(());
-        let (answers, waiting) = (self.gate.answers().clone(), Arc::downgrade(&client));
-        let asked = self.gate.ask_about(group, from, move |machine, from| {
-            let mut answer = answers.begin(group);
-            match read(machine, from, &mut |bytes| {
-                waiting.strong_count() > 0 && answer.add(bytes)
-            }) {
-                Err(KvError::Interrupted) => Ok(Err(answer.refusal())),
-                response => Ok(Ok((response?, answer.end()))),
-            }
-        });
-        asked.await?
-    }
-
     async fn write<A: Answer>(
         &self,
         group: GroupId,
         from: &Credentials,
         request: command::Request,
     ) -> Result<Reply<A>, Status> {
+        if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
+            self.gate.answers().check_reserve(group)?;
+        }
         let response = self.gate.propose(group, from, request).await?;
         self.gate
             .answers()
-            .reply(group, response)
-            .map_err(|_| unanswered())
+            .reply_to_write(group, response)
+            .ok_or_else(unanswered)
     }
 
     /// Answers a transaction that only reads, as a range is answered: also where the disk is full, and, if it wants no more,
@@ -160,14 +163,16 @@ impl<B: Backend> KvService<B> {
     ) -> Result<Option<Reply<TxnResponse>>, Status> {
         let ticket = self
             .gate
-            .ticket(group, Kind::Scan, txn_bytes(request))
+            .ticket(group, from, Kind::Scan, txn_bytes(request))
             .await?;
         let needed = self.barrier(&ticket, group, is_serializable).await?;
         self.gate.check_reach(group, request).await?;
         let request = request.clone();
-        let answer = self.read_counted(group, from, move |machine, from, goes_on| {
-            machine.consult(group, needed, from, &request, goes_on)
-        });
+        let answer = self
+            .gate
+            .read_counted(group, from, move |machine, from, goes_on| {
+                machine.consult(group, needed, from, &request, goes_on)
+            });
         let (response, held) = answer.await?;
         Ok(response.map(|mut response| {
             self.gate.sign(&mut response.header);

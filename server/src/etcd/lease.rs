@@ -85,7 +85,9 @@ impl<B: Backend> Lease for LeaseService<B> {
             async move { gate.propose(group, &from, request).await }
         };
         let (answers, stream) = mpsc::channel(MOST_ANSWERS);
-        tokio::spawn(keep_alive(request.into_inner(), answers, renew));
+        let gate = self.gate.clone();
+        let room = move |bytes| gate.tenants().room_in_stream(group, bytes);
+        tokio::spawn(keep_alive(request.into_inner(), answers, room, renew));
         Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
     }
 

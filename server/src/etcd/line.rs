@@ -238,12 +238,14 @@ impl<B: Backend> Line<B> {
     }
 
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let (group, from) = (self.group, self.from.clone());
+        let group = self.group;
         let needed = self.gate.barrier(group, false).await?;
-        let read = self.gate.ask(group, move |machine| {
-            machine.range_after(group, needed, &from, &request)
-        });
-        let mut response = read.await?;
+        let read = self
+            .gate
+            .read_counted(group, &self.from, move |machine, from, goes_on| {
+                machine.range_while(group, needed, from, &request, goes_on)
+            });
+        let (mut response, _) = read.await?;
         self.gate.sign(&mut response.header);
         Ok(response)
     }
@@ -298,6 +300,9 @@ pub(super) async fn leave<B: Backend>(
     Ok(done.header)
 }
 
+/// A group may be throttled, or without a leader.
+const LEAVE_ATTEMPTS: usize = 10;
+
 /// Whoever goes away while waiting leaves the line: the others would wait until its lease ends.
 struct Leaving<B: Backend> {
     gate: Option<Gate<B>>,
@@ -320,9 +325,21 @@ impl<B: Backend> Drop for Leaving<B> {
         let (group, from) = (self.group, std::mem::take(&mut self.from));
         let place = self.place.clone();
         tokio::spawn(async move {
-            if let Err(status) = leave(&gate, group, &from, &place).await {
-                tracing::debug!(%group, %status, "a place in line stays until its lease ends");
+            for _ in 0..LEAVE_ATTEMPTS {
+                match leave(&gate, group, &from, &place).await {
+                    Ok(_) => return,
+                    Err(status)
+                        if matches!(
+                            status.code(),
+                            tonic::Code::ResourceExhausted | tonic::Code::Unavailable
+                        ) =>
+                    {
+                        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                    }
+                    Err(_) => break,
+                }
             }
+            tracing::debug!(%group, "a place in line stays until its lease ends");
         });
     }
 }

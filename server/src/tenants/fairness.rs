@@ -3,16 +3,23 @@
 //! All groups share threads, the log and the links, so no order of requests protects a light group from a heavy one. The node
 //! therefore watches the latencies of light groups. Without a heavy group it learns their usual tail. With one, a tail well
 //! above that lowers the ceiling on every group's rate, and a good tail raises it slowly. The ceiling never falls below the
-//! guaranteed rate, and there is none where no light group asks for anything.
+//! guaranteed rate, and there is none without three light groups: one tenant must not be able to slow the others
+//! by slow requests of its own.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-/// Latencies behind one decision. Their tail is the second highest.
+/// Latencies behind one decision.
 const WINDOW: usize = 100;
+/// Their tail is the highest latency that so many groups have had.
+const WITNESSES: usize = 3;
+/// Good decisions in a row after which the ceiling doubles with each further one.
+const STREAK: u32 = 20;
 /// The ceiling ends if there is no decision for so long.
 const STALE: Duration = Duration::from_secs(5);
 /// A heavy group counts for so long after its last request: one in debt makes none.
@@ -34,7 +41,8 @@ pub(super) struct Fairness {
 
 #[derive(Debug, Default)]
 struct Seen {
-    latencies: Vec<Duration>,
+    latencies: Vec<(Duration, GroupId)>,
+    streak: u32,
     /// Seconds of the usual tail.
     usual: Option<f64>,
     heavy: Option<Instant>,
@@ -60,19 +68,24 @@ impl Fairness {
         self.seen.lock().heavy = Some(now);
     }
 
-    pub fn on_light(&self, latency: Duration, now: Instant) {
+    pub fn on_light(&self, group: GroupId, latency: Duration, now: Instant) {
         let mut seen = self.seen.lock();
-        seen.latencies.push(latency);
+        seen.latencies.push((latency, group));
         if seen.latencies.len() < WINDOW {
             return;
         }
-        let tail = seen
+        seen.latencies.sort_unstable();
+        let mut groups = BTreeSet::new();
+        let Some((tail, _)) = seen
             .latencies
-            .select_nth_unstable(WINDOW - 2)
-            .1
-            .as_secs_f64()
-            .max(1e-6);
-        seen.latencies.clear();
+            .drain(..)
+            .rev()
+            .filter(|(_, group)| groups.insert(*group))
+            .nth(WITNESSES - 1)
+        else {
+            return;
+        };
+        let tail = tail.as_secs_f64().max(1e-6);
         seen.decided = Some(now);
         let is_calm = seen.heavy.is_none_or(|at| now - at > HEAVY_TIME);
         let least = self.guaranteed.load(Relaxed);
@@ -80,6 +93,7 @@ impl Fairness {
         let ceiling = Some(self.ceiling())
             .filter(|ceiling| *ceiling > 0)
             .unwrap_or(highest);
+        let is_first = seen.usual.is_none();
         let is_good = seen.usual.is_some_and(|usual| tail <= usual * TOLERANCE);
         if is_calm || ceiling == least {
             // What the lowest ceiling does not mend becomes usual, slowly: a disk may have become slower.
@@ -89,7 +103,17 @@ impl Fairness {
                     .map_or(tail, |usual| usual * (tail / usual).powf(weight)),
             );
         }
-        let next = if is_calm || is_good {
+        seen.streak = if is_calm || is_good {
+            seen.streak.saturating_add(1)
+        } else {
+            0
+        };
+        let next = if is_first {
+            // Beside a group that is heavy from the start, the usual tail is learned in one window at the lowest ceiling.
+            if seen.usual.is_some() { highest } else { least }
+        } else if seen.streak > STREAK {
+            ceiling.saturating_mul(2)
+        } else if is_calm || is_good {
             ceiling.saturating_add(ceiling.div_ceil(16))
         } else {
             (ceiling / 2).max(least)
@@ -109,26 +133,50 @@ impl Fairness {
 mod tests {
     use super::*;
 
+    /// The ceiling after so many windows, in which so many of ten groups see this latency and the others 2 ms.
+    fn after(fairness: &Fairness, now: Instant, windows: usize, groups: u32, millis: u64) -> u32 {
+        for group in (0..10).cycle().take(windows * WINDOW) {
+            fairness.on_light(
+                GroupId(group),
+                Duration::from_millis(if group < groups { millis } else { 2 }),
+                now,
+            );
+        }
+        fairness.ceiling()
+    }
+
     #[test]
     fn the_ceiling_follows_the_latency_of_light_groups() {
         let (fairness, now) = (Fairness::default(), Instant::now());
         fairness.guarantee(1000);
-        let windows = |count: usize, millis| {
-            (0..count * WINDOW).for_each(|_| fairness.on_light(Duration::from_millis(millis), now));
-            fairness.ceiling()
-        };
+        let windows = |count, millis| after(&fairness, now, count, 3, millis);
         assert_eq!(
             (windows(5, 2), windows(1, 9), windows(30, 2)),
             (0, 0, 0),
             "no group is to blame"
         );
         fairness.on_heavy(now);
-        assert_eq!(windows(5, 2), 0, "the heavy group hurts nobody");
+        assert_eq!(
+            after(&fairness, now, 5, 2, 900),
+            0,
+            "two groups are no evidence"
+        );
         assert_eq!((windows(1, 9), windows(9, 9)), (32_000, 1000));
         assert!((1001..2000).contains(&windows(5, 2)));
         assert_eq!(windows(400, 9), 0, "throttling has not helped");
         assert_eq!(windows(9, 90), 1000);
         fairness.tend(now + 2 * STALE);
         assert_eq!(fairness.ceiling(), 0, "no light group is left");
+    }
+
+    #[test]
+    fn a_harmless_group_that_is_heavy_from_the_start_is_slowed_for_one_window() {
+        let (fairness, now) = (Fairness::default(), Instant::now());
+        fairness.guarantee(1000);
+        fairness.on_heavy(now);
+        assert_eq!(
+            [1, 1, 9].map(|windows| after(&fairness, now, windows, 0, 0)),
+            [1000, 0, 0]
+        );
     }
 }

@@ -50,13 +50,21 @@ impl Cost {
 /// Each lane has the group's whole rate, so that a flood of writes ends no leases and stops no watches.
 #[derive(Debug, Clone, Copy)]
 pub enum Lane {
-    /// Reads and writes.
+    /// Writes, and reads of one key.
     Calls,
+    /// Reads of many keys.
+    Scans,
+    /// Events.
+    Watches,
+    /// Requests without a user, in a group that has users.
+    Strangers,
     /// Renewals of leases.
     Renewals,
-    /// Watches, exports, and all that needs a thread of its own.
+    /// Exports, and all that needs a thread of its own.
     Background,
 }
+
+const LANES: usize = Lane::Background as usize + 1;
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -66,7 +74,7 @@ pub struct Tenant {
     /// The group's own rate; 0: it has none.
     quota: AtomicU32,
     /// The requests of a lane wait in the order of their arrival.
-    queues: [Arc<tokio::sync::Mutex<()>>; 3],
+    queues: [Arc<tokio::sync::Mutex<()>>; LANES],
     usage: Mutex<Usage>,
     watches: Mutex<Vec<Weak<WatchCount>>>,
 }
@@ -75,7 +83,7 @@ pub struct Tenant {
 struct Usage {
     at: Instant,
     /// Units that each lane has used and its rate has not made up for. One second's worth is allowed.
-    used: [f64; 3],
+    used: [f64; LANES],
     /// Units a second, of about the last second.
     load: f64,
     throttled: Option<Instant>,
@@ -115,7 +123,7 @@ impl Tenant {
     pub(super) fn new(group: GroupId, fairness: Arc<Fairness>) -> Self {
         let usage = Usage {
             at: Instant::now(),
-            used: [0.0; 3],
+            used: [0.0; LANES],
             load: 0.0,
             throttled: None,
             sampled: None,
@@ -144,7 +152,8 @@ impl Tenant {
             .map(f64::from)
     }
 
-    pub(super) fn is_limited(&self) -> bool {
+    /// Whether the group has a rate now.
+    pub fn is_limited(&self) -> bool {
         self.rate().is_some()
     }
 
@@ -188,7 +197,7 @@ impl Tenant {
         let is_due = usage.sampled.is_none_or(|at| now - at >= SAMPLE_PERIOD);
         if is_due && !self.fairness.is_heavy(usage.load) && !usage.is_throttled(now) {
             usage.sampled = Some(now);
-            self.fairness.on_light(latency, now);
+            self.fairness.on_light(self.group, latency, now);
         }
     }
 

@@ -126,6 +126,9 @@ impl Reader<'_> {
     ) -> Result<TxnResponse, Stop> {
         let mut succeeded = may_succeed;
         for compare in txn.compare.iter().filter(|compare| is_of_value(compare)) {
+            if !goes_on(0) {
+                return Err(KvError::Interrupted.into());
+            }
             succeeded = succeeded && self.holds(compare)?;
         }
         let branch = if succeeded {

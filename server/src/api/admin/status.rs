@@ -31,7 +31,7 @@ impl AdminService {
     }
 
     /// What this node knows of itself and of these groups, or of all if none is named.
-    pub(crate) async fn tell_status(&self, wanted: &[GroupId]) -> Result<StatusResponse, Status> {
+    pub(super) async fn tell_status(&self, wanted: &[GroupId]) -> Result<StatusResponse, Status> {
         let groups = self.node.host.status(wanted).await;
         let is_missing = |id: &&GroupId| !groups.iter().any(|g| g.group == **id);
         if let Some(missing) = wanted.iter().find(is_missing) {

@@ -15,7 +15,7 @@ export function referral(cluster, { replicas }) {
   return node && !withData.includes(cluster.nodeId) && h('a.button', { href: elsewhere(node) }, `Go on at node ${node.nodeId}, which has this group`);
 }
 
-function action({ label, title, effect, verb, endpoint, run, instead }) {
+function action({ label, title, effect, verb, endpoint, run, instead, isFinal }) {
   const dialog = document.querySelector('dialog');
   const open = () => {
     const outcome = h('p', { role: 'status' });
@@ -35,10 +35,10 @@ function action({ label, title, effect, verb, endpoint, run, instead }) {
     };
     dialog.replaceChildren(h('div.stack', h('h2', { id: 'dialog-title' }, `${title}?`), h('p', effect),
       h('div', h('p.soft', 'The same on the command line:'), command(`multiraft ${verb} --endpoint ${endpoint}`)),
-      outcome, h('div.row', close, instead || h('button.primary', { onclick }, title))));
+      outcome, h('div.row', close, instead || h(isFinal ? 'button.primary.NO_LEADER' : 'button.primary', { onclick }, title))));
     dialog.showModal();
   };
-  return h('button', { onclick: open, title }, `${label}…`);
+  return h(isFinal ? 'button.toned.NO_LEADER' : 'button', { onclick: open, title }, `${label}…`);
 }
 
 export function drain(cluster, { nodeId, leads, apiAddress }) {
@@ -89,20 +89,20 @@ export function memberActions(cluster, group, member, own) {
   return [
     isLed(group) && own?.role === 'FOLLOWER' && {
       label: 'Make leader', title: `Make node ${nodeId} the leader`, verb: `group transfer ${groupId} --to ${nodeId}`, endpoint,
-      run: upkeep(nodeId, { transfer: { groupId, nodeId } }),
+      run: upkeep(nodeId, { transfer: { groupId, nodeId } }), instead: referral(cluster, group),
       effect: `Node ${group.leaderId} hands the group over. Its writes wait for a moment, and none is lost.`,
     },
     own && !['WITNESS', 'JOINING'].includes(own.role) && {
       label: 'Snapshot', title: `Make a snapshot on node ${nodeId}`, verb: `group snapshot ${groupId}`, endpoint,
-      run: upkeep(nodeId, { snapshot: { groupId } }),
+      run: upkeep(nodeId, { snapshot: { groupId } }), instead: referral(cluster, group),
       effect: 'The node writes the group’s state to a file in its data directory, and shortens the group’s log. This is no backup.',
     },
-    mayChange && own && member.role === 'OBSERVER' && {
+    mayChange && own?.role === 'LEARNER' && {
       label: 'Promote', title: `Promote node ${nodeId}`, ...change('promote', 'PromoteMember'),
       effect: `The observer gets a vote once it has caught up. ${quorum(group, [...others, member])}`,
     },
     mayChange && others.length > 0 && {
-      label: 'Remove', title: `Remove node ${nodeId} from group ${groupId}`, ...change('remove', 'RemoveMember'),
+      isFinal: true, label: 'Remove', title: `Remove node ${nodeId} from group ${groupId}`, ...change('remove', 'RemoveMember'),
       effect: `The node deletes its copy of the group’s data. ${quorum(group, others)}`,
     },
   ].filter(Boolean).map(action);

@@ -44,7 +44,7 @@ function update(old, fresh) {
 
 export const card = (title, ...children) => h('section', h('h2', title), children);
 export const soft = (...children) => h('span.soft', children);
-export const groupLink = (id, name) => h('a', { href: `#/group/${id}` }, name ? `${name} (${id})` : `group ${id}`);
+export const groupLink = (id, name) => h('a', { href: `#/group/${id}` }, name ? `${name} (id ${id})` : `group ${id}`);
 export const field = (label, attributes) => h('label', label, h('input', attributes));
 export const toggle = (label, isOn, onclick) => h('button', { 'aria-pressed': isOn, onclick }, label);
 
@@ -69,8 +69,10 @@ export function command(text) {
   return h('div.command', h('code', text), h('button', { onclick }, 'Copy'));
 }
 
-export const remedies = problem =>
-  h('ul.stack', problem.remedies.map(remedy => h('li', remedy.text, remedy.command && command(remedy.command))));
+export const remedies = problem => h('ul.stack', problem.remedies.map(remedy => {
+  const told = [remedy.text, remedy.command && command(remedy.command)];
+  return h('li', remedy.isLastResort ? h('details', h('summary.toned.NO_LEADER', 'Last resort: gives up data'), told) : told);
+}));
 
 const FORMATS = [0, 1].map(maximumFractionDigits => new Intl.NumberFormat('en', { maximumFractionDigits }));
 const CLOCK = new Intl.DateTimeFormat('en-GB', { timeStyle: 'medium' });

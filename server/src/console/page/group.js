@@ -20,7 +20,7 @@ export async function findGroup(element, group) {
   }
 }
 
-export const groupTitle = ({ name, groupId }) => name ? `Group ${name} (${groupId})` : `Group ${groupId}`;
+export const groupTitle = ({ name, groupId }) => name ? `Group ${name} (id ${groupId})` : `Group ${groupId}`;
 
 export function groupView(main, name) {
   const element = main.appendChild(h('div.stack'));
@@ -31,7 +31,7 @@ export function groupView(main, name) {
       h('div.row', h('h1', groupTitle(group)), !group.problems.length && h('span.toned.HEALTHY', 'is well'),
         cluster.role === 'operator' && h('a', { href: `#/group/${group.groupId}/keys` }, 'Browse keys'), backup(cluster, group)),
       h('div.columns', group.problems.map(problem => h(`section.problem.${problem.health}`, h('h2.toned', problem.title),
-        h('p', h('b', 'Cause: '), problem.cause), h('h3', 'How to fix it'), remedies(problem)))),
+        h('p', h('b', 'Cause: '), problem.cause), problem.remedies.length > 0 && [h('h3', 'How to fix it'), remedies(problem)]))),
       card('Members', members(cluster, group), transfers(group)),
       h('div.columns', card('Size', quota(group), logs(cluster, group)), card('Leaders', leaders(group))),
       h('div.columns', cluster.role === 'operator' && [card('Busiest watches', watches(group)), card('Leases with the most keys', leases(group))]),
@@ -66,7 +66,7 @@ function quota({ replicas }) {
 }
 
 function logs(cluster, { replicas, groupId }) {
-  return table('Logs', ['Node', 'Log entries', 'Log size', 'The shared log is pinned by'], replicas.map(({ nodeId, status }) => {
+  return table('Logs', ['Node', 'Log entries', 'Log size', 'Pins the node’s oldest log file'], replicas.map(({ nodeId, status }) => {
     const pin = nodeOf(cluster, nodeId)?.log?.pinnedBy;
     return [nodeId, number(status.lastIndex - status.firstIndex + 1), size(status.logBytes), pin === groupId ? 'this group' : pin ? groupLink(pin) : 'no group'];
   }));

@@ -22,7 +22,7 @@ export function keysView(main, name) {
 function browser(groupId) {
   const headers = { 'multiraft-group': groupId };
   const range = request => call('etcdserverpb.KV/Range', { serializable: true, ...request }, { headers });
-  const [list, value] = [h('section'), h('section')];
+  const [list, value] = [h('section'), h('section.value')];
   const failed = element => error => fill(element, h('p.toned.NO_LEADER', { role: 'alert' }, error.message));
   const open = (key, revision) => range({ key, revision }).then(({ kvs }) => showValue(value, kvs[0])).catch(failed(value));
 
@@ -31,7 +31,7 @@ function browser(groupId) {
     const revision = +wanted ? wanted : header.revision;
     const onclick = () => page([...fromBase64(kvs.at(-1).key), 0], rangeEnd, revision).catch(failed(list));
     fill(list, h('h2', `${more ? `${kvs.length} of ` : ''}${counted(count, 'key')} at revision ${revision}`),
-      table('Keys', ['Key', 'Changed at', 'Version'], kvs.map(kv =>
+      table('Keys', ['Key', 'Last revision', 'Version'], kvs.map(kv =>
         [h('button.plain', { onclick: () => open(kv.key, revision) }, toText(fromBase64(kv.key))), kv.modRevision, kv.version])),
       more && h('button', { onclick }, 'Next keys'));
   }
@@ -67,6 +67,7 @@ function showValue(element, kv, chosen) {
     h('div.row', forms.map(([name]) => toggle(name, name === shown, () => showValue(element, kv, name))),
       soft(`${size(bytes.length)}, created at revision ${kv.createRevision}`, kv.lease !== '0' && `, lease ${BigInt(kv.lease).toString(16)}`)),
     h('pre', { tabindex: 0 }, content));
+  element.scrollIntoView({ block: 'nearest' });
 }
 
 function text(bytes) {

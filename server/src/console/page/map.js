@@ -10,8 +10,8 @@ const STATES = [
 const FIRST_BAD = 2;
 const MOST_RINGS = 30;
 const RING = 9;
-const MARGIN = RING + 2;
-const USUAL_HEIGHT = 210;
+const MARGIN = RING;
+const USUAL_HEIGHT = 200;
 const HINT = 'One cell is one group. Click it, or use the arrow keys and Enter.';
 
 function unpack({ runs, states }) {
@@ -109,8 +109,10 @@ export class GroupMap {
     pen.beginPath();
     pen.arc(x, y, RING, 0, 2 * Math.PI);
     pen.stroke();
-    pen.fillRect(left, y - RING, width, 2 * RING);
     pen.fillStyle = paper;
+    pen.fillRect(left, y - RING, width, 2 * RING);
+    pen.strokeRect(left, y - RING, width, 2 * RING);
+    pen.fillStyle = colour;
     pen.fillText(id, left + width / 2, y + 1);
     this.groups[at].target = [Math.min(left, x - RING), Math.max(left + width, x + RING), y];
   }

@@ -38,8 +38,8 @@ function headline({ problems, nodes, groups: { states } }) {
 
 function problem(found) {
   return h(`section.problem.${found.health}`, h('h2.toned', found.title), h('p', found.cause),
-    found.groupId > 0 && h('a.button', { href: `#/group/${found.groupId}` }, 'See the cause and the fix'),
-    found.remedies.length > 0 && h('details', h('summary', 'How to fix it'), remedies(found)));
+    found.groupId ? h('a.button', { href: `#/group/${found.groupId}` }, 'See the cause and the fix')
+      : found.remedies.length > 0 && h('details', h('summary', 'How to fix it'), remedies(found)));
 }
 
 export function charts(series) {

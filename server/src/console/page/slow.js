@@ -18,17 +18,26 @@ const STAGES = new Map([
 const colour = name => `--cell: ${STAGES.get(name)?.[0]}`;
 const swatch = name => h('span.swatch', { style: colour(name) });
 const millis = micros => `${number(micros / 1000)} ms`;
+const sum = stages => stages.reduce((micros, stage) => micros + +stage.micros, 0);
+
+function verdict(requests) {
+  const all = requests.flatMap(request => request.stages);
+  const [[micros, name, meaning]] = [...STAGES]
+    .map(([name, [, meaning]]) => [sum(all.filter(stage => stage.name === name)), name, meaning]).sort((a, b) => b[0] - a[0]);
+  return h('p', micros ? [`${Math.round(100 * micros / sum(all))} % of the time of these requests went to `, h('b', name), `: ${meaning}.`]
+    : 'No recent request took as long as serve --slow-request says.');
+}
 
 export function slowView(main) {
-  return ({ activity }) => fill(main, h('h1', 'Why is it slow?'), h('div.columns.tiles', charts(activity.series)),
+  return ({ activity }) => fill(main, h('h1', 'Why is it slow?'), verdict(activity.slow), h('div.columns.tiles', charts(activity.series)),
     card('What a request waits for, in order', h('ul.columns', [...STAGES].map(([name, [, meaning]]) => h('li', swatch(name), h('b', name), ' ', soft(meaning))))),
-    card('Recent slow requests', slowList(activity.slow)));
+    card('Recent slow requests, the slowest first', slowList(activity.slow)));
 }
 
 export function slowList(requests) {
-  if (!requests.length) return soft('None of late. A request is slow from 100 ms on, or as serve --slow-request says.');
-  return h('ul.stack', requests.map(({ stages, call, groupId, nodeId, beginMicros, hasFailed }) => {
-    const total = stages.reduce((sum, stage) => sum + +stage.micros, 0);
+  if (!requests.length) return soft('None of late.');
+  return h('ul.stack', requests.toSorted((a, b) => sum(b.stages) - sum(a.stages)).map(({ stages, call, groupId, nodeId, beginMicros, hasFailed }) => {
+    const total = sum(stages);
     return h('li',
       h('div.row', h('b', millis(total)), h('span', `${call} in `, groupLink(groupId)), soft(`at node ${nodeId}, ${time(beginMicros / 1000)}`),
         hasFailed && h('span.toned.NO_LEADER', 'failed or given up')),

@@ -30,7 +30,7 @@ impl<B: Backend> Gate<B> {
         if let (None, Some(access), Some(names)) =
             (own, self.backend.access(), self.client(extensions)?)
         {
-            access.read().check_keys(names.common.as_deref())?;
+            access.borrow().check_keys(names)?;
         }
         self.choose(own, metadata, extensions)
     }
@@ -70,7 +70,7 @@ impl<B: Backend> Gate<B> {
             && self
                 .backend
                 .access()
-                .is_some_and(|access| access.read().needs_identity)
+                .is_some_and(|access| access.borrow().needs_identity)
         {
             return Err(unknown());
         }
@@ -99,7 +99,7 @@ impl<B: Backend> Gate<B> {
             return Ok(Some(Role::Operate));
         };
         let names = self.client(extensions)?.ok_or_else(unknown)?;
-        Ok(access.read().role(names.common.as_deref()))
+        Ok(access.borrow().role(names.common.as_deref()))
     }
 
     /// The one group that a client's certificate is for, if it names one.

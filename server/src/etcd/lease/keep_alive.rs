@@ -15,29 +15,39 @@ use tonic::Status;
 const MOST_PROPOSALS: usize = 64;
 /// Leases of one client that wait for their answer. It may ask for more when some were answered.
 const MOST_LEASES: usize = 16 << 10;
+/// What a renewal takes while it is proposed.
+const PROPOSAL_BYTES: usize = 4 << 10;
 
 pub(super) type Answer = Result<LeaseKeepAliveResponse, Status>;
 
-#[derive(Default)]
-struct Renewals {
+/// `R` is the room that each takes. A stream without room goes on with one lease at a time.
+struct Renewals<R> {
     /// How often each lease was asked for since it was answered.
     asked: BTreeMap<i64, usize>,
-    waiting: VecDeque<i64>,
-    proposed: VecDeque<(i64, JoinHandle<Answer>)>,
+    waiting: VecDeque<(i64, Option<R>)>,
+    proposed: VecDeque<(i64, JoinHandle<Answer>, Option<R>)>,
 }
 
-impl Renewals {
-    fn add(&mut self, id: i64) {
+impl<R> Drop for Renewals<R> {
+    fn drop(&mut self) {
+        for (_, task, _) in &self.proposed {
+            task.abort();
+        }
+    }
+}
+
+impl<R> Renewals<R> {
+    fn add(&mut self, id: i64, room: Option<R>) {
         let times = self.asked.entry(id).or_default();
         if *times == 0 {
-            self.waiting.push_back(id);
+            self.waiting.push_back((id, room));
         }
         *times += 1;
     }
 
     /// The answer that comes next, and how often it is to be given.
     async fn next(&mut self) -> Option<(Answer, usize)> {
-        let (id, renewed) = self.proposed.front_mut()?;
+        let (id, renewed, _) = self.proposed.front_mut()?;
         let answer = renewed.await.unwrap_or_else(|error| {
             let text = format!("the lease may have been renewed: {error}");
             Err(Status::internal(text))
@@ -49,26 +59,36 @@ impl Renewals {
 }
 
 /// Renews what is asked for, until that ends and all is answered, or the client is gone.
-pub(super) async fn keep_alive<F>(
+pub(super) async fn keep_alive<F, R>(
     mut requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
     answers: mpsc::Sender<Answer>,
+    room: impl Fn(usize) -> Option<R>,
     renew: impl Fn(i64) -> F,
 ) where
     F: Future<Output = Answer> + Send + 'static,
 {
-    let mut renewals = Renewals::default();
+    let mut renewals = Renewals {
+        asked: BTreeMap::new(),
+        waiting: VecDeque::new(),
+        proposed: VecDeque::new(),
+    };
     let mut is_asking = true;
     loop {
         while renewals.proposed.len() < MOST_PROPOSALS
-            && let Some(id) = renewals.waiting.pop_front()
+            && let room = room(PROPOSAL_BYTES)
+            && (room.is_some() || renewals.proposed.is_empty())
+            && let Some((id, _)) = renewals.waiting.pop_front()
         {
             let renewed = tokio::spawn(renew(id));
-            renewals.proposed.push_back((id, renewed));
+            renewals.proposed.push_back((id, renewed, room));
         }
-        let may_ask = is_asking && renewals.asked.len() < MOST_LEASES;
+        let next = room(0);
+        let may_ask = is_asking
+            && (next.is_some() || renewals.asked.is_empty())
+            && renewals.asked.len() < MOST_LEASES;
         tokio::select! {
             request = requests.next(), if may_ask => match request {
-                Some(Ok(request)) => renewals.add(request.id),
+                Some(Ok(request)) => renewals.add(request.id, next),
                 Some(Err(_)) => return,
                 None => is_asking = false,
             },

@@ -30,7 +30,7 @@ async fn renewals_are_under_way_together_and_answered_in_order() {
     let requests = tokio_stream::iter(requests.collect::<Vec<_>>());
     let together = Arc::new(Barrier::new(ids.len()));
     let (answers, mut stream) = mpsc::channel(1);
-    let renewing = keep_alive(requests, answers, move |id| {
+    let renewing = keep_alive(requests, answers, Some, move |id| {
         let together = Arc::clone(&together);
         async move {
             together.wait().await; // for ever, if one waits for the other
@@ -61,7 +61,7 @@ async fn a_lease_that_is_asked_for_again_and_again_is_renewed_once() {
     let times = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&times);
     let (answers, mut stream) = mpsc::channel(1);
-    let renewing = keep_alive(ReceiverStream::new(asked), answers, move |id| {
+    let renewing = keep_alive(ReceiverStream::new(asked), answers, Some, move |id| {
         counted.fetch_add(1, Ordering::Relaxed);
         async move {
             tokio::task::yield_now().await;

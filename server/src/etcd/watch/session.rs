@@ -1,14 +1,15 @@
 //! One stream of watchers.
 
+mod telling;
+
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::Need;
-use multiraft_kv::machine::{Changes, CompactedAt};
+use multiraft_kv::machine::CompactedAt;
 use multiraft_kv::{Change, Credentials, KvMachine};
 use multiraft_proto::etcdserverpb::watch_create_request::FilterType;
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
@@ -22,9 +23,9 @@ use crate::etcd::backend::{Backend, BackendError};
 use crate::etcd::gate::Gate;
 use crate::etcd::outage::Outage;
 use crate::shares::Share;
-use crate::tenants::{Cost, Lane, Tenant, WatchCount};
+use crate::tenants::{Tenant, WatchCount};
 
-use super::told::{Event, Part, Told};
+use super::told::Told;
 
 /// Bytes of changes that are read from the store at a time.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -98,7 +99,7 @@ impl Wish {
 }
 
 struct Watcher {
-    wish: Wish,
+    wish: Arc<Wish>,
     /// All changes before this revision are told.
     next: i64,
     wants_progress: bool,
@@ -113,7 +114,7 @@ impl Watcher {
     /// From the revision that a client wants, or from what comes after `newest`.
     fn new(request: &WatchCreateRequest, newest: i64) -> Self {
         Self {
-            wish: Wish::of(request),
+            wish: Arc::new(Wish::of(request)),
             next: match request.start_revision {
                 0 => newest + 1,
                 first => first,
@@ -149,6 +150,8 @@ pub(super) struct Session<B> {
     newest: i64,
     /// The client has asked up to where everything was told.
     is_asked: bool,
+    /// The last events have found no room.
+    is_starved: bool,
     outage: Outage,
     tenant: Arc<Tenant>,
 }
@@ -172,6 +175,7 @@ impl<B: Backend> Session<B> {
             next_id: 0,
             newest: 0,
             is_asked: false,
+            is_starved: false,
             outage: Outage::default(),
         }
     }
@@ -222,7 +226,7 @@ impl<B: Backend> Session<B> {
 
     async fn on_request(&mut self, request: WatchRequest) -> Result<(), Ended> {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
+            Some(RequestUnion::CreateRequest(request)) => Box::pin(self.create(request)).await,
             Some(RequestUnion::CancelRequest(request)) => {
                 let id = request.watch_id;
                 if self.watchers.remove(&id).is_none() {
@@ -248,7 +252,7 @@ impl<B: Backend> Session<B> {
         let room = self
             .gate
             .tenants()
-            .room_for_watch(self.group, request.key.len() + request.range_end.len());
+            .room_in_stream(self.group, request.key.len() + request.range_end.len());
         watcher.counted = room.map(|room| {
             (
                 self.tenant.count_watch(&request.key, &request.range_end),
@@ -335,11 +339,7 @@ impl<B: Backend> Session<B> {
     /// lack. True: there is more to tell now. A watcher can also be behind what is not here, where the group's state was
     /// replaced by an older one: that comes with the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
-        self.tenant.wait(Lane::Background).await;
-        self.tenant.charge(
-            Lane::Background,
-            Cost::of_answer(LOOK_BYTES * self.watchers.len()),
-        );
+        self.pay(LOOK_BYTES * self.watchers.len()).await;
         let behind = self.watchers.values().map(|watcher| watcher.next);
         let behind = behind.filter(|&next| next <= self.newest);
         let (least, most) = (behind.clone().max(), behind.min());
@@ -373,7 +373,7 @@ impl<B: Backend> Session<B> {
         };
         let told = if let Some(told) = now {
             told
-        } else if self.gate.answers().room_for(group, CHUNK_BYTES).is_none() {
+        } else if self.is_starved && self.gate.answers().room_for(group, CHUNK_BYTES).is_none() {
             return self.wait_for_room().await;
         } else {
             let read = move |machine: &KvMachine| {
@@ -390,17 +390,13 @@ impl<B: Backend> Session<B> {
         };
         match told {
             Ok(changes) => {
-                let bytes = changes
-                    .changes
-                    .iter()
-                    .map(|change| change.encoded().len())
-                    .sum();
-                let Some(_room) = self.gate.answers().room_for(group, bytes) else {
-                    drop(changes);
-                    return self.wait_for_room().await;
-                };
-                self.tell_changes(from, &changes).await?;
-                Ok(changes.next > from)
+                let is_moving = changes.next > from;
+                self.is_starved = !self.tell_changes(from, changes).await?;
+                if self.is_starved {
+                    self.wait_for_room().await
+                } else {
+                    Ok(is_moving)
+                }
             }
             Err(CompactedAt(compacted)) => {
                 self.cancel_compacted(from, is_new, compacted).await?;
@@ -417,75 +413,6 @@ impl<B: Backend> Session<B> {
         } else {
             Ok(true)
         }
-    }
-
-    async fn tell_changes(&mut self, from: i64, changes: &Changes) -> Result<(), Ended> {
-        self.newest = self.newest.max(changes.next - 1); // it may be newer than the last news
-        let at = |(_, watcher): &(&i64, &Watcher)| watcher.next == from;
-        let ids: Vec<i64> = self.watchers.iter().filter(at).map(|(&id, _)| id).collect();
-        let (mut told, mut bytes): (BTreeMap<Wish, (Vec<Part>, u64)>, _) = (BTreeMap::new(), 0);
-        for id in ids {
-            let wish = &self.watchers[&id].wish;
-            if !told.contains_key(wish) {
-                let all = changes.changes.iter();
-                let wanted = all.filter(|change| change.revision.main >= from && wish.has(change));
-                let wanted: Vec<Arc<Change>> = wanted.cloned().collect();
-                if !wanted.is_empty() {
-                    let events = self.events(wanted, wish.prev_kv).await?;
-                    if bytes > CHUNK_BYTES {
-                        told.clear(); // a client may have any number of wishes
-                        bytes = 0;
-                    }
-                    let parts = Part::all(&events, wish.fragments, |bytes| {
-                        self.gate.answers().count(self.group, bytes)
-                    });
-                    bytes += parts.iter().map(Part::bytes).sum::<usize>();
-                    told.insert(wish.clone(), (parts, events.len() as u64));
-                }
-            }
-            let parts = told.get(wish);
-            for part in parts.into_iter().flat_map(|(parts, _)| parts) {
-                self.tenant.wait(Lane::Background).await;
-                self.tenant
-                    .charge(Lane::Background, Cost::of_answer(part.bytes()));
-                let answer = self.response(id, changes.next - 1);
-                self.answer(part.answer(answer)).await?;
-            }
-            if let Some(watcher) = self.watchers.get_mut(&id) {
-                watcher.next = changes.next;
-                watcher.is_new = false;
-                if let Some((_, events)) = parts {
-                    if let Some((count, _)) = &watcher.counted {
-                        count.events.fetch_add(*events, Ordering::Relaxed);
-                    }
-                    watcher.told = Instant::now();
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Changes with what was before them, if that is wanted.
-    async fn events(&self, changes: Vec<Arc<Change>>, prev_kv: bool) -> Result<Vec<Event>, Ended> {
-        let group = self.group;
-        let machine = self.gate.backend().machine();
-        let before_now = |change: &Arc<Change>| machine.before_now(group, change);
-        let befores = if !prev_kv {
-            vec![None; changes.len()]
-        } else if let Some(befores) = changes.iter().map(before_now).collect::<Option<Vec<_>>>() {
-            befores
-        } else {
-            let changes = changes.clone();
-            let read = self.gate.ask(group, move |machine| {
-                let before = |change: &Arc<Change>| machine.before(group, change);
-                changes.iter().map(before).collect::<Result<Vec<_>, _>>()
-            });
-            match read.await {
-                Ok(befores) => befores,
-                Err(status) => return self.end(status).await.map(|()| Vec::new()),
-            }
-        };
-        Ok(changes.into_iter().zip(befores).collect())
     }
 
     /// Watchers whose history is gone end, and are told where it begins. Their ids are taken until the client cancels

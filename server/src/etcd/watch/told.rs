@@ -45,14 +45,18 @@ pub struct Part {
 /// An answer to a client: one of the messages of the API, whose events may be bytes already.
 #[derive(Debug)]
 pub struct Told {
-    answer: WatchResponse,
+    /// A channel keeps room for dozens.
+    answer: Box<WatchResponse>,
     events: Bytes,
 }
 
 impl From<WatchResponse> for Told {
     fn from(answer: WatchResponse) -> Self {
         let events = Bytes::new();
-        Self { answer, events }
+        Self {
+            answer: Box::new(answer),
+            events,
+        }
     }
 }
 
@@ -91,10 +95,10 @@ impl Part {
     /// What one watcher is told of it.
     pub fn answer(&self, answer: WatchResponse) -> Told {
         Told {
-            answer: WatchResponse {
+            answer: Box::new(WatchResponse {
                 fragment: self.is_fragment,
                 ..answer
-            },
+            }),
             events: self.events.clone(),
         }
     }
