@@ -94,15 +94,11 @@ def newer_snapshot(data):
 
 
 def check_newer_store(golden):
-    """The store's files are kept, whether the node ends or fills another store from its snapshot and log."""
     node, newer = unpack(golden), b"FJL\xc8"
     (node.data / "kv/version").write_bytes(newer)
-    if node.try_start():
-        assert answers(node) == json.loads((golden / "answers.json").read_text())
-        assert (node.data / "kv.damaged-1/version").read_bytes() == newer
-    else:
-        assert node.process.returncode == 1 and (node.data / "kv/version").read_bytes() == newer
-    assert "panicked" not in Path(f"{node.data}.log").read_text()
+    done = attempt(PROGRAM, *node.arguments)
+    assert done.returncode == 1 and "another version" in done.stderr, done
+    assert (node.data / "kv/version").read_bytes() == newer
 
 
 def check_refusals(golden):
@@ -119,6 +115,14 @@ def check_refusals(golden):
     assert done.returncode in (1, 2) and "setting-of-the-future" in done.stderr, done
 
 
+def check_lost_state(golden):
+    """The only replica has lost its store and its snapshot, and says so."""
+    node = unpack(golden, "kv", "*.snap")
+    node.start()
+    until("the loss is shown", lambda: "damaged replica" in run(PROGRAM, "top", "--endpoint", node.api))
+    node.kill()
+
+
 def current_set():
     return HERE / "golden" / run(PROGRAM, "--version").split()[1]
 
@@ -131,6 +135,7 @@ def test():
         check_settings(golden / "insecure.toml")
     check_refusals(current_set())
     check_newer_store(current_set())
+    check_lost_state(current_set())
 
 
 if __name__ == "__main__":

@@ -88,6 +88,19 @@ pub struct GroupSummary {
     pub lag: u64,
 }
 
+impl<P, R> Replica<P, R> {
+    /// A state that was missing at the start is a failure too, while no leader can send one.
+    fn shown_failure(&self) -> Option<GroupError> {
+        let raft = &self.raft;
+        let is_lost = raft.log().is_state_missing()
+            && !raft.is_joining()
+            && raft.leader().is_none_or(|leader| leader == raft.node());
+        let lost =
+            || GroupError::Damaged("the state is missing, and no leader sends it".to_owned());
+        self.failure().cloned().or_else(|| is_lost.then(lost))
+    }
+}
+
 impl<P, R> Shard<P, R> {
     pub(super) fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
         let is_reached = |node: &NodeId| *node == self.turn.config.node || reached.contains(node);
@@ -109,7 +122,7 @@ impl<P, R> Shard<P, R> {
                     > voters.len() / 2,
                 is_complete: raft.membership().members.keys().all(is_reached),
                 is_resting: raft.is_resting() && !is_silent,
-                is_halted: replica.failure().is_some(),
+                is_halted: replica.shown_failure().is_some(),
                 unapplied: commit.0.saturating_sub(raft.log().applied().0),
                 lag: lags.max().unwrap_or(0),
             }
@@ -157,7 +170,7 @@ impl<P, R> Shard<P, R> {
             membership: raft.membership().clone(),
             is_joining: raft.is_joining(),
             is_resting: raft.is_resting() && !is_silent,
-            failure: replica.failure().cloned(),
+            failure: replica.shown_failure(),
             seen: raft.seen(),
             followers: followers.collect(),
         }

@@ -393,8 +393,18 @@ impl Group<'_> {
                 .iter()
                 .flat_map(|replica| &replica.status)
                 .any(|status| status.leader_id != 0);
-            let cause =
-                "A majority of its voters runs, and has not elected a leader yet.".to_owned();
+            let is_damaged = self
+                .replicas
+                .iter()
+                .any(|replica| self.damage(replica).is_some());
+            let cause = format!(
+                "A majority of its voters runs, and has elected no leader.{}",
+                if is_damaged {
+                    " A damaged replica cannot lead."
+                } else {
+                    ""
+                }
+            );
             let look = remedy(
                 "An election takes a few seconds. If it takes longer, look whether the nodes reach each other.",
                 format!("multiraft node status {reach}"),
@@ -489,7 +499,7 @@ impl Group<'_> {
         let (cause, advice) = if !failure.is_empty() {
             (
                 format!("The replica on node {node} serves nothing: {failure}."),
-                "Wait: it gets its state again by itself. Look at that node's disk.",
+                "Wait while another member has the data: it is sent by itself. Else restore a backup. Look at that node's disk.",
             )
         } else if replica.is_corrupt {
             (

@@ -17,6 +17,14 @@ impl Store {
     /// As [`Store::open`], with an empty store in the place of one whose files cannot be used.
     pub fn open_or_replace(dir: &Path, cache_bytes: u64) -> Result<Arc<Self>, StoreError> {
         match Self::open_whole(dir, cache_bytes) {
+            Err(error @ StoreError::Storage(fjall::Error::InvalidVersion(_)))
+                if has_version(dir) =>
+            {
+                let advice = format!(
+                    "{error}: another version of multiraft has written the store: start that one"
+                );
+                Err(io::Error::other(advice).into())
+            }
             Err(error) if error.is_damage() => {
                 let to = move_aside(dir)?;
                 tracing::error!(
@@ -37,6 +45,12 @@ impl Store {
         store.view().groups()?;
         Ok(store)
     }
+}
+
+/// The database does not tell a version that it does not know from a damaged mark.
+fn has_version(dir: &Path) -> bool {
+    fs::read(dir.join("version"))
+        .is_ok_and(|mark| matches!(mark[..], [b'F', b'J', b'L', 1..=u8::MAX]))
 }
 
 /// Renames the store's directory, and tells its new name.
