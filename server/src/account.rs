@@ -26,8 +26,8 @@ use crate::shares::{Share, Shares, keeping};
 const SLOWEST_READER: u64 = 16 << 10;
 /// Periods that any answer may wait, and that a connection may be without calls.
 const MOST_PERIODS: usize = 30;
-/// Calls of one connection that are refused in a period. An unread refusal takes memory too.
-const MOST_REFUSALS: u64 = 1024;
+/// Refusals that may wait for one client: they take memory too.
+const MOST_REFUSALS: usize = 1024;
 
 /// What all connections share, by address.
 pub(crate) struct Budgets {
@@ -43,7 +43,8 @@ pub(crate) struct Account {
     /// Each answer that begins to wait for the client holds the mark of that period.
     period: Mutex<Arc<()>>,
     calls: AtomicU64,
-    refusals: AtomicU64,
+    /// Each refusal holds this until it has left.
+    refusals: Arc<()>,
     flooded: Notify,
 }
 
@@ -61,7 +62,7 @@ pub(crate) enum Verdict {
 /// One call.
 pub(crate) struct OpenCall {
     account: Arc<Account>,
-    _place: Share<IpAddr>,
+    place: Result<Share<IpAddr>, Arc<()>>,
     request: Mutex<Option<(Share<()>, Share<IpAddr>)>>,
 }
 
@@ -81,27 +82,29 @@ impl Budgets {
             uploads: Shares::new(self.uploads.most()),
             period: Mutex::default(),
             calls: AtomicU64::new(0),
-            refusals: AtomicU64::new(0),
+            refusals: Arc::default(),
             flooded: Notify::new(),
         })
     }
 }
 
 impl Account {
-    /// A place for one more call, if there is one.
-    pub fn open(self: &Arc<Self>) -> Option<Arc<OpenCall>> {
+    /// One more call, with a place if there is one.
+    pub fn open(self: &Arc<Self>) -> Arc<OpenCall> {
         self.calls.fetch_add(1, Relaxed);
-        let Some(place) = self.budgets.calls.take(self.from, 1) else {
-            if self.refusals.fetch_add(1, Relaxed) >= MOST_REFUSALS {
-                self.flooded.notify_one();
-            }
-            return None;
-        };
-        Some(Arc::new(OpenCall {
+        if Arc::strong_count(&self.refusals) > MOST_REFUSALS {
+            self.flooded.notify_one();
+        }
+        let place = self
+            .budgets
+            .calls
+            .take(self.from, 1)
+            .ok_or_else(|| Arc::clone(&self.refusals));
+        Arc::new(OpenCall {
             account: Arc::clone(self),
-            _place: place,
+            place,
             request: Mutex::default(),
-        }))
+        })
     }
 
     /// Looks at the connection once a period, until it is to end. It has no calls yet when this is called.
@@ -117,7 +120,6 @@ impl Account {
                 .await
                 .is_err()
             {
-                self.refusals.store(0, Relaxed);
                 while earlier.front().is_some_and(|mark| mark.strong_count() == 0) {
                     earlier.pop_front();
                 }
@@ -139,6 +141,10 @@ impl Account {
 }
 
 impl OpenCall {
+    pub fn has_place(&self) -> bool {
+        self.place.is_ok()
+    }
+
     /// Whether the request may take so many bytes.
     pub fn may_take(&self, bytes: usize) -> bool {
         let Account {
@@ -234,7 +240,7 @@ mod tests {
             let account = Budgets::new(&ClientLimits::default()).account([127, 0, 0, 1].into());
             let mut judged =
                 pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
-            let call = account.open().unwrap();
+            let call = account.open();
             tokio::time::timeout(Duration::from_millis(200), &mut judged)
                 .await
                 .unwrap_err();

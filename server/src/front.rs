@@ -93,7 +93,7 @@ where
         &self,
         mut request: Request<Incoming>,
         visitor: &Visitor,
-        open: Option<Arc<OpenCall>>,
+        open: Arc<OpenCall>,
     ) -> Answering {
         let known = visitor.identify(&mut request);
         keep_authority(&mut request);
@@ -108,7 +108,11 @@ where
         let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_call && path.starts_with(KEYS_PATH));
-        let admitted = known.and_then(|()| open.clone().ok_or_else(|| BackendError::Busy.into()));
+        let admitted = known.and_then(|()| {
+            open.has_place()
+                .then(|| Arc::clone(&open))
+                .ok_or_else(|| BackendError::Busy.into())
+        });
         let answer: BoxFuture<_, _> = match (admitted.map(|open| Upload::of(request, open)), keys) {
             (Ok(request), Some(keys)) => keys.clone().call(request),
             (Ok(request), None) => {
@@ -127,7 +131,7 @@ where
         Answering {
             answer,
             call,
-            open,
+            open: Some(open),
             time,
             is_own,
             is_refused,

@@ -142,6 +142,12 @@ impl Tenants {
         self.memory.take(group, ITEM_BYTES + bytes)
     }
 
+    /// The same for a watch. Watches stay, so they leave room for writes and renewals.
+    pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+        self.room_in_stream(group, bytes)
+            .filter(|_| self.memory.has_room(group, self.memory.most() / 64))
+    }
+
     /// So many of the groups, the busiest first: their units a second, and whether they are throttled.
     pub fn busiest(&self, most: usize) -> Vec<(GroupId, f64, bool)> {
         let now = Instant::now();

@@ -47,7 +47,7 @@ struct Recent {
     new: usize,
 }
 
-/// The requests of some time.
+/// The requests that were answered in some time.
 #[derive(Debug)]
 pub(crate) struct Served {
     pub writes: u64,
@@ -91,8 +91,10 @@ impl Traces {
             Kind::Renewal => ("LeaseKeepAlive", &mut recent.served.writes),
             Kind::Get | Kind::Scan => ("Range", &mut recent.served.reads),
         };
-        *count += u64::from(!has_failed);
-        recent.served.micros.saturating_record(micros(time));
+        if !has_failed {
+            *count += 1;
+            recent.served.micros.saturating_record(micros(time));
+        }
         if recent.threshold.is_none_or(|threshold| time < threshold) {
             return;
         }

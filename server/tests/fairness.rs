@@ -1,7 +1,7 @@
 //! A hundred groups, one of which takes all it can.
 //!
 //! Any build shows that this one is throttled and the others are served. A release build also holds their p99 against twice
-//! its usual value: `cargo test --release --test fairness -- --nocapture`. With `MULTIRAFT_GROUP_GUARANTEED_RATE=0` it fails.
+//! its usual value: `cargo test --release --test fairness -- --nocapture`. That target is missed so far (BENCHMARKS.md).
 #![allow(
     missing_docs,
     clippy::unwrap_used,

@@ -388,8 +388,8 @@ async fn unread_previous_values_are_bounded_and_silence_no_other_watcher() {
     assert!(
         first_events(node, b'p', 33)
             .await
-            .unwrap_err()
-            .message()
+            .unwrap()
+            .cancel_reason
             .contains("--answer-memory")
     );
 }

@@ -202,3 +202,32 @@ async fn a_copy_of_a_dialled_node_cannot_introduce_itself() {
     support::node::wait_until("noticed", || one.transport.metrics().duplicates.get() > 0).await;
     assert!(copy.seen.try_recv().is_err());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_certified_node_gets_an_inquiry_through_and_only_a_short_one() {
+    let (ours, other) = (Authority::new(), Authority::new());
+    let certified =
+        |authority: &Authority, id| node(id, Authentication::Certificates(authority.node(id)));
+    let (one, two, stranger) = (
+        certified(&ours, 1).await,
+        certified(&ours, 2).await,
+        certified(&other, 3).await,
+    );
+    let mut inquiries = two.transport.inquiries();
+    tokio::spawn(async move {
+        while let Some(inquiry) = inquiries.recv().await {
+            drop(inquiry.answer.send(inquiry.question.repeat(1000)));
+        }
+    });
+    let ask = async |from: &End, bytes| {
+        from.transport
+            .inquire(id(2), &local(two.port()), &vec![7; bytes], PATIENCE)
+            .await
+    };
+    assert_eq!(ask(&one, 100).await.unwrap(), vec![7; 100_000]);
+    assert!(matches!(ask(&one, 3000).await, Err(Error::Malformed(_))));
+    assert!(matches!(ask(&one, 5000).await, Err(error) if !matches!(error, Error::Malformed(_))));
+    ask(&stranger, 1).await.unwrap_err();
+    two.transport.set_refused_nodes([id(1)]);
+    ask(&one, 1).await.unwrap_err();
+}

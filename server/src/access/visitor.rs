@@ -72,10 +72,10 @@ impl Visitor {
                 };
                 tokio::select! {
                     _ = rules.changed() => {}
-                    () = tokio::time::sleep(STRANGER_TIME), if is_stranger() => {}
+                    () = tokio::time::sleep(STRANGER_TIME), if is_stranger() => if is_stranger() { return },
                 }
                 let new = Arc::clone(&rules.borrow_and_update());
-                if is_stranger() || self.loses(&old, &new) {
+                if self.loses(&old, &new) {
                     return;
                 }
                 old = new;

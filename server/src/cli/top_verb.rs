@@ -126,7 +126,7 @@ fn screen(overview: &OverviewResponse, width: usize) -> Vec<String> {
     let mut lines = problems(&overview.problems, width);
     lines.push(String::new());
     lines.push(
-        "NODE  STATE       GROUPS   LEADS    CPU      MEMORY         LOG   DISK FREE  CERT"
+        "NODE  STATE     GROUPS   LEADS    CPU      MEMORY         LOG   DISK FREE  CERT"
             .to_owned(),
     );
     lines.extend(overview.nodes.iter().map(node_line));
@@ -190,7 +190,7 @@ fn node_line(node: &Node) -> String {
     let [memory, file, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
         .map(|bytes| ByteSize(bytes).to_string());
     format!(
-        "{:>4}  {:<10}{:>8}{:>8}{:>6.0}%{memory:>12}{file:>12}{free:>12}  {}",
+        "{:>4}  {:<9}{:>7}{:>8}{:>6.0}%{memory:>12}{file:>12}{free:>12}  {}",
         node.node_id,
         node.condition().as_str_name().to_lowercase(),
         node.groups,

@@ -22,7 +22,7 @@ const WITNESSES: usize = 3;
 const STREAK: u32 = 20;
 /// The ceiling ends if there is no decision for so long.
 const STALE: Duration = Duration::from_secs(5);
-/// A heavy group counts for so long after its last request: one in debt makes none.
+/// A heavy group counts for so long after its last request.
 const HEAVY_TIME: Duration = Duration::from_secs(2);
 /// A tail that is so many times the usual one lowers the ceiling.
 const TOLERANCE: f64 = 1.3;
@@ -56,12 +56,16 @@ impl Fairness {
         }
     }
 
+    pub fn guaranteed(&self) -> u32 {
+        self.guaranteed.load(Relaxed)
+    }
+
     pub fn ceiling(&self) -> u32 {
         self.ceiling.load(Relaxed)
     }
 
     pub fn is_heavy(&self, load: f64) -> bool {
-        2.0 * load >= f64::from(self.guaranteed.load(Relaxed))
+        2.0 * load >= f64::from(self.guaranteed())
     }
 
     pub fn on_heavy(&self, now: Instant) {
@@ -88,7 +92,7 @@ impl Fairness {
         let tail = tail.as_secs_f64().max(1e-6);
         seen.decided = Some(now);
         let is_calm = seen.heavy.is_none_or(|at| now - at > HEAVY_TIME);
-        let least = self.guaranteed.load(Relaxed);
+        let least = self.guaranteed();
         let highest = least.saturating_mul(HIGHEST);
         let ceiling = Some(self.ceiling())
             .filter(|ceiling| *ceiling > 0)

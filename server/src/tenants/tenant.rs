@@ -13,6 +13,8 @@ use super::fairness::Fairness;
 
 /// Seconds after which a waiting request looks whether its rate has risen.
 const LOOK_SECONDS: f64 = 0.1;
+/// Throttled requests leave together after so many seconds. One by one each would cost a round of Raft, ten times as much.
+const BATCH_SECONDS: f64 = 0.01;
 /// One request, however large, stops its group for at most so many seconds.
 const MOST_DEBT_SECONDS: f64 = 5.0;
 /// A group reports one latency in this time at most, so that no single group speaks for the node.
@@ -82,11 +84,11 @@ pub struct Tenant {
 #[derive(Debug)]
 struct Usage {
     at: Instant,
-    /// Units that each lane has used and its rate has not made up for. One second's worth is allowed.
+    /// Units that each lane has used and its rate has not made up for.
     used: [f64; LANES],
     /// Units a second, of about the last second.
     load: f64,
-    throttled: Option<Instant>,
+    throttled: [Option<Instant>; LANES],
     sampled: Option<Instant>,
 }
 
@@ -96,7 +98,10 @@ impl Usage {
     }
 
     fn is_throttled(&self, now: Instant) -> bool {
-        self.throttled.is_some_and(|at| now - at < RECENT)
+        self.throttled
+            .into_iter()
+            .flatten()
+            .any(|at| now - at < RECENT)
     }
 
     fn advance(&mut self, now: Instant, rate: Option<f64>) {
@@ -125,7 +130,7 @@ impl Tenant {
             at: Instant::now(),
             used: [0.0; LANES],
             load: 0.0,
-            throttled: None,
+            throttled: [None; LANES],
             sampled: None,
         };
         Self {
@@ -161,9 +166,16 @@ impl Tenant {
     fn debt(&self, lane: Lane) -> Option<f64> {
         let (rate, mut usage) = (self.rate()?, self.usage.lock());
         usage.advance(Instant::now(), Some(rate));
+        // A burst is one second of the group's own rate, or of the guaranteed one: a rising ceiling must release no flood.
+        let burst = if self.fairness.ceiling() == 0 {
+            rate
+        } else {
+            rate.min(self.fairness.guaranteed().into())
+        };
         let seconds =
-            Some(usage.used[lane as usize] / rate - 1.0).filter(|seconds| *seconds > 0.0)?;
-        usage.throttled = Some(usage.at);
+            Some((usage.used[lane as usize] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
+        usage.throttled[lane as usize] = Some(usage.at);
+        self.fairness.on_heavy(usage.at);
         Some(seconds)
     }
 
@@ -172,9 +184,13 @@ impl Tenant {
         self.rate()?;
         let turn = Arc::clone(&self.queues[lane as usize]).lock_owned().await;
         while let Some(seconds) = self.debt(lane) {
-            tokio::time::sleep(Duration::from_secs_f64(seconds.min(LOOK_SECONDS))).await;
+            tokio::time::sleep(Duration::from_secs_f64(
+                seconds.clamp(BATCH_SECONDS, LOOK_SECONDS),
+            ))
+            .await;
         }
-        self.usage.lock().is_throttled(Instant::now()).then(|| {
+        let throttled = self.usage.lock().throttled[lane as usize];
+        throttled.is_some_and(|at| at.elapsed() < RECENT).then(|| {
             self.fairness.throttled.inc();
             turn
         })

@@ -33,8 +33,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 const PROGRESS_PERIOD: Duration = Duration::from_secs(60);
 /// The longest pause of a session whose group has no room for answers.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
-/// Bytes of an answer that cost as much as a look at one watcher.
-const LOOK_BYTES: usize = 4;
+/// A look at so many watchers counts against the rate of their group.
+const MANY_WATCHERS: usize = 1000;
 /// The id of answers that concern no watcher, or all.
 const NO_WATCHER: i64 = -1;
 
@@ -252,7 +252,7 @@ impl<B: Backend> Session<B> {
         let room = self
             .gate
             .tenants()
-            .room_in_stream(self.group, request.key.len() + request.range_end.len());
+            .room_for_watch(self.group, request.key.len() + request.range_end.len());
         watcher.counted = room.map(|room| {
             (
                 self.tenant.count_watch(&request.key, &request.range_end),
@@ -339,7 +339,9 @@ impl<B: Backend> Session<B> {
     /// lack. True: there is more to tell now. A watcher can also be behind what is not here, where the group's state was
     /// replaced by an older one: that comes with the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
-        self.pay(LOOK_BYTES * self.watchers.len()).await;
+        if self.watchers.len() >= MANY_WATCHERS {
+            self.pay(self.watchers.len()).await;
+        }
         let behind = self.watchers.values().map(|watcher| watcher.next);
         let behind = behind.filter(|&next| next <= self.newest);
         let (least, most) = (behind.clone().max(), behind.min());

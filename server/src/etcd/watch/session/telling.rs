@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 use multiraft_kv::Change;
 use multiraft_kv::machine::Changes;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::{CHUNK_BYTES, Ended, Session, Wish};
+use super::{CHUNK_BYTES, ENDED, Ended, Session, Wish};
 use crate::etcd::answers::Growing;
 use crate::etcd::backend::Backend;
 use crate::etcd::watch::told::{Event, Part};
@@ -111,10 +111,22 @@ impl<B: Backend> Session<B> {
 
     fn advance(&mut self, ids: &[i64], next: i64) {
         for id in ids {
-            if let Some(watcher) = self.watchers.get_mut(id) {
+            if let Some(watcher) = self.watchers.get_mut(id)
+                && !watcher.has_ended()
+            {
                 (watcher.next, watcher.is_new) = (next, false);
             }
         }
+    }
+
+    async fn cancel(&mut self, ids: &[i64], reason: &str) -> Result<(), Ended> {
+        self.advance(ids, ENDED);
+        for &id in ids {
+            let mut response = self.response(id, self.newest);
+            (response.canceled, response.cancel_reason) = (true, reason.to_owned());
+            self.answer(response).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the group's rate, for work like that of an answer with so many bytes.
@@ -139,6 +151,10 @@ impl<B: Backend> Session<B> {
         } = match self.slice(wish, changes).await {
             Ok(Some(slice)) => slice,
             Ok(None) => return Ok(None),
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                self.cancel(ids, status.message()).await?;
+                return Ok(Some(VecDeque::new()));
+            }
             Err(status) => return self.end(status).await.map(|()| None),
         };
         drop(room); // the parts take its place
@@ -152,9 +168,17 @@ impl<B: Backend> Session<B> {
             return Ok(None);
         };
         drop(events);
+        let mut unpaid = CHUNK_BYTES;
         for &id in ids {
             for part in &parts {
-                self.pay(part.bytes()).await;
+                // A stream of many watchers must not stand in line again for each message.
+                if unpaid >= CHUNK_BYTES {
+                    self.tenant.wait(Lane::Watches).await;
+                    unpaid = 0;
+                }
+                unpaid += part.bytes().max(1 << 10);
+                self.tenant
+                    .charge(Lane::Watches, Cost::of_answer(part.bytes()));
                 self.answer(part.answer(self.response(id, revision)))
                     .await?;
             }
