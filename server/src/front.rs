@@ -42,6 +42,7 @@ use crate::convert;
 use crate::etcd::BackendError;
 use crate::etcd::backend::ELSEWHERE;
 use crate::etcd::route::keep_authority;
+use crate::etcd::streamed::RANGE_STREAM;
 use crate::requests::{Call, Requests};
 use crate::uploads::Upload;
 
@@ -107,7 +108,7 @@ where
         let is_refused = self.failed.get() != 0 && goes_on;
         let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
         let keys = self.keys.as_ref();
-        let keys = keys.filter(|_| is_call && path.starts_with(KEYS_PATH));
+        let keys = keys.filter(|_| is_call && path.starts_with(KEYS_PATH) && path != RANGE_STREAM);
         let admitted = known.and_then(|()| {
             open.has_place()
                 .then(|| Arc::clone(&open))

@@ -179,14 +179,17 @@ pub struct Call {
 }
 
 impl Call {
+    fn end(mut self, code: Code) {
+        self.code = code;
+    }
+
     /// Tells how the call ends whose answer this is.
     pub fn follow(mut self, response: Response<Body>) -> Response<Body> {
         if let Some(code) = code_in(response.headers()) {
             self.code = code;
             response
         } else if self.method.is_stream {
-            let call = Some(self);
-            response.map(|body| Body::new(Followed { body, call }))
+            response.map(|body| on_end(body, move |code| self.end(code)))
         } else {
             self.code = Code::Ok; // an error comes without a body
             response
@@ -212,10 +215,18 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     Some(Code::from_bytes(code.as_bytes()))
 }
 
+/// The same answers. `end` is told their status, or dropped if the client goes before.
+pub(crate) fn on_end(body: Body, end: impl FnOnce(Code) + Send + 'static) -> Body {
+    Body::new(Followed {
+        body,
+        end: Some(Box::new(end)),
+    })
+}
+
 /// The answers of a stream, the last of which tells how it ends.
 struct Followed {
     body: Body,
-    call: Option<Call>,
+    end: Option<Box<dyn FnOnce(Code) + Send>>,
 }
 
 impl hyper::body::Body for Followed {
@@ -230,9 +241,9 @@ impl hyper::body::Body for Followed {
         let trailers = frame.as_ref().and_then(|frame| frame.as_ref().ok());
         let code = trailers.and_then(Frame::trailers_ref).and_then(code_in);
         if let Some(code) = code
-            && let Some(mut call) = self.call.take()
+            && let Some(end) = self.end.take()
         {
-            call.code = code;
+            end(code);
         }
         Poll::Ready(frame)
     }

@@ -35,7 +35,7 @@ use crate::etcd::lease::LeaseService;
 use crate::etcd::lock::LockService;
 use crate::etcd::maintenance::MaintenanceService;
 use crate::etcd::watch::WatchService;
-use crate::etcd::{Backend, pages};
+use crate::etcd::{Backend, pages, streamed};
 use crate::front::{self, Front, is_grpc};
 use crate::metrics_http::Metrics;
 use crate::node::NodeError;
@@ -61,11 +61,13 @@ pub(crate) fn serve(
     let failed = node.host.metrics().fenced.clone();
     let pages = pages::router(node.gate.clone(), figures.metrics);
     let keys = KvServer::new(KvService::new(node.gate.clone()));
-    let guard = middleware::from_fn_with_state(node.gate.clone(), access::guard);
+    let guard =
+        middleware::from_fn_with_state(access::Guard::new(node.gate.clone()), access::guard);
     let routes = services(admin, health_service)?
         .add_service(ConsoleServer::from_arc(figures.console))
         .add_service(keys.clone())
         .into_axum_router()
+        .merge(streamed::router(&node.gate))
         .layer(guard);
     let console = console::router(routes.clone(), node.clone());
     let front = Front {

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 /// A budget, and what each holder has taken of it.
 ///
-/// The last quarter is kept for modest holders: those that would have at most a sixteenth of the whole. So a holder
-/// that takes all it can leaves room for the others.
+/// The last quarter is kept for modest holders: the first may have a sixteenth of the whole, and each further one less. So it
+/// takes hundreds of holders to leave nothing.
 #[derive(Debug)]
 pub struct Shares<K> {
     limit: usize,
@@ -73,12 +73,12 @@ impl<K: Copy + Eq + Hash> Shares<K> {
     }
 
     fn fits(&self, own: usize, total: usize) -> bool {
-        let limit = if own <= self.limit / 16 {
-            self.limit
-        } else {
-            self.most()
-        };
-        own <= self.floor || total <= limit
+        if own <= self.floor || total <= self.most() {
+            return true;
+        }
+        // The allowance falls with the square of what the other holders have left of the last quarter.
+        let [own, total, limit] = [own, total, self.limit].map(|amount| amount as u128);
+        total <= limit && own <= ((limit - total + own).min(limit / 4).pow(2) / limit).max(1)
     }
 
     /// Counts what is there already, with or without room.
@@ -154,9 +154,19 @@ mod tests {
         let shares = Shares::new(64);
         let all_of = |holder| -> Vec<_> { std::iter::from_fn(|| shares.take(holder, 1)).collect() };
         let held = [0, 1, 2, 3, 4, 5].map(all_of);
-        assert_eq!(held.each_ref().map(Vec::len), [48, 4, 4, 4, 4, 0]);
+        assert_eq!(held.each_ref().map(Vec::len), [48, 4, 2, 1, 1, 1]);
         drop(held);
         assert!(shares.taken.lock().by_holder.is_empty());
         assert_eq!(all_of(5).len(), 48);
+    }
+
+    #[test]
+    fn a_whole_subnet_does_not_take_all_calls() {
+        let shares = &Shares::new(32_768);
+        let all_of = |holder| std::iter::from_fn(move || shares.take(holder, 1));
+        let mut held: Vec<_> = (0..256).flat_map(all_of).collect();
+        assert!(shares.has_room(256, 1));
+        held.extend((256..1000).flat_map(all_of));
+        assert_eq!(held.len(), 32_768);
     }
 }

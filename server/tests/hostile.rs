@@ -5,6 +5,10 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "hostile/random.rs"]
+mod random;
+#[path = "hostile/streams.rs"]
+mod streams;
 mod support;
 
 use std::future::poll_fn;
@@ -17,7 +21,7 @@ use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use support::cli::done;
 use support::{Cluster, PATIENCE, Process, all, put};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -392,4 +396,44 @@ async fn unread_previous_values_are_bounded_and_silence_no_other_watcher() {
             .cancel_reason
             .contains("--answer-memory")
     );
+}
+
+/// CVE-2023-44487: a stream that is reset at once counts against no limit of streams.
+#[tokio::test]
+async fn a_flood_of_resets_leaves_the_node_small() {
+    let frame = |kind: u8, flags: u8, stream: u32, body: &[u8]| {
+        [
+            &[0, 0, body.len().try_into().unwrap(), kind, flags][..],
+            &stream.to_be_bytes(),
+            body,
+        ]
+        .concat()
+    };
+    let cluster = start(&[]).await;
+    let node = &cluster.nodes[0];
+    let mut flood = [
+        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
+        &frame(4, 0, 0, b""),
+    ]
+    .concat();
+    for stream in (1..200_000).step_by(2) {
+        flood.extend(frame(
+            1,
+            4,
+            stream,
+            b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x0f\x10\x10application/grpc",
+        ));
+        flood.extend(frame(
+            3,
+            0,
+            stream,
+            &u32::from(h2::Reason::CANCEL).to_be_bytes(),
+        ));
+    }
+    let (mut reader, mut writer) = stranger(node.api_port).await.into_split();
+    let mut told = Vec::new();
+    let closed = async { tokio::join!(writer.write_all(&flood), reader.read_to_end(&mut told)) };
+    drop(timeout(PATIENCE, closed).await.expect("the node closes"));
+    assert!(String::from_utf8_lossy(&told).contains("too_many_resets"));
+    serves(node).await;
 }

@@ -245,3 +245,22 @@ async fn a_write_that_waits_for_a_frozen_peer_is_traced_as_such() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_token_goes_only_to_the_nodes_that_its_user_names() {
+    let cluster = Cluster::start(2);
+    cluster.bootstrap(1).await;
+    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    put(one.channel().await, 1, "k", "v").await.unwrap();
+    for verb in [
+        &["cluster", "version", ANN][..],
+        &["group", "create", "2", ANN],
+    ] {
+        let refusal = refused(&[one], verb);
+        assert!(
+            refusal.contains(&two.api_port.to_string()) && refusal.contains("add it to --endpoint"),
+            "{refusal}"
+        );
+        done(&[one, two], verb);
+    }
+}

@@ -5,6 +5,7 @@
 //! files ─ open ─▶ in use ─ every two seconds: have they changed? ─▶ they can be used: in use from the next handshake on
 //!                                                                ─▶ they cannot: logged, the old ones stay in use
 //! ```
+//! A new revocation list does not wait for a usable key, nor a new key for a usable list.
 //! A handshake waits for no file. The owner of a connection verifies it again after a renewal ([`Renewed::subscribe`]).
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ use tokio_rustls::rustls::pki_types::{
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use webpki::{BorrowedCertRevocationList, CertRevocationList};
+use x509_parser::parse_x509_crl;
 
 /// How often the files are read.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
@@ -94,6 +96,27 @@ impl PemFile {
         Ok(lists)
     }
 
+    /// An older list would take revocations back. It is older by number or date, and newer by neither: an authority may begin
+    /// to count anew, and a clock may be wrong.
+    fn check_not_older(&self, new: &[u8], used: &[u8]) -> Result<(), CertificateError> {
+        let (new, used) = (self.revocation_lists(new)?, self.revocation_lists(used)?);
+        for (_, used) in used.iter().flat_map(|list| parse_x509_crl(list)) {
+            for (_, new) in new.iter().flat_map(|list| parse_x509_crl(list)) {
+                let number = new.crl_number().cmp(&used.crl_number());
+                let date = new.last_update().cmp(&used.last_update());
+                if new.issuer() == used.issuer()
+                    && number.min(date).is_lt()
+                    && number.max(date).is_le()
+                {
+                    return Err(self.unusable(
+                        "the list is older than the one in use: copy the newest one here",
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// All its certificates; there must be one.
     fn certificates(&self, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
@@ -118,7 +141,7 @@ pub struct CertificateFiles {
 }
 
 /// What the files say.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct Contents {
     certificate: Vec<u8>,
     key: Vec<u8>,
@@ -164,13 +187,21 @@ impl CertificateFiles {
         Self { crl, ..self }
     }
 
-    fn read(&self) -> Result<Contents, CertificateError> {
+    fn read_crl(&self) -> Result<Option<Vec<u8>>, CertificateError> {
+        self.crl.as_ref().map(PemFile::read).transpose()
+    }
+
+    fn read_with(&self, crl: Option<Vec<u8>>) -> Result<Contents, CertificateError> {
         Ok(Contents {
             certificate: self.certificate.read()?,
             key: self.key.read()?,
             authority: self.authority.as_ref().map(PemFile::read).transpose()?,
-            crl: self.crl.as_ref().map(PemFile::read).transpose()?,
+            crl,
         })
+    }
+
+    fn read(&self) -> Result<Contents, CertificateError> {
+        self.read_with(self.read_crl()?)
     }
 
     fn parse(&self, contents: &Contents) -> Result<Certificates, CertificateError> {
@@ -243,8 +274,8 @@ pub struct Renewed<T> {
 struct State<T> {
     /// What was there at the last look, usable or not: each change is told once.
     seen: Result<Contents, String>,
-    /// Whether that is in use. If not it is tried at each look: a certificate may not be valid yet.
-    is_used: bool,
+    /// Other contents are tried at each look: a certificate may not be valid yet.
+    used: Contents,
     current: T,
     /// The own certificate in `current`.
     shown: Vec<u8>,
@@ -266,7 +297,7 @@ impl<T: Clone> Renewed<T> {
         let parsed = files.parse(&contents)?;
         let state = State {
             shown: parsed.chain[0].to_vec(),
-            is_used: true,
+            used: contents.clone(),
             current: make(&files, parsed)?,
             seen: Ok(contents),
         };
@@ -296,36 +327,51 @@ impl<T: Clone> Renewed<T> {
     /// Looks at the files. Blocks for as long as their disk does.
     pub fn renew(&self) {
         let seen = self.files.read().map_err(|error| error.to_string());
-        let mut state = self.state.lock();
-        let is_known = seen == state.seen;
-        if is_known && state.is_used {
+        let is_known = std::mem::replace(&mut self.state.lock().seen, seen.clone()) == seen;
+        let Err(error) =
+            seen.and_then(|contents| self.adopt(contents).map_err(|error| error.to_string()))
+        else {
             return;
-        }
-        let made = match &seen {
-            Ok(contents) => {
-                let parsed = self.files.parse(contents);
-                let made = parsed.and_then(|parsed| {
-                    Ok((parsed.chain[0].to_vec(), (self.make)(&self.files, parsed)?))
-                });
-                made.map_err(|error| error.to_string())
-            }
-            Err(error) => Err(error.clone()),
         };
-        (state.seen, state.is_used) = (seen, made.is_ok());
-        let certificate = self.files.certificate.path.display();
-        match made {
-            Ok(made) => {
-                (state.shown, state.current) = made;
-                self.renewals.send_replace(());
-                tracing::info!(%certificate, "new certificates are in use");
-            }
-            Err(_) if is_known => {}
-            Err(error) => tracing::warn!(
-                %certificate,
+        let used = || self.state.lock().used.clone();
+        drop(
+            self.files
+                .read_crl()
+                .and_then(|crl| self.adopt(Contents { crl, ..used() })),
+        );
+        drop(
+            self.files
+                .read_with(used().crl)
+                .and_then(|contents| self.adopt(contents)),
+        );
+        if !is_known {
+            tracing::warn!(
+                certificate = %self.files.certificate.path.display(),
                 %error,
-                "the certificates have changed and cannot be used: those before stay in use until the files are mended"
-            ),
+                "a changed file cannot be used: the one before stays in use until it is mended"
+            );
         }
+    }
+
+    fn adopt(&self, contents: Contents) -> Result<(), CertificateError> {
+        let mut state = self.state.lock();
+        if contents == state.used {
+            return Ok(());
+        }
+        if let (Some(file), Some(new), Some(used)) =
+            (&self.files.crl, &contents.crl, &state.used.crl)
+        {
+            file.check_not_older(new, used)?;
+        }
+        let parsed = self.files.parse(&contents)?;
+        (state.shown, state.current, state.used) = (
+            parsed.chain[0].to_vec(),
+            (self.make)(&self.files, parsed)?,
+            contents,
+        );
+        self.renewals.send_replace(());
+        tracing::info!(certificate = %self.files.certificate.path.display(), "new certificates are in use");
+        Ok(())
     }
 
     /// Looks at the files again and again, until it is dropped.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
 use multiraft_engine::traits::{ConnectionKind, Transport};
+use multiraft_transport::certificates::Renewed;
 use multiraft_transport::credentials::{Credentials, node_uri};
 use multiraft_transport::handshake::{connect_for_messages, connect_for_snapshot};
 use multiraft_transport::link::Common;
@@ -21,6 +22,8 @@ use support::node::{End, end, local};
 use support::raw::{Place, rest};
 use support::{PATIENCE, Seen, file, id, install};
 use tokio::io::AsyncReadExt;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
 /// A node that ends no connection for its silence.
 async fn node(node: u32, authentication: Authentication) -> End {
@@ -122,6 +125,37 @@ async fn connections_end_when_their_authority_is_no_longer_trusted() {
     authority.replace();
     authority.node(2);
     shut_out(streams, &one, &two).await;
+}
+
+#[test]
+fn a_revocation_waits_for_no_key_and_an_older_list_does_not_take_it_back() {
+    let authority = Authority::new();
+    let path = authority.dir.path().join("crl");
+    let publish = |names| std::fs::write(&path, authority.revoke(names).der()).unwrap();
+    publish(&[]);
+    let files = authority.node(1).with_crl(&path);
+    let renewed = Renewed::open(files.clone(), |_, found| Ok(found.verifier.unwrap())).unwrap();
+    let other = CertificateDer::from_pem_file(authority.node(2).certificate.path).unwrap();
+    let passes = || {
+        renewed.renew();
+        renewed
+            .current()
+            .verify_client_cert(&other, &[], UnixTime::now())
+            .is_ok()
+    };
+    assert!(passes());
+    std::fs::remove_file(files.key.path).unwrap();
+    publish(&["node-2"]);
+    assert!(!passes());
+    let first = renewed.shown();
+    authority.node(1);
+    publish(&[]);
+    assert!(!passes());
+    assert_ne!(
+        renewed.shown(),
+        first,
+        "a new certificate waits for no list"
+    );
 }
 
 #[test]

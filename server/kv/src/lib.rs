@@ -59,3 +59,4 @@ pub use change::Change;
 pub use contain::is_contained;
 pub use error::{KvError, Refusal, StoreError};
 pub use machine::{ApplyOutcome, KvConfig, KvMachine, Response};
+pub use read::is_in_key_order;

@@ -54,6 +54,9 @@ impl AnswerRoom {
     }
 }
 
+/// Some keys of a range, and the request for those behind them.
+pub(crate) type Part = (Vec<KeyValue>, Option<RangeRequest>);
+
 /// The keys that an answer may have.
 pub(crate) struct Selected {
     found: Vec<Found>,
@@ -168,6 +171,46 @@ impl Selected {
         Ok(is_there)
     }
 
+    /// The first keys, of about so many bytes, and the request for the others. `None`: `goes_on` has said no.
+    pub fn part(
+        self,
+        request: &RangeRequest,
+        mut bytes: usize,
+        mut goes_on: impl FnMut(usize) -> bool,
+        mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
+    ) -> Result<Option<Part>, StoreError> {
+        let (mut kvs, mut next, mut limit) = (Vec::new(), self.next, request.limit);
+        let mut found = self.found.into_iter();
+        while let Some(first) = found.next() {
+            let mut kv = first.change(&mut fetch)?.kv.clone();
+            bytes = bytes.saturating_sub(size(&kv));
+            if request.keys_only {
+                drop_value(&mut kv);
+            }
+            if !goes_on(size(&kv)) {
+                return Ok(None);
+            }
+            if bytes == 0 && found.len() > 0 {
+                (next, found) = (
+                    Some([&kv.key, &b"\0"[..]].concat().into()),
+                    Vec::new().into_iter(),
+                );
+            }
+            kvs.push(kv);
+            limit = limit.saturating_sub(1);
+        }
+        let rest = next.filter(|_| request.limit <= 0 || limit > 0);
+        Ok(Some((
+            kvs,
+            rest.map(|key| RangeRequest {
+                key: key.into(),
+                limit,
+                revision: self.at,
+                ..request.clone()
+            }),
+        )))
+    }
+
     /// Fetches what is missing; then filters, sorts and cuts.
     pub fn answer(
         self,
@@ -216,7 +259,6 @@ impl Selected {
             .ok()
             .filter(|limit| *limit > 0)
             .map_or(usize::MAX, |limit| limit.saturating_add(1));
-        let size = |kv: &KeyValue| size_of::<KeyValue>() + kv.key.len() + kv.value.len();
         let (mut kvs, mut freed) = (Vec::with_capacity(found.len().min(best)), 0);
         for found in found {
             let change = found.change(&mut fetch)?;
@@ -224,8 +266,7 @@ impl Selected {
             if passes(&change.kv, request) {
                 let mut kv = change.kv.clone();
                 if drops_values {
-                    // The key shares its memory with the value.
-                    (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+                    drop_value(&mut kv);
                 }
                 kept = size(&kv).saturating_sub(freed);
                 freed -= size(&kv) - kept;
@@ -256,6 +297,23 @@ impl Selected {
             count: self.count,
         }))
     }
+}
+
+fn size(kv: &KeyValue) -> usize {
+    size_of::<KeyValue>() + kv.key.len() + kv.value.len()
+}
+
+/// The key shares its memory with the value, so it is copied.
+fn drop_value(kv: &mut KeyValue) {
+    (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+}
+
+/// Whether a request asks for several keys as the index has them, so that it can be read in parts.
+pub fn is_in_key_order(request: &RangeRequest) -> bool {
+    !(request.range_end.is_empty()
+        || request.count_only
+        || descends(request)
+        || needs_values(request))
 }
 
 /// Whether a limit applies to something else than the first keys. Where no order is asked for, etcd sorts only those.

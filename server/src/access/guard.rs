@@ -1,15 +1,17 @@
 //! Refuses the calls for which a client lacks the role, and audits those that change something or copy a group.
 
 use std::net::SocketAddr;
-use std::sync::LazyLock;
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use multiraft_kv::auth::Need;
 use multiraft_proto::descriptor_pool;
 use multiraft_transport::throttle::Throttle;
-use prost_reflect::{DynamicMessage, MessageDescriptor};
+use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tracing::Level;
@@ -18,6 +20,8 @@ use super::{CLUSTER, Role};
 use crate::backend::HostBackend;
 use crate::etcd::Gate;
 use crate::etcd::certificate::ClientNames;
+use crate::etcd::turns::Turns;
+use crate::requests::on_end;
 use crate::uploads::PREFIX_BYTES;
 
 /// The largest request that a service takes.
@@ -29,10 +33,46 @@ const AUDITED: [&str; 2] = [
     "/etcdserverpb.Maintenance/Snapshot",
     "/etcdserverpb.Maintenance/MoveLeader",
 ];
+/// A group's clients make so many of those calls in [`AUDITED_PERIOD`]; more wait. A flood would push other lines out of the log.
+const MOST_AUDITED: usize = 30;
+const AUDITED_PERIOD: Duration = Duration::from_secs(30);
+
+/// The state of [`guard`].
+pub(crate) struct Guard {
+    gate: Gate<HostBackend>,
+    audited: Turns,
+    refusals: Throttle,
+}
+
+impl Guard {
+    pub fn new(gate: Gate<HostBackend>) -> Arc<Self> {
+        Arc::new(Self {
+            gate,
+            audited: Turns::new(MOST_AUDITED),
+            refusals: Throttle::default(),
+        })
+    }
+
+    /// A call without a role is for the root of its group. A refused call takes no turn.
+    async fn admit(&self, head: &tonic::Request<()>, role: Option<Role>) -> Result<(), Status> {
+        if let Some(role) = role {
+            return self.gate.check_role(head.extensions(), role);
+        }
+        let turn = self
+            .audited
+            .take(self.gate.admit(head, Need::Root).await?)
+            .await;
+        tokio::spawn(async {
+            tokio::time::sleep(AUDITED_PERIOD).await;
+            drop(turn);
+        });
+        Ok(())
+    }
+}
 
 /// Stands before all services.
 pub(crate) async fn guard(
-    State(gate): State<Gate<HostBackend>>,
+    State(guard): State<Arc<Guard>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -46,15 +86,16 @@ pub(crate) async fn guard(
     if role.is_none() && !AUDITED.contains(&uri.path()) {
         return next.run(request).await;
     }
-    let extensions = request.extensions();
+    let metadata = MetadataMap::from_headers(request.headers().clone());
+    let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
+    let extensions = head.extensions();
     let client = ClientNames::of(extensions)
         .ok()
         .flatten()
         .and_then(|names| names.common.clone());
     let from = extensions.get::<SocketAddr>().map(ToString::to_string);
-    if let Some(Err(refusal)) = role.map(|role| gate.check_role(extensions, role)) {
-        static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
-        if let Some(refusals) = REFUSALS.pass() {
+    if let Err(refusal) = guard.admit(&head, role).await {
+        if let Some(refusals) = guard.refusals.pass() {
             let call = method.get(..64).unwrap_or(method);
             tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
         }
@@ -68,12 +109,11 @@ pub(crate) async fn guard(
     if role == Some(Role::Read) || !tracing::enabled!(target: "audit", Level::INFO) {
         return next.run(request).await;
     }
-    let metadata = MetadataMap::from_headers(request.headers().clone());
     let group = service
         .starts_with("etcdserverpb.")
-        .then(|| gate.group_of(&metadata, extensions).ok());
+        .then(|| guard.gate.group(&head).ok());
     let mut audit = Audit {
-        call: method,
+        call: method.to_owned(),
         client,
         from,
         group: group.flatten().map(|group| group.0),
@@ -85,28 +125,39 @@ pub(crate) async fn guard(
     } else {
         SMALL_REQUEST_BYTES
     };
-    let response = match audit.read(request, most, input_of(service, method)).await {
+    let known = describe(service, method);
+    // A stream of requests carries data.
+    let input = known
+        .as_ref()
+        .filter(|known| !known.is_client_streaming())
+        .map(MethodDescriptor::input);
+    let response = match audit.read(request, most, input).await {
         Ok(request) => {
             audit.write("begun"); // also for a call whose end this process does not see
             next.run(request).await
         }
         Err(status) => status.into_http(),
     };
-    audit.code =
-        Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
+    match Status::from_header_map(response.headers()) {
+        Some(status) => audit.end(status.code()),
+        None if known.is_some_and(|known| known.is_server_streaming()) => {
+            return response.map(|body| {
+                Body::new(on_end(tonic::body::Body::new(body), |code| audit.end(code)))
+            });
+        }
+        None => audit.end(Code::Ok),
+    }
     response
 }
 
-/// The type of a call's one request; `None` of a stream, which carries data.
-fn input_of(service: &str, method: &str) -> Option<MessageDescriptor> {
+fn describe(service: &str, method: &str) -> Option<MethodDescriptor> {
     let service = descriptor_pool().get_service_by_name(service)?;
-    let method = service.methods().find(|known| known.name() == method)?;
-    (!method.is_client_streaming()).then(|| method.input())
+    service.methods().find(|known| known.name() == method)
 }
 
 /// A call in the audit. Its end is written when this is dropped, also where its client has gone.
-struct Audit<'a> {
-    call: &'a str,
+struct Audit {
+    call: String,
     client: Option<String>,
     from: Option<String>,
     /// The group of a call of etcd's, which names it outside of the request.
@@ -115,7 +166,7 @@ struct Audit<'a> {
     code: Code,
 }
 
-impl Audit<'_> {
+impl Audit {
     /// Notes what a request says, and gives it back.
     async fn read(
         &mut self,
@@ -144,6 +195,10 @@ impl Audit<'_> {
         Ok(Request::from_parts(head, Body::from(body)))
     }
 
+    fn end(mut self, code: Code) {
+        self.code = code;
+    }
+
     fn write(&self, outcome: &str) {
         let Self {
             call,
@@ -157,7 +212,7 @@ impl Audit<'_> {
     }
 }
 
-impl Drop for Audit<'_> {
+impl Drop for Audit {
     fn drop(&mut self) {
         self.write(&format!("{:?}", self.code));
     }

@@ -17,7 +17,7 @@ use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{ConnectionArgs, Failure, KeyArgs, NodeArgs};
+use super::{ConnectionArgs, Failure, KeyArgs, NodeArgs, escape};
 use crate::etcd::route::{GROUP_METADATA, Named};
 use crate::tls::client_tls;
 
@@ -114,6 +114,25 @@ impl Client {
             }),
             Err(source) => Err(Failure::Connect { endpoint, source }),
         }
+    }
+
+    /// Connects to an address that a node has named. A token does not go there: its receiver could use it.
+    pub(super) async fn connect_named(
+        address: &str,
+        args: &ConnectionArgs,
+    ) -> Result<Self, Failure> {
+        if args.endpoint.iter().any(|given| given == address)
+            || (args.token.is_none() && !address.contains("://"))
+        {
+            return Self::connect(address, args).await;
+        }
+        Err(Failure::Refused {
+            what: "connect",
+            message: format!(
+                "a node names {}, and credentials go only to the nodes that you name: add it to --endpoint if it is yours",
+                escape(address.as_bytes())
+            ),
+        })
     }
 
     /// Connects to the first node that can be reached.

@@ -50,7 +50,8 @@ pub struct ConnectionArgs {
         requires = "cert"
     )]
     pub cert_key: Option<PathBuf>,
-    /// A token of the nodes' --token-file, in place of a certificate. Other users of this machine can see a flag: prefer the variable.
+    /// A token of the nodes' --token-file, in place of a certificate. It is sent only to the nodes of --endpoint.
+    /// Other users of this machine can see a flag: prefer the variable.
     #[arg(
         long,
         env = "MULTIRAFT_TOKEN",

@@ -127,7 +127,7 @@ async fn targets(args: &ConnectionArgs) -> Result<Vec<Target>, Failure> {
 }
 
 async fn target(endpoint: &str, args: &ConnectionArgs) -> Result<Target, Failure> {
-    let client = Client::connect(endpoint, args).await?.for_work();
+    let client = Client::connect_named(endpoint, args).await?.for_work();
     let status = client.status(&[]).await?;
     Ok(Target { client, status })
 }
@@ -188,10 +188,14 @@ async fn find_called(
             continue;
         }
         let answer = async {
-            let client = Client::connect(&peer.api_address, connection).await?;
+            let client = Client::connect_named(&peer.api_address, connection).await?;
             client.status(&[]).await
         };
-        let Ok(status) = answer.await else {
+        let answer = answer.await;
+        if let Err(refusal @ Failure::Refused { .. }) = &answer {
+            refusal.report();
+        }
+        let Ok(status) = answer else {
             // One node that is down keeps nobody from working: its groups are most often on others too.
             let node = peer.node_id;
             writeln!(

@@ -22,7 +22,14 @@ pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
         if nodes.contains_key(&id) {
             continue;
         }
-        match async { Client::connect(&endpoint, args).await?.status(&[]).await }.await {
+        match async {
+            Client::connect_named(&endpoint, args)
+                .await?
+                .status(&[])
+                .await
+        }
+        .await
+        {
             Ok(node) if nodes.contains_key(&node.node_id) => {}
             Ok(node) => {
                 silent.extend(node.peers.iter().map(|peer| peer.node_id));

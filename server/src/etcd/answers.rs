@@ -164,7 +164,8 @@ mod tests {
         let first = answers.hold(GROUP, 12 * MIB).unwrap();
         assert!(refusal(UNIT_BYTES).contains("too many requests"));
         assert!(answers.hold(GROUP, UNIT_BYTES - 1).unwrap().is_none());
-        let others = [2, 3, 4, 5].map(|group| answers.hold(GroupId(group), MIB).unwrap());
+        let others =
+            [2, 3, 4, 5].map(|group| answers.hold(GroupId(group), (4 * MIB) >> group).unwrap());
         answers.hold(GroupId(6), MIB).unwrap_err();
         answers.hold(GroupId(6), FLOOR_BYTES).unwrap();
         drop((first, others));

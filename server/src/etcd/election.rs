@@ -1,22 +1,19 @@
 //! `v3electionpb.Election`: one of many candidates leads, until it resigns or its lease ends.
 
-use std::pin::Pin;
-
 use multiraft_engine::types::GroupId;
 use multiraft_proto::v3electionpb::election_server::Election;
 use multiraft_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use tokio::sync::mpsc;
-use tokio_stream::Stream;
-use tokio_stream::wrappers::ReceiverStream;
+use prost::Message;
 use tonic::{Request, Response as Reply, Status};
 
 use super::backend::Backend;
 use super::gate::Gate;
 use super::lease::grant_if_none;
-use super::line::{Line, Place, leave};
+use super::line::{Line, Place};
+use super::streamed::{Messages, Sink, produce};
 
 /// The service.
 #[derive(Debug, Clone)]
@@ -33,7 +30,7 @@ impl<B: Backend> ElectionService<B> {
 
 #[tonic::async_trait]
 impl<B: Backend> Election for ElectionService<B> {
-    type ObserveStream = Pin<Box<dyn Stream<Item = Result<LeaderResponse, Status>> + Send>>;
+    type ObserveStream = Messages<LeaderResponse>;
 
     async fn campaign(
         &self,
@@ -43,8 +40,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
         let line = Line::new(self.gate.clone(), group, from, &name);
-        let place = line.join(lease, value).await?;
-        let header = Some(line.wait(&place).await?);
+        let (place, header) = line.join(lease, value).await?.wait().await?;
         let leader = LeaderKey {
             name,
             key: place.key,
@@ -91,16 +87,9 @@ impl<B: Backend> Election for ElectionService<B> {
         let (group, from) = self.gate.sender(&request)?;
         self.gate.barrier(group, true).await?;
         let name = request.into_inner().name;
-        let (told, stream) = mpsc::channel(1);
         let line = Line::new(self.gate.clone(), group, from, &name);
         let gate = self.gate.clone();
-        tokio::spawn(async move {
-            let end = observe(&gate, group, &line, &told).await;
-            if let Err(status) = end {
-                told.send(Err(status)).await.ok();
-            }
-        });
-        Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
+        Ok(produce(|sink| observe(gate, group, line, sink)))
     }
 
     async fn resign(
@@ -108,45 +97,40 @@ impl<B: Backend> Election for ElectionService<B> {
         request: Request<ResignRequest>,
     ) -> Result<Reply<ResignResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
-        let (_, place) = place_of(request.into_inner().leader)?;
-        let header = leave(&self.gate, group, &from, &place).await?;
+        let (name, place) = place_of(request.into_inner().leader)?;
+        let header = Line::new(self.gate.clone(), group, from, &name)
+            .resign(&place)
+            .await?;
         Ok(Reply::new(ResignResponse { header }))
     }
 }
 
 /// Tells each leader, and each value that it proclaims, until the client goes.
 async fn observe<B: Backend>(
-    gate: &Gate<B>,
+    gate: Gate<B>,
     group: GroupId,
-    line: &Line<B>,
-    told: &mpsc::Sender<Result<LeaderResponse, Status>>,
+    line: Line<B>,
+    sink: Sink<LeaderResponse>,
 ) -> Result<(), Status> {
     let mut news = gate.backend().machine().news(group);
-    let (mut last, mut largest, mut room) = (0, 0, gate.answers().begin(group));
+    let mut last = 0;
     loop {
         news.mark_unchanged();
         let (header, first) = line.first().await?;
-        let holder = first.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
+        // The key shares its memory with the value.
+        let holder = first
+            .as_ref()
+            .map(|kv| (kv.key.to_vec().into(), kv.mod_revision));
         if let Some(kv) = first.filter(|kv| kv.mod_revision != last) {
             last = kv.mod_revision;
-            // One answer waits here, one in the channel, and the encoder keeps room for the largest.
-            let more = (kv.key.len() + kv.value.len()).saturating_sub(largest);
-            largest += more;
-            if !room.add(3 * more) {
-                return Err(room.refusal());
-            }
+            let held = gate.answers().hold(group, kv.encoded_len())?;
             let response = LeaderResponse {
                 header: Some(header),
                 kv: Some(kv),
             };
-            if told.send(Ok(response)).await.is_err() {
-                return Ok(());
-            }
+            sink.send(response, held).await;
         }
-        tokio::select! {
-            changed = line.next(&mut news, holder) => changed?,
-            () = told.closed() => return Ok(()),
-        }
+        line.next(&mut news, holder).await?;
     }
 }
 

@@ -1,6 +1,5 @@
 //! `etcdserverpb.KV`: keys are read and changed.
 
-use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use multiraft_engine::backoff::Backoff;
@@ -8,14 +7,13 @@ use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::check::{check_delete, check_put, check_range, check_txn};
 use multiraft_kv::machine::Consultation;
-use multiraft_kv::{Credentials, Refusal, command};
+use multiraft_kv::{Credentials, Refusal, command, is_in_key_order};
 use multiraft_proto::etcdserverpb::kv_server::Kv;
 use multiraft_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use prost::Message;
-use tokio_stream::Stream;
 use tonic::{Code, Request, Response as Reply, Status};
 
 use super::answer::Answer;
@@ -23,6 +21,7 @@ use super::answers::{Held, counted};
 use super::backend::{Backend, BackendError};
 use super::gate::{Gate, txn_bytes, unanswered};
 use super::status::refused;
+use super::streamed::{Messages, Sink, produce};
 use crate::tenants::Ticket;
 use crate::traces::Kind;
 
@@ -51,19 +50,55 @@ impl<B: Backend> KvService<B> {
     ) -> Result<(RangeResponse, Option<Held>), Status> {
         check_range(&request).map_err(refused)?;
         let ask = |is_serializable| self.read_after(group, &from, &request, is_serializable);
-        let (begin, mut backoff) = (
-            Instant::now(),
-            Backoff::between(ROOM_PATIENCE / 16, ROOM_PATIENCE / 2),
-        );
+        with_room(|| here_or_newest(request.serializable, ask)).await
+    }
+
+    /// Reads a range part by part, as fast as its client takes them. `last` has its revision and its count.
+    async fn read_parts(
+        self,
+        group: GroupId,
+        from: Credentials,
+        mut request: RangeRequest,
+        mut last: RangeResponse,
+        sink: Sink<RangeStreamResponse>,
+    ) -> Result<(), Status> {
+        last.more = (1..last.count).contains(&request.limit);
+        if request.revision <= 0 {
+            request.revision = last.header.unwrap_or_default().revision;
+        }
         loop {
-            match here_or_newest(request.serializable, ask).await {
-                Err(status)
-                    if begin.elapsed() < ROOM_PATIENCE
-                        && status.message() == BackendError::Busy.to_string() =>
-                {
-                    backoff.pause().await;
-                }
-                answer => return answer,
+            let read = || async {
+                let ticket = self
+                    .gate
+                    .ticket(group, &from, Kind::Scan, request.encoded_len())
+                    .await?;
+                let (needed, request) =
+                    (self.barrier(&ticket, group, true).await?, request.clone());
+                let read = self
+                    .gate
+                    .read_counted(group, &from, move |machine, from, goes_on| {
+                        machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
+                    });
+                read.await.inspect(|((kvs, _), _)| {
+                    ticket.succeed(kvs.iter().map(Message::encoded_len).sum())
+                })
+            };
+            let ((kvs, rest), held) = with_room(read).await?;
+            let Some(rest) = rest else {
+                sink.send(streamed(RangeResponse { kvs, ..last }), held)
+                    .await;
+                return Ok(());
+            };
+            request = rest;
+            if !kvs.is_empty() {
+                sink.send(
+                    streamed(RangeResponse {
+                        kvs,
+                        ..RangeResponse::default()
+                    }),
+                    held,
+                )
+                .await;
             }
         }
     }
@@ -182,6 +217,25 @@ impl<B: Backend> KvService<B> {
     }
 }
 
+/// Asks again for a while if the answer finds no room.
+async fn with_room<T, F: Future<Output = Result<T, Status>>>(
+    ask: impl Fn() -> F,
+) -> Result<T, Status> {
+    let begin = Instant::now();
+    let mut backoff = Backoff::between(ROOM_PATIENCE / 16, ROOM_PATIENCE / 2);
+    loop {
+        match ask().await {
+            Err(status)
+                if begin.elapsed() < ROOM_PATIENCE
+                    && status.message() == BackendError::Busy.to_string() =>
+            {
+                backoff.pause().await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
 /// Asks what is here, if the client is content with that, else what is newest.
 ///
 /// A client that is content may name a revision that is not here yet: another node has told it of that one. So it is answered
@@ -205,8 +259,7 @@ fn is_future(status: &Status) -> bool {
 
 #[tonic::async_trait]
 impl<B: Backend> Kv for KvService<B> {
-    type RangeStreamStream =
-        Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
+    type RangeStreamStream = Messages<RangeStreamResponse>;
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Reply<RangeResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
@@ -219,13 +272,24 @@ impl<B: Backend> Kv for KvService<B> {
         request: Request<RangeRequest>,
     ) -> Result<Reply<Self::RangeStreamStream>, Status> {
         let (group, from) = self.gate.sender(&request)?;
-        let (whole, held) = self.read(group, from, request.into_inner()).await?;
-        let parts = parts(whole).map(|part| {
-            Ok(RangeStreamResponse {
-                range_response: Some(part),
-            })
-        });
-        Ok(counted(Box::pin(tokio_stream::iter(parts)), held))
+        let request = request.into_inner();
+        if is_in_key_order(&request) {
+            let count = RangeRequest {
+                count_only: true,
+                ..request.clone()
+            };
+            let (last, _) = self.read(group, from.clone(), count).await?;
+            return Ok(produce(|sink| {
+                Self::new(self.gate.clone()).read_parts(group, from, request, last, sink)
+            }));
+        }
+        let (whole, held) = self.read(group, from, request).await?;
+        Ok(produce(|sink| async move {
+            for part in parts(whole) {
+                sink.send(streamed(part), held.clone()).await;
+            }
+            Ok(())
+        }))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Reply<PutResponse>, Status> {
@@ -269,6 +333,12 @@ impl<B: Backend> Kv for KvService<B> {
         let (group, from) = self.gate.sender(&request)?;
         let request = command::Request::Compact(request.into_inner());
         self.write(group, &from, request).await
+    }
+}
+
+fn streamed(part: RangeResponse) -> RangeStreamResponse {
+    RangeStreamResponse {
+        range_response: Some(part),
     }
 }
 

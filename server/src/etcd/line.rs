@@ -4,6 +4,7 @@
 //! the one before them is gone. These are ordinary keys: clients that build their locks themselves stand in the same
 //! line.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,8 +15,8 @@ use multiraft_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Targe
 use multiraft_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use multiraft_proto::etcdserverpb::request_op::Request;
 use multiraft_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
-    ResponseHeader, TxnRequest, TxnResponse, response_op,
+    Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+    ResponseHeader, TxnRequest, TxnResponse,
 };
 use multiraft_proto::mvccpb::KeyValue;
 use tokio::sync::watch;
@@ -24,9 +25,15 @@ use tonic::Status;
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
 use super::outage::{LOOK_PERIOD, Outage};
+use crate::shares::Share;
 
 /// The pause before a group is looked at again that was being changed.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
+
+/// A group may be throttled, or without a leader.
+const LEAVE_ATTEMPTS: usize = 10;
+/// About what the task takes that joins or leaves for a client that has gone.
+const TASK_BYTES: usize = 4 << 10;
 
 /// A place in the line.
 #[derive(Debug, Clone)]
@@ -56,43 +63,35 @@ impl<B: Backend> Line<B> {
     }
 
     /// Takes a place, or finds the one that this lease has.
-    pub async fn join(&self, lease: i64, value: Bytes) -> Result<Place, Status> {
+    pub async fn join(self, lease: i64, value: Bytes) -> Result<Waiter<B>, Status> {
         self.check_reader().await?;
         let key = Bytes::from([&self.prefix, format!("{lease:x}").as_bytes()].concat());
-        let put = PutRequest {
+        let room = self
+            .gate
+            .tenants()
+            .room_for_watch(self.group, TASK_BYTES + 2 * key.len());
+        let room = Arc::new(room.ok_or(BackendError::Busy)?);
+        let put = command::Request::Put(PutRequest {
             key: key.clone(),
-            value: value.clone(),
+            value,
             lease,
+            prev_kv: true,
             ..PutRequest::default()
-        };
-        let get = RangeRequest {
-            key: key.clone(),
-            ..RangeRequest::default()
-        };
-        let txn = if_created(
-            &key,
-            0,
-            Request::RequestPut(put),
-            Some(Request::RequestRange(get)),
-        );
-        let done = self.txn(txn).await?;
-        let known = done.responses.into_iter().next().and_then(|op| op.response);
-        let known = match known {
-            Some(response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-            Some(_) | None => None,
-        };
-        let Some(known) = known else {
-            let revision = done.header.unwrap_or_default().revision;
-            return Ok(Place { key, revision });
-        };
-        let place = Place {
-            key,
-            revision: known.create_revision,
-        };
-        if known.value != value {
-            self.change(&place, value).await?;
-        }
-        Ok(place)
+        });
+        // A proposal cannot be taken back. So a task waits for it, and drops the waiter if the client has gone meanwhile.
+        let joining = tokio::spawn(async move {
+            let done: PutResponse = self.gate.propose(self.group, &self.from, put).await?;
+            let joined = done.header.unwrap_or_default().revision;
+            let revision = done.prev_kv.map_or(joined, |known| known.create_revision);
+            Ok(Waiter {
+                line: Arc::new(self),
+                place: Place { key, revision },
+                joined,
+                may_hold: revision != joined,
+                room,
+            })
+        });
+        joining.await.map_err(|_| BackendError::Stopped)?
     }
 
     /// Who may not see the others takes no place: the transaction is refused to who may not write. Without credentials it
@@ -104,47 +103,6 @@ impl<B: Backend> Line<B> {
         let RangeRequest { key, range_end, .. } = self.all(SortOrder::Ascend);
         let need = Need::Read { key, range_end };
         self.gate.check(self.group, &self.from, need).await
-    }
-
-    /// Waits until nobody is before this place. The place is given up if the caller goes meanwhile.
-    ///
-    /// Who waits looks only at the place right before, and only in the index, as long as that is taken: others may
-    /// change the group all the time, and hundreds may wait.
-    pub async fn wait(&self, place: &Place) -> Result<ResponseHeader, Status> {
-        let guard = Leaving {
-            gate: Some(self.gate.clone()),
-            group: self.group,
-            from: self.from.clone(),
-            place: place.clone(),
-        };
-        let mut news = self.gate.backend().machine().news(self.group);
-        loop {
-            news.mark_unchanged();
-            let before = RangeRequest {
-                max_create_revision: place.revision - 1,
-                keys_only: true,
-                ..self.all(SortOrder::Descend)
-            };
-            let before = self.read(before).await?.kvs.into_iter().next();
-            let Some(before) = before else {
-                let own = self.read(get(&place.key)).await?;
-                let is_there = own
-                    .kvs
-                    .iter()
-                    .any(|kv| kv.create_revision == place.revision);
-                guard.stay();
-                return if is_there {
-                    Ok(own.header.unwrap_or_default())
-                } else {
-                    Err(Status::unknown("mutex: session is expired")) // as etcd says that the lease has ended
-                };
-            };
-            let is_taken = |machine: &KvMachine| {
-                let (created, _) = machine.key_now(self.group, &before.key)?;
-                Some(created == before.create_revision)
-            };
-            self.while_so(&mut news, is_taken).await?;
-        }
     }
 
     /// Waits until somebody else has the name than `holder`, or that one says something else.
@@ -217,9 +175,21 @@ impl<B: Backend> Line<B> {
             ignore_lease: true,
             ..PutRequest::default()
         };
-        let txn = if_created(&place.key, place.revision, Request::RequestPut(put), None);
-        let done = self.txn(txn).await?;
+        let done = self.txn(created(place), Request::RequestPut(put)).await?;
         Ok(done.header.filter(|_| done.succeeded))
+    }
+
+    /// Gives a place up.
+    pub async fn resign(&self, place: &Place) -> Result<Option<ResponseHeader>, Status> {
+        Ok(self.delete_if(created(place)).await?.header)
+    }
+
+    async fn delete_if(&self, compare: Compare) -> Result<TxnResponse, Status> {
+        let delete = DeleteRangeRequest {
+            key: compare.key.clone(),
+            ..DeleteRangeRequest::default()
+        };
+        self.txn(compare, Request::RequestDeleteRange(delete)).await
     }
 
     fn all(&self, order: SortOrder) -> RangeRequest {
@@ -250,7 +220,14 @@ impl<B: Backend> Line<B> {
         Ok(response)
     }
 
-    async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn txn(&self, compare: Compare, then: Request) -> Result<TxnResponse, Status> {
+        let txn = TxnRequest {
+            compare: vec![compare],
+            success: vec![RequestOp {
+                request: Some(then),
+            }],
+            failure: Vec::new(),
+        };
         self.gate
             .propose(self.group, &self.from, command::Request::Txn(txn))
             .await
@@ -264,69 +241,82 @@ fn get(key: &Bytes) -> RangeRequest {
     }
 }
 
-/// `then` if the key came into being at this revision, 0: is not there.
-fn if_created(key: &Bytes, revision: i64, then: Request, or: Option<Request>) -> TxnRequest {
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    TxnRequest {
-        compare: vec![Compare {
-            result: CompareResult::Equal as i32,
-            target: CompareTarget::Create as i32,
-            key: key.clone(),
-            target_union: Some(TargetUnion::CreateRevision(revision)),
-            range_end: Bytes::new(),
-        }],
-        success: vec![op(then)],
-        failure: or.into_iter().map(op).collect(),
-    }
-}
-
-/// Gives a place up.
-pub(super) async fn leave<B: Backend>(
-    gate: &Gate<B>,
-    group: GroupId,
-    from: &Credentials,
-    place: &Place,
-) -> Result<Option<ResponseHeader>, Status> {
-    let delete = DeleteRangeRequest {
+/// Whether the place is still there.
+fn created(place: &Place) -> Compare {
+    Compare {
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Create as i32,
         key: place.key.clone(),
-        ..DeleteRangeRequest::default()
-    };
-    let delete = Request::RequestDeleteRange(delete);
-    let txn = if_created(&place.key, place.revision, delete, None);
-    let txn = command::Request::Txn(txn);
-    let done: TxnResponse = gate.propose(group, from, txn).await?;
-    Ok(done.header)
-}
-
-/// A group may be throttled, or without a leader.
-const LEAVE_ATTEMPTS: usize = 10;
-
-/// Whoever goes away while waiting leaves the line: the others would wait until its lease ends.
-struct Leaving<B: Backend> {
-    gate: Option<Gate<B>>,
-    group: GroupId,
-    from: Credentials,
-    place: Place,
-}
-
-impl<B: Backend> Leaving<B> {
-    fn stay(mut self) {
-        self.gate = None;
+        target_union: Some(TargetUnion::CreateRevision(place.revision)),
+        range_end: Bytes::new(),
     }
 }
 
-impl<B: Backend> Drop for Leaving<B> {
+/// One call in the line. A call that is dropped gives its place up: the others would wait until its lease ends.
+pub(super) struct Waiter<B: Backend> {
+    line: Arc<Line<B>>,
+    place: Place,
+    /// The revision of this call's write. A place that was written again belongs to the later call. Else: 1. a client gives up;
+    /// 2. it asks again with the same lease, and gets the lock; 3. the first call leaves, and another client gets the lock too.
+    joined: i64,
+    /// This call or an earlier one may have told the client that it has the name.
+    may_hold: bool,
+    room: Arc<Share<GroupId>>,
+}
+
+impl<B: Backend> Waiter<B> {
+    /// Waits until nobody is before this place.
+    ///
+    /// A waiter looks only at the place right before, and only in the index, as long as that is taken: others may
+    /// change the group all the time, and hundreds may wait.
+    pub async fn wait(mut self) -> Result<(Place, Option<ResponseHeader>), Status> {
+        let (line, place) = (&self.line, &self.place);
+        let mut news = line.gate.backend().machine().news(line.group);
+        loop {
+            news.mark_unchanged();
+            let before = RangeRequest {
+                max_create_revision: place.revision - 1,
+                keys_only: true,
+                ..line.all(SortOrder::Descend)
+            };
+            let Some(before) = line.read(before).await?.kvs.into_iter().next() else {
+                break;
+            };
+            self.may_hold = false;
+            let is_taken = |machine: &KvMachine| {
+                let (created, _) = machine.key_now(line.group, &before.key)?;
+                Some(created == before.create_revision)
+            };
+            line.while_so(&mut news, is_taken).await?;
+        }
+        let own = line.read(get(&place.key)).await?;
+        if own
+            .kvs
+            .iter()
+            .all(|kv| kv.create_revision != place.revision)
+        {
+            return Err(Status::unknown("mutex: session is expired")); // as etcd says that the lease has ended
+        }
+        self.may_hold = true;
+        Ok((place.clone(), own.header))
+    }
+}
+
+impl<B: Backend> Drop for Waiter<B> {
     fn drop(&mut self) {
-        let Some(gate) = self.gate.take() else {
+        if self.may_hold {
             return;
+        }
+        let (line, room) = (Arc::clone(&self.line), Arc::clone(&self.room));
+        let is_own = Compare {
+            target: CompareTarget::Mod as i32,
+            target_union: Some(TargetUnion::ModRevision(self.joined)),
+            ..created(&self.place)
         };
-        let (group, from) = (self.group, std::mem::take(&mut self.from));
-        let place = self.place.clone();
         tokio::spawn(async move {
+            let _room = room;
             for _ in 0..LEAVE_ATTEMPTS {
-                match leave(&gate, group, &from, &place).await {
+                match line.delete_if(is_own.clone()).await {
                     Ok(_) => return,
                     Err(status)
                         if matches!(
@@ -339,7 +329,7 @@ impl<B: Backend> Drop for Leaving<B> {
                     Err(_) => break,
                 }
             }
-            tracing::debug!(%group, "a place in line stays until its lease ends");
+            tracing::debug!(group = %line.group, "a place in line stays until its lease ends");
         });
     }
 }

@@ -32,8 +32,7 @@ impl<B: Backend> Lock for LockService<B> {
         let LockRequest { name, lease } = request.into_inner();
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
         let line = Line::new(self.gate.clone(), group, from, &name);
-        let place = line.join(lease, Bytes::new()).await?;
-        let header = Some(line.wait(&place).await?);
+        let (place, header) = line.join(lease, Bytes::new()).await?.wait().await?;
         let key = place.key;
         Ok(Reply::new(LockResponse { header, key }))
     }

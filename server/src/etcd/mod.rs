@@ -25,6 +25,7 @@ mod outage;
 pub mod pages;
 pub mod route;
 pub mod status;
+pub(crate) mod streamed;
 pub mod turns;
 pub mod watch;
 

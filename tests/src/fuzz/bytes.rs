@@ -7,7 +7,7 @@ use multiraft_transport::frame::{FrameBuilder, HEADER_BYTES, decode_body, decode
 
 /// A frame: what is taken says the same when it is sent on.
 pub fn wire_frame(data: &[u8]) {
-    let Some(items) = frame(data) else {
+    let Some(items) = frame(data).or_else(|| frame(&sealed(data)?)) else {
         return;
     };
     let mut builder = FrameBuilder::default();
@@ -17,6 +17,16 @@ pub fn wire_frame(data: &[u8]) {
     let again = frame(&builder.finish().concat()).expect("our own frame is taken");
     // Heartbeats and answers travel in lists of their own: the order of kinds may change once.
     assert_eq!(sorted(again), sorted(items));
+}
+
+/// The same bytes with fitting lengths and checksum, which an attacker computes and a fuzzer hardly finds.
+fn sealed(data: &[u8]) -> Option<Vec<u8>> {
+    let (header, body) = data.split_first_chunk::<HEADER_BYTES>()?;
+    let whole = u32::try_from(body.len()).ok()?;
+    let blocks = u32::from_le_bytes(*header[4..].first_chunk()?).min(whole);
+    let lengths = [whole - blocks, blocks].map(u32::to_le_bytes).concat();
+    let checksum = crc32fast::hash(&[&lengths, &body[..(whole - blocks) as usize]].concat());
+    Some([&lengths, &checksum.to_le_bytes()[..], &header[12..], body].concat())
 }
 
 fn frame(bytes: &[u8]) -> Option<Vec<Item>> {

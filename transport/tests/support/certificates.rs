@@ -90,7 +90,7 @@ impl Authority {
         let list = rcgen::CertificateRevocationListParams {
             this_update: then,
             next_update: rcgen::date_time_ymd(2021, 1, 1),
-            crl_number: 1.into(),
+            crl_number: (names.len() as u64 + 1).into(),
             issuing_distribution_point: None,
             revoked_certs: revoked.collect(),
             key_identifier_method: rcgen::KeyIdMethod::Sha256,

@@ -14,7 +14,7 @@ use crate::backup::Backup;
 use crate::change::Change;
 use crate::error::{KvError, Refusal, StoreError};
 use crate::group::Group;
-use crate::read::Selected;
+use crate::read::{Part, Selected};
 use crate::snapshot::GroupView;
 use crate::store::View;
 
@@ -126,6 +126,29 @@ impl KvMachine {
         )?;
         self.cache(id, build, &fetched);
         response.ok_or(KvError::Interrupted)
+    }
+
+    /// As [`Self::range_while`] for a request [in key order](crate::is_in_key_order): its first keys, of about so many bytes,
+    /// and the request for the others at the same revision.
+    pub fn range_part(
+        &self,
+        id: GroupId,
+        needed: Index,
+        from: &Credentials,
+        request: &RangeRequest,
+        bytes: usize,
+        goes_on: &mut dyn FnMut(usize) -> bool,
+    ) -> Result<Part, KvError> {
+        let (selected, view) = self.inner.look(id, |group| {
+            self.inner.check_sound(group)?;
+            let mut selected = Search::begin(group, needed, from, request)?.selected;
+            selected.go_on(group, request, STEP_KEYS);
+            Ok::<_, KvError>((selected, self.inner.store.view()))
+        })??;
+        let part = selected.part(request, bytes, goes_on, |revision| {
+            view.expect_change(id, revision)
+        })?;
+        part.ok_or(KvError::Interrupted)
     }
 
     /// As [`Self::range_after`], but never takes long: `None` if it would have to wait, or to look at many keys.

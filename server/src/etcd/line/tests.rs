@@ -12,20 +12,69 @@ use super::*;
 use crate::etcd::election::ElectionService;
 use crate::etcd::group_of_one::{GROUPS, GroupOfOne};
 
+const LEASE: i64 = 7;
+
+async fn with_lease() -> Gate<GroupOfOne> {
+    let gate = Gate::new(GroupOfOne::new());
+    let grant = command::Request::LeaseGrant(LeaseGrantRequest { id: LEASE, ttl: 60 });
+    let _: LeaseGrantResponse = gate
+        .propose(GROUPS[0], &Credentials::None, grant)
+        .await
+        .unwrap();
+    gate
+}
+
+fn line(gate: &Gate<GroupOfOne>) -> Line<GroupOfOne> {
+    Line::new(gate.clone(), GROUPS[0], Credentials::None, b"lock")
+}
+
+async fn join(gate: &Gate<GroupOfOne>) -> Waiter<GroupOfOne> {
+    line(gate).join(LEASE, Bytes::new()).await.unwrap()
+}
+
+/// The revision, and whether the lock is held, when all tasks have ended.
+async fn outcome(gate: &Gate<GroupOfOne>) -> (i64, bool) {
+    while tokio::runtime::Handle::current()
+        .metrics()
+        .num_alive_tasks()
+        > 0
+    {
+        tokio::task::yield_now().await;
+    }
+    let (header, first) = line(gate).first().await.unwrap();
+    (header.revision, first.is_some())
+}
+
+#[tokio::test]
+async fn a_call_that_is_cancelled_while_it_joins_leaves_the_line() {
+    let gate = with_lease().await;
+    tokio::select! {
+        biased;
+        _ = join(&gate) => panic!("the proposal is not under way"),
+        () = async {} => {}
+    }
+    assert_eq!(outcome(&gate).await, (3, false));
+}
+
+#[tokio::test]
+async fn a_cancelled_call_frees_no_lock_that_another_call_of_its_lease_has_got() {
+    let gate = with_lease().await;
+    let earlier = join(&gate).await;
+    join(&gate).await.wait().await.unwrap();
+    drop(earlier);
+    assert_eq!(outcome(&gate).await, (3, true));
+    drop(join(&gate).await);
+    assert_eq!(outcome(&gate).await, (4, true));
+}
+
 #[tokio::test]
 async fn errors_without_a_code_of_etcd_have_its_texts() {
-    const LEASE: i64 = 7;
-    let gate = Gate::new(GroupOfOne::new());
-    let (group, nobody) = (GROUPS[0], Credentials::None);
-    let grant = command::Request::LeaseGrant(LeaseGrantRequest { id: LEASE, ttl: 60 });
-    let granted: Result<LeaseGrantResponse, _> = gate.propose(group, &nobody, grant).await;
-    granted.unwrap();
-    let line = Line::new(gate.clone(), group, nobody.clone(), b"lock");
-    let place = line.join(LEASE, Bytes::new()).await.unwrap();
+    let gate = with_lease().await;
+    let (group, nobody, waiter) = (GROUPS[0], Credentials::None, join(&gate).await);
     let revoke = command::Request::LeaseRevoke(LeaseRevokeRequest { id: LEASE });
     let revoked: Result<LeaseRevokeResponse, _> = gate.propose(group, &nobody, revoke).await;
     revoked.unwrap();
-    let ended = line.wait(&place).await.unwrap_err();
+    let ended = waiter.wait().await.unwrap_err();
 
     let nameless = tonic::Request::new(ResignRequest { leader: None });
     let nameless = ElectionService::new(gate).resign(nameless).await;
