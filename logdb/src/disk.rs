@@ -16,6 +16,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
 use crate::map::Map;
@@ -136,14 +137,27 @@ impl FsDisk {
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
             Err(errno) => return Err(errno.into()),
         }
-        let zeros = vec![0; 1 << 20];
-        let mut at = 0;
-        while at < bytes {
-            let count = usize::try_from(bytes - at).map_or(zeros.len(), |n| n.min(zeros.len()));
-            file.write_all_at(&zeros[..count], at)?;
-            at += count as u64;
+        // Through the page cache the whole file would reach the disk at once, and the log's batches would wait behind it.
+        let flags = fcntl_getfl(file)?;
+        let direct = fcntl_setfl(file, flags | OFlags::DIRECT).map_err(io::Error::from);
+        let direct = direct.and_then(|()| Self::write_pieces(file, bytes));
+        fcntl_setfl(file, flags)?;
+        match direct {
+            Err(error) if is_unsupported(&error) => Self::write_pieces(file, bytes)?,
+            written => written?,
         }
         file.sync_all()
+    }
+
+    fn write_pieces(file: &File, bytes: u64) -> io::Result<()> {
+        const PIECE_BYTES: usize = 256 << 10;
+        let room = vec![0; 2 * PIECE_BYTES];
+        let zeros = &room[room.as_ptr().align_offset(PIECE_BYTES)..];
+        (0..bytes).step_by(PIECE_BYTES).try_for_each(|at| {
+            let count =
+                usize::try_from(bytes - at).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
+            file.write_all_at(&zeros[..count], at)
+        })
     }
 }
 

@@ -255,6 +255,7 @@ async fn a_token_goes_only_to_the_nodes_that_its_user_names() {
     for verb in [
         &["cluster", "version", ANN][..],
         &["group", "create", "2", ANN],
+        &["group", "create", "orders", "--nodes=1", ANN],
     ] {
         let refusal = refused(&[one], verb);
         assert!(

@@ -8,7 +8,7 @@
 //! A new revocation list does not wait for a usable key, nor a new key for a usable list.
 //! A handshake waits for no file. The owner of a connection verifies it again after a renewal ([`Renewed::subscribe`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, TrustAnchor,
 };
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
@@ -96,10 +96,21 @@ impl PemFile {
         Ok(lists)
     }
 
-    /// An older list would take revocations back. It is older by number or date, and newer by neither: an authority may begin
+    /// A missing or older list would take revocations back. A list is older by number or date, and newer by neither: an authority may begin
     /// to count anew, and a clock may be wrong.
-    fn check_not_older(&self, new: &[u8], used: &[u8]) -> Result<(), CertificateError> {
+    fn check_not_older(
+        &self,
+        new: &[u8],
+        used: &[u8],
+        authorities: &RootCertStore,
+    ) -> Result<(), CertificateError> {
         let (new, used) = (self.revocation_lists(new)?, self.revocation_lists(used)?);
+        let is_lost = |root| has_list_of(&used, root) && !has_list_of(&new, root);
+        if authorities.roots.iter().any(is_lost) {
+            return Err(self.unusable(
+                "the list of an authority that is still trusted is missing: add it again",
+            ));
+        }
         for (_, used) in used.iter().flat_map(|list| parse_x509_crl(list)) {
             for (_, new) in new.iter().flat_map(|list| parse_x509_crl(list)) {
                 let number = new.crl_number().cmp(&used.crl_number());
@@ -125,6 +136,13 @@ impl PemFile {
             found => found.map_err(|error| self.unusable(error)),
         }
     }
+}
+
+fn has_list_of(lists: &[CertificateRevocationListDer], authority: &TrustAnchor) -> bool {
+    let mut lists = lists
+        .iter()
+        .flat_map(|list| BorrowedCertRevocationList::from_der(list));
+    lists.any(|list| *CertRevocationList::from(list).issuer() == *authority.subject)
 }
 
 /// What one end of TLS needs.
@@ -221,16 +239,8 @@ impl CertificateFiles {
                 return Err(file.unusable("there is no authority's certificate in it"));
             }
             // The list of another authority would take back every revocation.
-            let is_ours = |list: &CertificateRevocationListDer| {
-                let list = BorrowedCertRevocationList::from_der(list).map(CertRevocationList::from);
-                list.is_ok_and(|list| {
-                    roots
-                        .roots
-                        .iter()
-                        .any(|root| *root.subject == *list.issuer())
-                })
-            };
-            if let Some(crl) = self.crl.as_ref().filter(|_| !lists.iter().any(is_ours)) {
+            let is_ours = roots.roots.iter().any(|root| has_list_of(&lists, root));
+            if let Some(crl) = self.crl.as_ref().filter(|_| !is_ours) {
                 return Err(crl.unusable(format!(
                     "no list in it is of an authority in {}",
                     file.path.display()
@@ -272,8 +282,8 @@ pub struct Renewed<T> {
 }
 
 struct State<T> {
-    /// What was there at the last look, usable or not: each change is told once.
-    seen: Result<Contents, String>,
+    /// The files that were unusable at the last look: each is told once.
+    faults: BTreeSet<&'static str>,
     /// Other contents are tried at each look: a certificate may not be valid yet.
     used: Contents,
     current: T,
@@ -297,9 +307,9 @@ impl<T: Clone> Renewed<T> {
         let parsed = files.parse(&contents)?;
         let state = State {
             shown: parsed.chain[0].to_vec(),
-            used: contents.clone(),
+            used: contents,
             current: make(&files, parsed)?,
-            seen: Ok(contents),
+            faults: BTreeSet::new(),
         };
         Ok(Arc::new(Self {
             files,
@@ -326,25 +336,30 @@ impl<T: Clone> Renewed<T> {
 
     /// Looks at the files. Blocks for as long as their disk does.
     pub fn renew(&self) {
-        let seen = self.files.read().map_err(|error| error.to_string());
-        let is_known = std::mem::replace(&mut self.state.lock().seen, seen.clone()) == seen;
-        let Err(error) =
-            seen.and_then(|contents| self.adopt(contents).map_err(|error| error.to_string()))
-        else {
-            return;
-        };
-        let used = || self.state.lock().used.clone();
-        drop(
-            self.files
+        let (files, mut faults) = (&self.files, BTreeMap::new());
+        if let Err(error) = files.read().and_then(|contents| self.adopt(contents)) {
+            let used = || self.state.lock().used.clone();
+            let list = files
                 .read_crl()
-                .and_then(|crl| self.adopt(Contents { crl, ..used() })),
+                .and_then(|crl| self.adopt(Contents { crl, ..used() }));
+            let Contents { authority, crl, .. } = used();
+            drop(
+                files
+                    .read_with(crl)
+                    .and_then(|own| self.adopt(Contents { authority, ..own })),
+            );
+            faults.extend(
+                list.err()
+                    .into_iter()
+                    .chain([error])
+                    .map(|error| (error.name, error)),
+            );
+        }
+        let known = std::mem::replace(
+            &mut self.state.lock().faults,
+            faults.keys().copied().collect(),
         );
-        drop(
-            self.files
-                .read_with(used().crl)
-                .and_then(|contents| self.adopt(contents)),
-        );
-        if !is_known {
+        for error in faults.values().filter(|error| !known.contains(error.name)) {
             tracing::warn!(
                 certificate = %self.files.certificate.path.display(),
                 %error,
@@ -358,12 +373,15 @@ impl<T: Clone> Renewed<T> {
         if contents == state.used {
             return Ok(());
         }
-        if let (Some(file), Some(new), Some(used)) =
-            (&self.files.crl, &contents.crl, &state.used.crl)
-        {
-            file.check_not_older(new, used)?;
-        }
         let parsed = self.files.parse(&contents)?;
+        if let (Some(file), Some(new), Some(used), Some(authorities)) = (
+            &self.files.crl,
+            &contents.crl,
+            &state.used.crl,
+            &parsed.authorities,
+        ) {
+            file.check_not_older(new, used, authorities)?;
+        }
         (state.shown, state.current, state.used) = (
             parsed.chain[0].to_vec(),
             (self.make)(&self.files, parsed)?,

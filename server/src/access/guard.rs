@@ -18,9 +18,9 @@ use tracing::Level;
 
 use super::{CLUSTER, Role};
 use crate::backend::HostBackend;
-use crate::etcd::Gate;
 use crate::etcd::certificate::ClientNames;
 use crate::etcd::turns::Turns;
+use crate::etcd::{BackendError, Gate};
 use crate::requests::on_end;
 use crate::uploads::PREFIX_BYTES;
 
@@ -33,7 +33,7 @@ const AUDITED: [&str; 2] = [
     "/etcdserverpb.Maintenance/Snapshot",
     "/etcdserverpb.Maintenance/MoveLeader",
 ];
-/// A group's clients make so many of those calls in [`AUDITED_PERIOD`]; more wait. A flood would push other lines out of the log.
+/// A group's clients make so many of those calls in [`AUDITED_PERIOD`]. A flood would push other lines out of the log.
 const MOST_AUDITED: usize = 30;
 const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 
@@ -58,10 +58,8 @@ impl Guard {
         if let Some(role) = role {
             return self.gate.check_role(head.extensions(), role);
         }
-        let turn = self
-            .audited
-            .take(self.gate.admit(head, Need::Root).await?)
-            .await;
+        let group = self.gate.admit(head, Need::Root).await?;
+        let turn = self.audited.try_take(group).ok_or(BackendError::Busy)?;
         tokio::spawn(async {
             tokio::time::sleep(AUDITED_PERIOD).await;
             drop(turn);

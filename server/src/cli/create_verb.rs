@@ -192,8 +192,8 @@ async fn find_called(
             client.status(&[]).await
         };
         let answer = answer.await;
-        if let Err(refusal @ Failure::Refused { .. }) = &answer {
-            refusal.report();
+        if peer.connected && matches!(answer, Err(Failure::Refused { .. })) {
+            return answer.map(|_| None);
         }
         let Ok(status) = answer else {
             // One node that is down keeps nobody from working: its groups are most often on others too.

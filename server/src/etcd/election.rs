@@ -13,7 +13,7 @@ use super::backend::Backend;
 use super::gate::Gate;
 use super::lease::grant_if_none;
 use super::line::{Line, Place};
-use super::streamed::{Messages, Sink, produce};
+use super::streamed::{Messages, Sink, Source, produce};
 
 /// The service.
 #[derive(Debug, Clone)]
@@ -25,6 +25,19 @@ impl<B: Backend> ElectionService<B> {
     /// Behind this gate.
     pub fn new(gate: Gate<B>) -> Self {
         Self { gate }
+    }
+
+    /// The answers of `Observe`.
+    pub(super) async fn leaders(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Source<LeaderResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        self.gate.barrier(group, true).await?;
+        let name = request.into_inner().name;
+        let line = Line::new(self.gate.clone(), group, from, &name);
+        let gate = self.gate.clone();
+        Ok(produce(|sink| observe(gate, group, line, sink)))
     }
 }
 
@@ -84,12 +97,7 @@ impl<B: Backend> Election for ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Reply<Self::ObserveStream>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
-        self.gate.barrier(group, true).await?;
-        let name = request.into_inner().name;
-        let line = Line::new(self.gate.clone(), group, from, &name);
-        let gate = self.gate.clone();
-        Ok(produce(|sink| observe(gate, group, line, sink)))
+        self.leaders(request).await.map(Source::into_reply)
     }
 
     async fn resign(

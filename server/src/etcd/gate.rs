@@ -149,8 +149,24 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         request: command::Request,
     ) -> Result<A, Status> {
+        self.propose_unless(std::future::pending(), group, from, request)
+            .await
+    }
+
+    /// The same, but a request that still waits for its group's rate is dropped when it is `cancelled`.
+    pub async fn propose_unless<A: Answer>(
+        &self,
+        cancelled: impl Future<Output = ()>,
+        group: GroupId,
+        from: &Credentials,
+        request: command::Request,
+    ) -> Result<A, Status> {
         let (kind, bytes) = weigh(&request);
-        let ticket = self.ticket(group, from, kind, bytes).await?;
+        let ticket = tokio::select! {
+            biased;
+            ticket = self.ticket(group, from, kind, bytes) => ticket?,
+            () = cancelled => return Err(Status::cancelled("the client has gone")),
+        };
         if grows(&request) && !self.has_room_for(group, &request) {
             return Err(BackendError::DiskFull.into());
         }

@@ -21,7 +21,7 @@ use super::answers::{Held, counted};
 use super::backend::{Backend, BackendError};
 use super::gate::{Gate, txn_bytes, unanswered};
 use super::status::refused;
-use super::streamed::{Messages, Sink, produce};
+use super::streamed::{Messages, Sink, Source, produce};
 use crate::tenants::Ticket;
 use crate::traces::Kind;
 
@@ -40,6 +40,32 @@ impl<B: Backend> KvService<B> {
     /// Behind this gate.
     pub fn new(gate: Gate<B>) -> Self {
         Self { gate }
+    }
+
+    /// The answers of `RangeStream`.
+    pub(super) async fn in_parts(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Source<RangeStreamResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = request.into_inner();
+        if is_in_key_order(&request) {
+            let count = RangeRequest {
+                count_only: true,
+                ..request.clone()
+            };
+            let (last, _) = self.read(group, from.clone(), count).await?;
+            return Ok(produce(|sink| {
+                Self::new(self.gate.clone()).read_parts(group, from, request, last, sink)
+            }));
+        }
+        let (whole, held) = self.read(group, from, request).await?;
+        Ok(produce(|sink| async move {
+            for part in parts(whole) {
+                sink.send(streamed(part), held.clone()).await;
+            }
+            Ok(())
+        }))
     }
 
     async fn read(
@@ -271,25 +297,7 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Reply<Self::RangeStreamStream>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
-        let request = request.into_inner();
-        if is_in_key_order(&request) {
-            let count = RangeRequest {
-                count_only: true,
-                ..request.clone()
-            };
-            let (last, _) = self.read(group, from.clone(), count).await?;
-            return Ok(produce(|sink| {
-                Self::new(self.gate.clone()).read_parts(group, from, request, last, sink)
-            }));
-        }
-        let (whole, held) = self.read(group, from, request).await?;
-        Ok(produce(|sink| async move {
-            for part in parts(whole) {
-                sink.send(streamed(part), held.clone()).await;
-            }
-            Ok(())
-        }))
+        self.in_parts(request).await.map(Source::into_reply)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Reply<PutResponse>, Status> {

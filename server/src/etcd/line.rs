@@ -19,7 +19,7 @@ use multiraft_proto::etcdserverpb::{
     ResponseHeader, TxnRequest, TxnResponse,
 };
 use multiraft_proto::mvccpb::KeyValue;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tonic::Status;
 
 use super::backend::{Backend, BackendError};
@@ -69,25 +69,29 @@ impl<B: Backend> Line<B> {
         let room = self
             .gate
             .tenants()
-            .room_for_watch(self.group, TASK_BYTES + 2 * key.len());
+            .room_in_stream(self.group, TASK_BYTES + 2 * key.len());
         let room = Arc::new(room.ok_or(BackendError::Busy)?);
         let put = command::Request::Put(PutRequest {
             key: key.clone(),
-            value,
+            value: value.to_vec().into(), // a slice would keep the whole request
             lease,
             prev_kv: true,
             ..PutRequest::default()
         });
         // A proposal cannot be taken back. So a task waits for it, and drops the waiter if the client has gone meanwhile.
+        let (mut call, _is_open) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
-            let done: PutResponse = self.gate.propose(self.group, &self.from, put).await?;
+            let done: PutResponse = self
+                .gate
+                .propose_unless(call.closed(), self.group, &self.from, put)
+                .await?;
             let joined = done.header.unwrap_or_default().revision;
             let revision = done.prev_kv.map_or(joined, |known| known.create_revision);
             Ok(Waiter {
                 line: Arc::new(self),
                 place: Place { key, revision },
                 joined,
-                may_hold: revision != joined,
+                is_granted: false,
                 room,
             })
         });
@@ -184,6 +188,30 @@ impl<B: Backend> Line<B> {
         Ok(self.delete_if(created(place)).await?.header)
     }
 
+    /// Gives a place up for the call that wrote it at `joined`. The first place stays if an earlier call has made it: that one
+    /// may have been granted.
+    async fn leave(&self, place: &Place, joined: i64) -> Result<(), Status> {
+        if place.revision != joined && self.before(place).await?.is_none() {
+            return Ok(());
+        }
+        let is_own = Compare {
+            target: CompareTarget::Mod as i32,
+            target_union: Some(TargetUnion::ModRevision(joined)),
+            ..created(place)
+        };
+        self.delete_if(is_own).await.map(drop)
+    }
+
+    /// The key right before a place.
+    async fn before(&self, place: &Place) -> Result<Option<KeyValue>, Status> {
+        let before = RangeRequest {
+            max_create_revision: place.revision - 1,
+            keys_only: true,
+            ..self.all(SortOrder::Descend)
+        };
+        Ok(self.read(before).await?.kvs.pop())
+    }
+
     async fn delete_if(&self, compare: Compare) -> Result<TxnResponse, Status> {
         let delete = DeleteRangeRequest {
             key: compare.key.clone(),
@@ -259,8 +287,7 @@ pub(super) struct Waiter<B: Backend> {
     /// The revision of this call's write. A place that was written again belongs to the later call. Else: 1. a client gives up;
     /// 2. it asks again with the same lease, and gets the lock; 3. the first call leaves, and another client gets the lock too.
     joined: i64,
-    /// This call or an earlier one may have told the client that it has the name.
-    may_hold: bool,
+    is_granted: bool,
     room: Arc<Share<GroupId>>,
 }
 
@@ -274,15 +301,9 @@ impl<B: Backend> Waiter<B> {
         let mut news = line.gate.backend().machine().news(line.group);
         loop {
             news.mark_unchanged();
-            let before = RangeRequest {
-                max_create_revision: place.revision - 1,
-                keys_only: true,
-                ..line.all(SortOrder::Descend)
-            };
-            let Some(before) = line.read(before).await?.kvs.into_iter().next() else {
+            let Some(before) = line.before(place).await? else {
                 break;
             };
-            self.may_hold = false;
             let is_taken = |machine: &KvMachine| {
                 let (created, _) = machine.key_now(line.group, &before.key)?;
                 Some(created == before.create_revision)
@@ -290,34 +311,42 @@ impl<B: Backend> Waiter<B> {
             line.while_so(&mut news, is_taken).await?;
         }
         let own = line.read(get(&place.key)).await?;
-        if own
-            .kvs
-            .iter()
-            .all(|kv| kv.create_revision != place.revision)
-        {
+        let is_there = match own.kvs.first() {
+            Some(kv) if kv.mod_revision == self.joined => true,
+            // A later call has the place, and would give it up if it were cancelled.
+            Some(_) => {
+                let put = PutRequest {
+                    key: place.key.clone(),
+                    ignore_value: true,
+                    ignore_lease: true,
+                    ..PutRequest::default()
+                };
+                line.txn(created(place), Request::RequestPut(put))
+                    .await?
+                    .succeeded
+            }
+            None => false,
+        };
+        if !is_there {
             return Err(Status::unknown("mutex: session is expired")); // as etcd says that the lease has ended
         }
-        self.may_hold = true;
+        self.is_granted = true;
         Ok((place.clone(), own.header))
     }
 }
 
 impl<B: Backend> Drop for Waiter<B> {
     fn drop(&mut self) {
-        if self.may_hold {
+        if self.is_granted {
             return;
         }
         let (line, room) = (Arc::clone(&self.line), Arc::clone(&self.room));
-        let is_own = Compare {
-            target: CompareTarget::Mod as i32,
-            target_union: Some(TargetUnion::ModRevision(self.joined)),
-            ..created(&self.place)
-        };
+        let (place, joined) = (self.place.clone(), self.joined);
         tokio::spawn(async move {
             let _room = room;
             for _ in 0..LEAVE_ATTEMPTS {
-                match line.delete_if(is_own.clone()).await {
-                    Ok(_) => return,
+                match line.leave(&place, joined).await {
+                    Ok(()) => return,
                     Err(status)
                         if matches!(
                             status.code(),

@@ -12,10 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::{BufMut, Bytes};
 use hyper::body::Frame;
-use multiraft_engine::types::GroupId;
 use multiraft_proto::codec::MessageCodec;
-use multiraft_proto::etcdserverpb::kv_server::Kv;
-use multiraft_proto::v3electionpb::election_server::Election;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,16 +21,32 @@ use tonic::codec::Codec;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Request, Response as Reply, Status, Streaming};
 
-use super::answers::{Answers, Held};
+use super::answers::Held;
 use super::election::ElectionService;
 use super::kv::KvService;
 use super::{Backend, Gate};
+use crate::shares::keeping;
 use crate::uploads::PREFIX_BYTES;
 
 pub(crate) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
 pub(super) type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// The messages of a stream, each with its count.
+pub(super) struct Source<T> {
+    messages: mpsc::Receiver<Result<(T, Option<Held>), Status>>,
+    has_ended: bool,
+}
+
+impl<T: Send + 'static> Source<T> {
+    /// For a generated server.
+    pub fn into_reply(self) -> Reply<Messages<T>> {
+        Reply::new(Box::pin(
+            ReceiverStream::new(self.messages).map(|next| next.map(|(message, _)| message)),
+        ))
+    }
+}
 
 /// Takes the messages of a stream.
 pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<Held>), Status>>);
@@ -47,12 +60,12 @@ impl<T> Sink<T> {
 }
 
 /// The messages of a producer, which runs until it returns or the client has gone.
-pub(super) fn produce<T, F>(producer: impl FnOnce(Sink<T>) -> F) -> Reply<Messages<T>>
+pub(super) fn produce<T, F>(producer: impl FnOnce(Sink<T>) -> F) -> Source<T>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
-    let (sender, receiver) = mpsc::channel(1);
+    let (sender, messages) = mpsc::channel(1);
     let producing = producer(Sink(sender.clone()));
     tokio::spawn(async move {
         tokio::select! {
@@ -63,23 +76,24 @@ where
             },
         }
     });
-    Reply::new(Box::pin(
-        ReceiverStream::new(receiver).map(|next| next.map(|(message, _)| message)),
-    ))
+    Source {
+        messages,
+        has_ended: false,
+    }
 }
 
 /// See the module's documentation.
 pub(crate) fn router<B: Backend>(gate: &Gate<B>) -> Router {
     let (ranges, elections) = (gate.clone(), gate.clone());
     let range = move |request| async move {
-        let service = KvService::new(ranges.clone());
-        serve(&ranges, request, |request| service.range_stream(request))
+        let service = KvService::new(ranges);
+        serve(request, |request| service.in_parts(request))
             .await
             .unwrap_or_else(Status::into_http)
     };
     let observe = move |request| async move {
-        let service = ElectionService::new(elections.clone());
-        serve(&elections, request, |request| service.observe(request))
+        let service = ElectionService::new(elections);
+        serve(request, |request| service.leaders(request))
             .await
             .unwrap_or_else(Status::into_http)
     };
@@ -89,40 +103,27 @@ pub(crate) fn router<B: Backend>(gate: &Gate<B>) -> Router {
 }
 
 async fn serve<Q, T, F>(
-    gate: &Gate<impl Backend>,
     request: axum::extract::Request,
     method: impl FnOnce(Request<Q>) -> F,
 ) -> Result<Response, Status>
 where
     Q: Message + Default + 'static,
     T: Message + 'static,
-    F: Future<Output = Result<Reply<Messages<T>>, Status>>,
+    F: Future<Output = Result<Source<T>, Status>>,
 {
     let (metadata, extensions, body) = Request::from_http(request).into_parts();
-    let group = gate.group_of(&metadata, &extensions)?;
     let decoder = MessageCodec::<(), Q>::default().decoder();
     let message = Streaming::new_request(decoder, body, None, None)
         .message()
         .await?;
     let message = message
         .ok_or_else(|| Status::invalid_argument("multiraft: this call takes one message"))?;
-    let reply = method(Request::from_parts(metadata, extensions, message)).await?;
-    let body = axum::body::Body::new(Encoded {
-        messages: Some(reply.into_inner()),
-        answers: gate.answers().clone(),
-        group,
-    });
+    let source = method(Request::from_parts(metadata, extensions, message)).await?;
+    let body = axum::body::Body::new(source);
     Ok(([(header::CONTENT_TYPE, GRPC_CONTENT_TYPE)], body).into_response())
 }
 
-struct Encoded<T> {
-    /// `None` behind the trailers.
-    messages: Option<Messages<T>>,
-    answers: Answers,
-    group: GroupId,
-}
-
-impl<T: Message> hyper::body::Body for Encoded<T> {
+impl<T: Message> hyper::body::Body for Source<T> {
     type Data = Bytes;
     type Error = Status;
 
@@ -130,26 +131,26 @@ impl<T: Message> hyper::body::Body for Encoded<T> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(messages) = &mut self.messages else {
+        if self.has_ended {
             return Poll::Ready(None);
+        }
+        let frame = match ready!(self.messages.poll_recv(cx)).unwrap_or_else(|| Err(Status::ok("")))
+        {
+            Ok((message, held)) => {
+                let length = message.encoded_len();
+                let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
+                bytes.put_u8(0); // not compressed
+                bytes.put_u32(length.try_into().expect("a message has a few MiB"));
+                message.encode(&mut bytes).expect("the buffer grows");
+                Frame::data(keeping(bytes.into(), held))
+            }
+            Err(status) => {
+                self.has_ended = true;
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers)?;
+                Frame::trailers(trailers)
+            }
         };
-        let frame =
-            match ready!(messages.as_mut().poll_next(cx)).unwrap_or_else(|| Err(Status::ok(""))) {
-                Ok(message) => {
-                    let length = message.encoded_len();
-                    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-                    bytes.put_u8(0); // not compressed
-                    bytes.put_u32(length.try_into().expect("a message has a few MiB"));
-                    message.encode(&mut bytes).expect("the buffer grows");
-                    Frame::data(self.answers.count(self.group, bytes.into()))
-                }
-                Err(status) => {
-                    self.messages = None;
-                    let mut trailers = HeaderMap::new();
-                    status.add_header(&mut trailers)?;
-                    Frame::trailers(trailers)
-                }
-            };
         Poll::Ready(Some(Ok(frame)))
     }
 }

@@ -128,6 +128,13 @@ async fn random_requests_of_a_tenant_harm_neither_the_node_nor_another_group() {
                 open.push(answer);
             }
         }
+        // The tenant may have raised an alarm or locked itself out, but its group answers.
+        if let Err(refusal) = put(node.channel().await, group, "a", "v").await {
+            assert!(
+                refusal.message().starts_with("etcdserver") && refusal.code() != Code::Unavailable,
+                "group {group}: {refusal}"
+            );
+        }
         let log = node.log();
         assert!(!log.contains("panicked"), "group {group}: {log}");
     }

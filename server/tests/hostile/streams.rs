@@ -1,6 +1,6 @@
 //! Calls with many answers: what they hold of the node, and what the audit says of them.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -11,12 +11,11 @@ use multiraft_proto::v3electionpb::LeaderRequest;
 use multiraft_proto::v3electionpb::election_client::ElectionClient;
 use prost::Message;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
 use crate::support::cli::{done, until};
 use crate::support::{Process, all, put, to_group};
-use crate::{Deaf, request, serves, start};
+use crate::{Deaf, RANGE_K, request, start};
 
 fn everything() -> RangeRequest {
     RangeRequest {
@@ -105,17 +104,24 @@ async fn a_streamed_range_may_be_larger_than_the_budget_and_is_of_one_revision()
     assert_eq!(merged(first).await.unwrap().kvs.len(), 31);
     done(&[node], &["kv", "compact", "33"]);
     assert_eq!(merged(second).await.unwrap_err().code(), Code::OutOfRange);
+}
 
+#[tokio::test]
+async fn unread_streams_leave_room_for_another_group() {
+    let cluster = start(&["--answer-memory=16MiB"]).await;
+    let node = &cluster.nodes[0];
+    fill(node, "a", 1, 3900).await;
     let (mut deaf, mut unread) = (Deaf::connect(node).await, Vec::new());
-    for _ in 0..600 {
-        unread.push(
-            deaf.send(request("KV/RangeStream"), 0, &everything().encode_to_vec())
-                .await
-                .await
-                .unwrap(),
-        );
+    let (_large, refusal) = deaf.fill("KV/RangeStream", RANGE_K, 12).await;
+    assert_eq!(refusal.code(), Code::ResourceExhausted);
+    for _ in 0..2000 {
+        let answer = deaf.send(request("KV/RangeStream"), 0, b"\x0a\x02a0").await;
+        unread.push(answer.await.unwrap());
     }
-    serves(node).await;
+    put(node.channel().await, 2, "k", &"v".repeat(900_000))
+        .await
+        .unwrap();
+    all(node.channel().await, 2).await.unwrap();
 }
 
 #[tokio::test]
@@ -186,7 +192,7 @@ async fn a_tenant_does_not_flood_the_audit() {
         .flat_map(|unknown| [1, unknown])
         .map(call)
         .collect();
-    drop(timeout(Duration::from_secs(3), flood.join_all()).await);
+    flood.join_all().await;
     MaintenanceClient::new(node.channel().await)
         .move_leader(to_group(2, MoveLeaderRequest { target_id: 1 }))
         .await

@@ -85,3 +85,22 @@ async fn errors_without_a_code_of_etcd_have_its_texts() {
         assert_eq!((status.code(), status.message()), (Code::Unknown, text));
     }
 }
+
+#[tokio::test]
+async fn two_calls_of_one_lease_wait_behind_a_holder() {
+    let gate = with_lease().await;
+    let holder = line(&gate).join(0, Bytes::new()).await.unwrap();
+    let (held, _) = holder.wait().await.unwrap();
+    drop([join(&gate).await, join(&gate).await]);
+    assert_eq!(outcome(&gate).await.0, 5, "their place is deleted");
+
+    let (first, second) = (join(&gate).await, join(&gate).await);
+    line(&gate).resign(&held).await.unwrap();
+    first.wait().await.unwrap();
+    let (_, key) = line(&gate).first().await.unwrap();
+    assert_ne!(
+        key.unwrap().mod_revision,
+        second.joined,
+        "a deletion for the second call would free the lock"
+    );
+}
