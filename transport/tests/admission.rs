@@ -265,3 +265,25 @@ async fn only_a_certified_node_gets_an_inquiry_through_and_only_a_short_one() {
     two.transport.set_refused_nodes([id(1)]);
     ask(&one, 1).await.unwrap_err();
 }
+
+#[test]
+fn a_list_goes_only_with_its_authority() {
+    let both = ["first", "second"].map(Authority::named);
+    let roots = both
+        .each_ref()
+        .map(|one| std::fs::read(one.path()).unwrap());
+    let lists = both
+        .each_ref()
+        .map(|one| one.revoke(&["node-2"]).pem().unwrap());
+    let path = both[0].dir.path().join("crl");
+    std::fs::write(both[0].path(), roots.concat()).unwrap();
+    std::fs::write(&path, lists.concat()).unwrap();
+    let renewed = Renewed::open(both[0].node(1).with_crl(&path), |_, _| Ok(())).unwrap();
+    let renewals = renewed.subscribe();
+    std::fs::write(&path, &lists[0]).unwrap();
+    renewed.renew();
+    assert!(!renewals.has_changed().unwrap());
+    std::fs::write(both[0].path(), &roots[0]).unwrap();
+    renewed.renew();
+    assert!(renewals.has_changed().unwrap());
+}

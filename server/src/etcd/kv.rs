@@ -106,7 +106,7 @@ impl<B: Backend> KvService<B> {
                         machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
                     });
                 read.await.inspect(|((kvs, _), _)| {
-                    ticket.succeed(kvs.iter().map(Message::encoded_len).sum())
+                    ticket.succeed(kvs.iter().map(Message::encoded_len).sum());
                 })
             };
             let ((kvs, rest), held) = with_room(read).await?;

@@ -18,7 +18,7 @@ use prometheus_client::metrics::counter::Counter;
 const WINDOW: usize = 100;
 /// Their tail is the highest latency that so many groups have had.
 const WITNESSES: usize = 3;
-/// Good decisions in a row after which the ceiling doubles with each further one.
+/// Good decisions in a row after which the ceiling rises faster.
 const STREAK: u32 = 20;
 /// The ceiling ends if there is no decision for so long.
 const STALE: Duration = Duration::from_secs(5);
@@ -26,6 +26,8 @@ const STALE: Duration = Duration::from_secs(5);
 const HEAVY_TIME: Duration = Duration::from_secs(2);
 /// A tail that is so many times the usual one lowers the ceiling.
 const TOLERANCE: f64 = 1.3;
+/// So many times the usual tail take the ceiling from the highest to the lowest in two decisions.
+const FLOOD: f64 = 6.0;
 /// The highest ceiling, in guaranteed rates.
 const HIGHEST: u32 = 64;
 
@@ -116,11 +118,18 @@ impl Fairness {
             // Beside a group that is heavy from the start, the usual tail is learned in one window at the lowest ceiling.
             if seen.usual.is_some() { highest } else { least }
         } else if seen.streak > STREAK {
-            ceiling.saturating_mul(2)
+            // A window may have missed the rare, large requests of a throttled group, so doubling would release a flood.
+            ceiling.saturating_add(if is_calm {
+                ceiling
+            } else {
+                ceiling.div_ceil(8)
+            })
         } else if is_calm || is_good {
             ceiling.saturating_add(ceiling.div_ceil(16))
         } else {
-            (ceiling / 2).max(least)
+            // What a flood writes meanwhile stalls the others again later, when log and store tidy up.
+            let is_flood = seen.usual.is_some_and(|usual| tail > usual * FLOOD);
+            (ceiling / if is_flood { 8 } else { 2 }).max(least)
         };
         self.ceiling
             .store(if next < highest { next } else { 0 }, Relaxed);
@@ -168,7 +177,11 @@ mod tests {
         assert_eq!((windows(1, 9), windows(9, 9)), (32_000, 1000));
         assert!((1001..2000).contains(&windows(5, 2)));
         assert_eq!(windows(400, 9), 0, "throttling has not helped");
-        assert_eq!(windows(9, 90), 1000);
+        assert_eq!(windows(2, 90), 1000, "a flood");
+        assert!(
+            (3000..10_000).contains(&windows(26, 2)),
+            "it is not released at once"
+        );
         fairness.tend(now + 2 * STALE);
         assert_eq!(fairness.ceiling(), 0, "no light group is left");
     }

@@ -36,14 +36,18 @@ pub enum Age {
 
 impl Authority {
     pub fn new() -> Self {
+        Self::named(HOST)
+    }
+
+    pub fn named(name: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let issuer = issuer(dir.path());
+        let issuer = issuer(dir.path(), name);
         Self { dir, issuer }
     }
 
     /// From now on it is another one, in the same files.
     pub fn replace(&mut self) {
-        self.issuer = issuer(self.dir.path());
+        self.issuer = issuer(self.dir.path(), HOST);
     }
 
     /// The same, but the file names the former authority too.
@@ -113,9 +117,12 @@ impl Authority {
     }
 }
 
-fn issuer(dir: &Path) -> Issuer<'static, KeyPair> {
+fn issuer(dir: &Path, name: &str) -> Issuer<'static, KeyPair> {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(Vec::new()).unwrap();
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).unwrap();
     std::fs::write(dir.join("ca.pem"), certificate.pem()).unwrap();
