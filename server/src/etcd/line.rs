@@ -15,8 +15,8 @@ use multiraft_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Targe
 use multiraft_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use multiraft_proto::etcdserverpb::request_op::Request;
 use multiraft_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-    ResponseHeader, TxnRequest, TxnResponse,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
+    ResponseHeader, TxnRequest, TxnResponse, response_op,
 };
 use multiraft_proto::mvccpb::KeyValue;
 use tokio::sync::{oneshot, watch};
@@ -71,31 +71,47 @@ impl<B: Backend> Line<B> {
             .tenants()
             .room_in_stream(self.group, TASK_BYTES + 2 * key.len());
         let room = Arc::new(room.ok_or(BackendError::Busy)?);
-        let put = command::Request::Put(PutRequest {
+        let value = Bytes::copy_from_slice(&value); // a slice would keep the whole request
+        let put = PutRequest {
             key: key.clone(),
-            value: value.to_vec().into(), // a slice would keep the whole request
+            value: value.clone(),
             lease,
-            prev_kv: true,
             ..PutRequest::default()
+        };
+        let mut place = Place { key, revision: 0 };
+        let txn = command::Request::Txn(TxnRequest {
+            compare: vec![created(&place)],
+            success: only(Request::RequestPut(put)),
+            failure: only(Request::RequestRange(get(&place.key))),
         });
         // A proposal cannot be taken back. So a task waits for it, and drops the waiter if the client has gone meanwhile.
         let (mut call, _is_open) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
-            let done: PutResponse = self
+            let mut done: TxnResponse = self
                 .gate
-                .propose_unless(call.closed(), self.group, &self.from, put)
+                .propose_unless(call.closed(), self.group, &self.from, txn)
                 .await?;
-            let joined = done.header.unwrap_or_default().revision;
-            let revision = done.prev_kv.map_or(joined, |known| known.create_revision);
-            Ok(Waiter {
-                line: Arc::new(self),
-                place: Place { key, revision },
-                joined,
-                is_granted: false,
-                room,
-            })
+            let known = match done.responses.pop().and_then(|op| op.response) {
+                Some(response_op::Response::ResponseRange(mut range)) => range.kvs.pop(),
+                Some(_) | None => None,
+            };
+            let now = done.header.unwrap_or_default().revision;
+            place.revision = known.as_ref().map_or(now, |known| known.create_revision);
+            Ok::<_, Status>((
+                Waiter {
+                    line: Arc::new(self),
+                    place,
+                    is_granted: false,
+                    room,
+                },
+                known,
+            ))
         });
-        joining.await.map_err(|_| BackendError::Stopped)?
+        let (waiter, known) = joining.await.map_err(|_| BackendError::Stopped)??;
+        if known.is_some_and(|known| known.value != value) {
+            waiter.line.change(&waiter.place, value).await?;
+        }
+        Ok(waiter)
     }
 
     /// Who may not see the others takes no place: the transaction is refused to who may not write. Without credentials it
@@ -185,21 +201,27 @@ impl<B: Backend> Line<B> {
 
     /// Gives a place up.
     pub async fn resign(&self, place: &Place) -> Result<Option<ResponseHeader>, Status> {
-        Ok(self.delete_if(created(place)).await?.header)
+        Ok(self.txn(created(place), delete(place)).await?.header)
     }
 
-    /// Gives a place up for the call that wrote it at `joined`. The first place stays if an earlier call has made it: that one
-    /// may have been granted.
-    async fn leave(&self, place: &Place, joined: i64) -> Result<(), Status> {
-        if place.revision != joined && self.before(place).await?.is_none() {
-            return Ok(());
+    /// Gives a place up, but only while another is before it. Else: 1. a client gives up; 2. it asks again with the same lease,
+    /// and gets the lock; 3. the first call leaves, and another client gets the lock too.
+    async fn leave(&self, place: &Place) -> Result<(), Status> {
+        while let Some(before) = self.before(place).await? {
+            let before = Place {
+                key: before.key,
+                revision: before.create_revision,
+            };
+            let own = Request::RequestTxn(TxnRequest {
+                compare: vec![created(place)],
+                success: only(delete(place)),
+                failure: Vec::new(),
+            });
+            if self.txn(created(&before), own).await?.succeeded {
+                break;
+            }
         }
-        let is_own = Compare {
-            target: CompareTarget::Mod as i32,
-            target_union: Some(TargetUnion::ModRevision(joined)),
-            ..created(place)
-        };
-        self.delete_if(is_own).await.map(drop)
+        Ok(())
     }
 
     /// The key right before a place.
@@ -210,14 +232,6 @@ impl<B: Backend> Line<B> {
             ..self.all(SortOrder::Descend)
         };
         Ok(self.read(before).await?.kvs.pop())
-    }
-
-    async fn delete_if(&self, compare: Compare) -> Result<TxnResponse, Status> {
-        let delete = DeleteRangeRequest {
-            key: compare.key.clone(),
-            ..DeleteRangeRequest::default()
-        };
-        self.txn(compare, Request::RequestDeleteRange(delete)).await
     }
 
     fn all(&self, order: SortOrder) -> RangeRequest {
@@ -251,9 +265,7 @@ impl<B: Backend> Line<B> {
     async fn txn(&self, compare: Compare, then: Request) -> Result<TxnResponse, Status> {
         let txn = TxnRequest {
             compare: vec![compare],
-            success: vec![RequestOp {
-                request: Some(then),
-            }],
+            success: only(then),
             failure: Vec::new(),
         };
         self.gate
@@ -269,7 +281,20 @@ fn get(key: &Bytes) -> RangeRequest {
     }
 }
 
-/// Whether the place is still there.
+fn only(request: Request) -> Vec<RequestOp> {
+    vec![RequestOp {
+        request: Some(request),
+    }]
+}
+
+fn delete(place: &Place) -> Request {
+    Request::RequestDeleteRange(DeleteRangeRequest {
+        key: place.key.clone(),
+        ..DeleteRangeRequest::default()
+    })
+}
+
+/// Whether the place is still there; with revision 0, whether its key is absent.
 fn created(place: &Place) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
@@ -284,9 +309,6 @@ fn created(place: &Place) -> Compare {
 pub(super) struct Waiter<B: Backend> {
     line: Arc<Line<B>>,
     place: Place,
-    /// The revision of this call's write. A place that was written again belongs to the later call. Else: 1. a client gives up;
-    /// 2. it asks again with the same lease, and gets the lock; 3. the first call leaves, and another client gets the lock too.
-    joined: i64,
     is_granted: bool,
     room: Arc<Share<GroupId>>,
 }
@@ -311,22 +333,10 @@ impl<B: Backend> Waiter<B> {
             line.while_so(&mut news, is_taken).await?;
         }
         let own = line.read(get(&place.key)).await?;
-        let is_there = match own.kvs.first() {
-            Some(kv) if kv.mod_revision == self.joined => true,
-            // A later call has the place, and would give it up if it were cancelled.
-            Some(_) => {
-                let put = PutRequest {
-                    key: place.key.clone(),
-                    ignore_value: true,
-                    ignore_lease: true,
-                    ..PutRequest::default()
-                };
-                line.txn(created(place), Request::RequestPut(put))
-                    .await?
-                    .succeeded
-            }
-            None => false,
-        };
+        let is_there = own
+            .kvs
+            .iter()
+            .any(|kv| kv.create_revision == place.revision);
         if !is_there {
             return Err(Status::unknown("mutex: session is expired")); // as etcd says that the lease has ended
         }
@@ -341,11 +351,11 @@ impl<B: Backend> Drop for Waiter<B> {
             return;
         }
         let (line, room) = (Arc::clone(&self.line), Arc::clone(&self.room));
-        let (place, joined) = (self.place.clone(), self.joined);
+        let place = self.place.clone();
         tokio::spawn(async move {
             let _room = room;
             for _ in 0..LEAVE_ATTEMPTS {
-                match line.leave(&place, joined).await {
+                match line.leave(&place).await {
                     Ok(()) => return,
                     Err(status)
                         if matches!(

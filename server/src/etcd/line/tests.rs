@@ -48,12 +48,13 @@ async fn outcome(gate: &Gate<GroupOfOne>) -> (i64, bool) {
 #[tokio::test]
 async fn a_call_that_is_cancelled_while_it_joins_leaves_the_line() {
     let gate = with_lease().await;
+    let _holder = line(&gate).join(0, Bytes::new()).await.unwrap();
     tokio::select! {
         biased;
         _ = join(&gate) => panic!("the proposal is not under way"),
         () = async {} => {}
     }
-    assert_eq!(outcome(&gate).await, (3, false));
+    assert_eq!(outcome(&gate).await, (4, true), "it has joined and left");
 }
 
 #[tokio::test]
@@ -62,9 +63,9 @@ async fn a_cancelled_call_frees_no_lock_that_another_call_of_its_lease_has_got()
     let earlier = join(&gate).await;
     join(&gate).await.wait().await.unwrap();
     drop(earlier);
-    assert_eq!(outcome(&gate).await, (3, true));
+    assert_eq!(outcome(&gate).await, (2, true));
     drop(join(&gate).await);
-    assert_eq!(outcome(&gate).await, (4, true));
+    assert_eq!(outcome(&gate).await, (2, true));
 }
 
 #[tokio::test]
@@ -92,15 +93,11 @@ async fn two_calls_of_one_lease_wait_behind_a_holder() {
     let holder = line(&gate).join(0, Bytes::new()).await.unwrap();
     let (held, _) = holder.wait().await.unwrap();
     drop([join(&gate).await, join(&gate).await]);
-    assert_eq!(outcome(&gate).await.0, 5, "their place is deleted");
+    assert_eq!(outcome(&gate).await.0, 4, "their place is deleted");
 
     let (first, second) = (join(&gate).await, join(&gate).await);
     line(&gate).resign(&held).await.unwrap();
     first.wait().await.unwrap();
-    let (_, key) = line(&gate).first().await.unwrap();
-    assert_ne!(
-        key.unwrap().mod_revision,
-        second.joined,
-        "a deletion for the second call would free the lock"
-    );
+    drop(second);
+    assert_eq!(outcome(&gate).await, (6, true));
 }
