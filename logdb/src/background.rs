@@ -6,18 +6,20 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::compact::Compactor;
 use crate::writer::Shared;
 
 /// How long the thread waits before it asks a full disk again.
 const RETRY: Duration = Duration::from_millis(200);
+/// The log grows slowly if its last segment has lasted so long.
+const SLOW_SEGMENT: Duration = Duration::from_secs(2);
 
 /// The work, one round at a time. In production a thread does it; in tests who turns the writer.
 pub(crate) struct Background {
     shared: Arc<Shared>,
-    compactor: Compactor,
+    pub(crate) compactor: Compactor,
 }
 
 impl Background {
@@ -38,7 +40,13 @@ impl Background {
     pub(crate) fn run(&mut self) {
         let reserve = &Arc::clone(&self.shared).reserve;
         let mut is_short = false;
+        let (mut known, mut since, mut is_slow) = (None, Instant::now(), false);
         while !reserve.is_stopping() {
+            let active = self.shared.state.lock().table.active().id;
+            if known.replace(active) != Some(active) {
+                (is_slow, since) = (since.elapsed() > SLOW_SEGMENT, Instant::now());
+            }
+            self.compactor.has_time = is_slow && reserve.has_room();
             let turn = self.turn();
             if let Err(error) = &turn
                 && !is_short

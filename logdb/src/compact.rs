@@ -29,6 +29,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use multiraft_engine::traits::LogError;
 use multiraft_engine::types::{GroupId, Index};
@@ -50,6 +51,12 @@ pub const SPACE_SEGMENTS: u64 = 2;
 const GROUPS_A_TURN: usize = 256;
 /// Bytes of blocks moved in one turn, about.
 const BYTES_A_TURN: u64 = 1 << 20;
+/// The same while there is time. Appends wait for the lock while a turn's blocks are copied.
+const GENTLE_BYTES: u64 = 64 << 10;
+const GENTLE_BLOCKS: usize = 128;
+/// A pause follows each small turn, and so much reading: one group's blocks lie all over a segment.
+const GENTLE_READING: Duration = Duration::from_micros(400);
+const PAUSE: Duration = Duration::from_millis(8);
 
 /// Where a search for live items begins.
 const START: (GroupId, Index) = (GroupId(0), Index(0));
@@ -88,6 +95,10 @@ pub(crate) struct Compactor {
     round: Round,
     /// The batch with what was moved last.
     moved_in: u64,
+    /// The log grows slowly, so turns may be small.
+    pub(crate) has_time: bool,
+    /// This turn is a small one.
+    is_gentle: bool,
 }
 
 /// Where making a log smaller stands that is larger than it should be. Blocks that do not fill segments may keep
@@ -135,6 +146,8 @@ impl Compactor {
             unreadable: None,
             round: Round::Done,
             moved_in: 0,
+            has_time: false,
+            is_gentle: false,
         }
     }
 
@@ -142,6 +155,7 @@ impl Compactor {
     /// one is durable, so that moves never crowd out appends. Tells whether it did something.
     pub(crate) fn turn(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
+        self.is_gentle = false;
         {
             let mut state = shared.state.lock();
             let is_over = state.closing || state.fenced.is_some();
@@ -172,14 +186,17 @@ impl Compactor {
             }
             Ok(())
         });
+        if self.is_gentle {
+            std::thread::sleep(PAUSE);
+        }
         put.is_ok() || is_sweeping
     }
 
     fn retire(&self) {
+        let mut retired = Vec::new(); // unmapping takes milliseconds, so they outlive the lock
         let reclaimed = {
             let mut state = self.shared.state.lock();
             let agreed = state.agreed;
-            let mut is_news = false;
             while let Some(segment) = state.table.pop_older_than(agreed) {
                 let reuse = if segment.is_read() {
                     Reuse::Forbidden
@@ -189,9 +206,9 @@ impl Compactor {
                 self.shared
                     .reserve
                     .retire(segment.id, segment.file_bytes, reuse);
-                is_news = true;
+                retired.push(segment);
             }
-            if !is_news && !state.index.reclaiming.is_early {
+            if retired.is_empty() && !state.index.reclaiming.is_early {
                 return;
             }
             let (first, durable) = (state.table.first_sequence(), state.durable);
@@ -231,6 +248,8 @@ impl Compactor {
             Round::Done
         };
         let is_due = matches!(self.round, Round::Clearing { .. });
+        let is_far_behind = used > live * SPACE_FACTOR + (SPACE_SEGMENTS + 1) * segment_bytes;
+        self.is_gentle = is_due && self.has_time && !is_far_behind;
         is_due.then(|| victim.last_sequence())
     }
 
@@ -240,9 +259,14 @@ impl Compactor {
             ..Plan::default()
         };
         let mut bytes = 0;
+        let (most_bytes, most_blocks) = if self.is_gentle {
+            (GENTLE_BYTES, GENTLE_BLOCKS)
+        } else {
+            (BYTES_A_TURN, usize::MAX)
+        };
         let (start, first) = std::mem::replace(&mut self.cursor, START);
         for (nth, (id, group)) in state.index.groups_from(start).enumerate() {
-            if nth == GROUPS_A_TURN || bytes > BYTES_A_TURN {
+            if nth == GROUPS_A_TURN || bytes > most_bytes {
                 self.cursor = (id, Index(0));
                 break;
             }
@@ -252,7 +276,7 @@ impl Compactor {
             }
             let spans = group.spans_from(first);
             for span in spans.filter(|s| s.at.sequence <= through) {
-                if bytes > BYTES_A_TURN {
+                if bytes > most_bytes || plan.moves.len() == most_blocks {
                     self.cursor = (id, span.first);
                     return plan;
                 }
@@ -267,7 +291,12 @@ impl Compactor {
     fn execute(&mut self, plan: &Plan) {
         let mut blocks = Vec::new();
         let mut unreadable = Vec::new();
+        let mut rested = self.is_gentle.then(Instant::now);
         for from in &plan.moves {
+            if rested.is_some_and(|at| at.elapsed() > GENTLE_READING) {
+                std::thread::sleep(PAUSE);
+                rested = Some(Instant::now());
+            }
             match from.found.load(from.group) {
                 Ok(block) => {
                     let packed = Packed::new(&block, self.shared.options.compression);

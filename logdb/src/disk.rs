@@ -32,6 +32,15 @@ pub trait Disk: Send + Sync + 'static {
     /// A new file of `bytes` real, written, synced zeros: a later `sync_data` of it writes no
     /// metadata. Replaces a file of that name. Its name is not synced. No file is left behind on an error.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
+    /// The same for a file that is not needed yet. A disk that writes it in pieces calls `pause` with the bytes done so far.
+    fn create_slowly(
+        &self,
+        name: &str,
+        bytes: u64,
+        _pause: &dyn Fn(u64),
+    ) -> io::Result<Arc<dyn DiskFile>> {
+        self.create(name, bytes)
+    }
     /// A new empty file that grows by writes at its end, under a name that is not taken. Neither its
     /// name nor its length is durable: [`DiskFile::sync_data`] keeps the length with the bytes.
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
@@ -131,31 +140,36 @@ impl FsDisk {
         Self { writes, ..self }
     }
 
-    fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
+    fn write_zeros(&self, file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
         // A full disk shows here, before anything is written, and the extents are contiguous.
         match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
             Err(errno) => return Err(errno.into()),
         }
+        let buffered = || Self::write_pieces(file, bytes, &drop);
+        if self.writes == Writes::Buffered {
+            return buffered().and_then(|()| file.sync_all());
+        }
         // Through the page cache the whole file would reach the disk at once, and the log's batches would wait behind it.
         let flags = fcntl_getfl(file)?;
         let direct = fcntl_setfl(file, flags | OFlags::DIRECT).map_err(io::Error::from);
-        let direct = direct.and_then(|()| Self::write_pieces(file, bytes));
+        let direct = direct.and_then(|()| Self::write_pieces(file, bytes, pause));
         fcntl_setfl(file, flags)?;
         match direct {
-            Err(error) if is_unsupported(&error) => Self::write_pieces(file, bytes)?,
+            Err(error) if is_unsupported(&error) => buffered()?,
             written => written?,
         }
         file.sync_all()
     }
 
-    fn write_pieces(file: &File, bytes: u64) -> io::Result<()> {
+    fn write_pieces(file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
         const PIECE_BYTES: usize = 256 << 10;
         let room = vec![0; 2 * PIECE_BYTES];
         let zeros = &room[room.as_ptr().align_offset(PIECE_BYTES)..];
         (0..bytes).step_by(PIECE_BYTES).try_for_each(|at| {
             let count =
                 usize::try_from(bytes - at).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
+            pause(at);
             file.write_all_at(&zeros[..count], at)
         })
     }
@@ -173,12 +187,21 @@ impl Disk for FsDisk {
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+        self.create_slowly(name, bytes, &drop)
+    }
+
+    fn create_slowly(
+        &self,
+        name: &str,
+        bytes: u64,
+        pause: &dyn Fn(u64),
+    ) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.dir.join(name);
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
         options.mode(0o600).custom_flags(libc::O_NOFOLLOW);
         let file = options.open(&path)?;
-        if let Err(error) = Self::write_zeros(&file, bytes) {
+        if let Err(error) = self.write_zeros(&file, bytes, pause) {
             std::fs::remove_file(&path)?;
             return Err(error);
         }

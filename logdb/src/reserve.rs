@@ -16,7 +16,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -29,6 +29,12 @@ use crate::segment::SegmentId;
 const TMP: &str = "new.tmp";
 /// Files ahead of need without which nothing new is accepted: the next segment, and the reserve.
 const FILES_AHEAD: usize = 2;
+/// Between two pieces of a spare's zeros, so that few batches meet one on the disk.
+const PAUSE: Duration = Duration::from_millis(10);
+/// There are pauses only while the zeros are so many times ahead of the writer.
+const LEAD: u64 = 4;
+/// More written bytes than any file has zeros.
+const HURRY: u64 = 1 << 60;
 
 /// A file that no batch lies in, under the name of its segment.
 pub(crate) struct Prepared {
@@ -98,6 +104,8 @@ pub(crate) struct Reserve {
     has_room: AtomicBool,
     /// The last file that was wanted could not be made.
     is_short: AtomicBool,
+    /// Bytes in the active segment; at least [`HURRY`] if the writer did not find it prepared, or it is the first.
+    written: AtomicU64,
 }
 
 impl Reserve {
@@ -140,6 +148,7 @@ impl Reserve {
             wake: Condvar::new(),
             has_room: AtomicBool::new(true),
             is_short: AtomicBool::new(false),
+            written: AtomicU64::new(HURRY),
         }
     }
 
@@ -166,6 +175,18 @@ impl Reserve {
         let room = !is_short && self.free_bytes() >= self.min_free_bytes.saturating_add(missing);
         self.has_room.store(room, Ordering::Relaxed);
         room
+    }
+
+    /// The writer has used so many more bytes.
+    pub(crate) fn on_written(&self, bytes: u64) {
+        self.written.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Whether a spare that has so many of its zeros can wait for the rest.
+    pub(crate) fn has_time(&self, zeros: u64) -> bool {
+        let desk = self.desk.lock();
+        let is_ahead = desk.ready.is_some() && self.written.load(Ordering::Relaxed) < zeros / LEAD;
+        is_ahead && !desk.stopping && self.has_room.load(Ordering::Relaxed)
     }
 
     /// Gives back a file whose segment is dead.
@@ -229,11 +250,13 @@ impl Reserve {
             let mut desk = self.desk.lock();
             if let Some(ready) = desk.ready.take_if(|ready| ready.bytes >= min_bytes) {
                 desk.wanted = ready.id.next();
+                self.written.store(0, Ordering::Relaxed);
                 drop(desk);
                 self.wake();
                 return Ok(ready);
             }
         }
+        self.written.store(HURRY, Ordering::Relaxed);
         let mut files = self.shelf.lock();
         let (ready, id) = {
             let mut desk = self.desk.lock();
@@ -302,7 +325,12 @@ impl Reserve {
         if self.disk.free_bytes().is_ok_and(|free| free < needed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        self.disk.create(TMP, bytes).map(drop)
+        let pause = |zeros| {
+            if self.has_time(zeros) {
+                std::thread::sleep(PAUSE);
+            }
+        };
+        self.disk.create_slowly(TMP, bytes, &pause).map(drop)
     }
 
     fn shelve_retired(&self, files: &mut Shelf) -> io::Result<()> {

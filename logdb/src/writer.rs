@@ -171,6 +171,7 @@ impl Writer {
             self.unchecked_bytes - padded_bytes
         };
         self.on_written(&batch, header.oldest, padded_bytes, is_checked);
+        self.shared.reserve.on_written(padded_bytes);
         if is_checked {
             self.shared.reserve.refresh_room();
         }

@@ -309,3 +309,59 @@ fn a_removed_group_frees_its_segments_and_stays_removed() {
     let (log, _writer) = open(&disk).unwrap();
     assert!(contents(&log).is_empty());
 }
+
+/// The turns that move 1,000 small blocks, when so many dead ones of 9 KB lie behind them.
+fn turns_with_time(dead: u64) -> usize {
+    let disk = SimDisk::new();
+    let (log, mut writer) = open(&disk).unwrap();
+    log.background.lock().compactor.has_time = true;
+    let small = (1..=1000).map(|index| block(index, 1, &[b"a"]));
+    log.append(batch(1, vec![entries(1, small.collect())]))
+        .unwrap();
+    for index in 1..=dead {
+        drain(&mut writer);
+        let write = GroupWrite {
+            compact_to: Some(Index(index - 1)),
+            ..entries(2, vec![block(index, 1, &[&[0; 9000]])])
+        };
+        log.append(batch(index + 1, vec![write])).unwrap();
+    }
+    let places = || -> Vec<_> {
+        let state = log.shared.state.lock();
+        let spans = state.index.group(GroupId(1)).unwrap().spans_from(Index(1));
+        spans.map(|span| span.at.sequence).collect()
+    };
+    let (first, mut turns) = (places(), 0);
+    while places().iter().zip(&first).any(|(now, first)| now == first) {
+        drain(&mut writer);
+        log.prepare().unwrap();
+        turns += 1;
+        assert!(turns < 100, "the blocks are not moved");
+    }
+    settle(&log, &mut writer);
+    drop((log, writer));
+    disk.crash(5);
+    assert_eq!(
+        payloads(&open(&disk).unwrap().0, 1, 1, 1000).unwrap(),
+        ["a"; 1000]
+    );
+    turns
+}
+
+#[test]
+fn a_slow_log_is_compacted_in_small_turns_unless_it_is_far_too_large() {
+    let (near, far) = (turns_with_time(15), turns_with_time(60));
+    assert!(near > far && far <= 2, "{near} and {far} turns");
+}
+
+#[test]
+fn the_zeros_of_a_spare_pause_only_while_they_are_well_ahead_of_the_writer() {
+    let (log, mut writer) = open(&SimDisk::new()).unwrap();
+    let has_time = |zeros| log.shared.reserve.has_time(zeros);
+    churn(&log, &mut writer, 1..2);
+    assert!(!has_time(60 << 10), "a new log needs its reserve at once");
+    churn(&log, &mut writer, 2..7);
+    assert!(has_time(60 << 10) && !has_time(20 << 10));
+    churn(&log, &mut writer, 7..8);
+    assert!(!has_time(60 << 10));
+}

@@ -48,7 +48,16 @@ impl Disk for CountingDisk {
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.disk.create(name, bytes)?;
+        self.create_slowly(name, bytes, &drop)
+    }
+
+    fn create_slowly(
+        &self,
+        name: &str,
+        bytes: u64,
+        pause: &dyn Fn(u64),
+    ) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.disk.create_slowly(name, bytes, pause)?;
         self.syncs.count(); // its zeros
         Ok(self.counted(file))
     }
