@@ -137,9 +137,15 @@ pub fn run(plan: &Plan, traces: bool) -> Result<Outcome, Box<Failure>> {
     })
 }
 
-/// Runs a plan whose chances come from bytes. Panics when a rule is broken.
+/// Runs a plan whose chances come from bytes. Panics when a rule is broken, with its trace if
+/// `MULTIRAFT_TRACE` is set.
 pub fn run_on_bytes(plan: &Plan, bytes: &[u8]) -> Outcome {
-    World::with_dice(plan, Dice::with_bytes(plan.seed, bytes.to_vec()), false).run()
+    let traces = std::env::var_os("MULTIRAFT_TRACE").is_some();
+    if traces {
+        drop(std::panic::take_hook()); // a fuzzer's hook would end the process first
+    }
+    let mut world = World::with_dice(plan, Dice::with_bytes(plan.seed, bytes.to_vec()), traces);
+    caught(|| world.run()).unwrap_or_else(|what| panic!("{}{what}", world.take_trace().text()))
 }
 
 /// Runs a plan and gives what was said in it, by turns.

@@ -117,7 +117,12 @@ impl Invariants {
             let description = self
                 .log(node, group)
                 .and_then(|log| log.description.as_ref());
-            description.is_none_or(|description| {
+            // A member that has never had a log knows no more than one that has just begun the group.
+            let mut in_force = self.in_force[&group].all();
+            let has_taken_part = node == id
+                || self.past.contains_key(&(node, group))
+                || in_force.any(|membership| membership.incarnations.contains_key(&node));
+            description.map_or(has_taken_part, |description| {
                 let membership = &description.membership;
                 let is_member = membership.configuration().contains(id);
                 !is_member || membership.incarnations.get(&id) == incarnation.as_ref()
