@@ -222,6 +222,21 @@ impl CertificateFiles {
         self.read_with(self.read_crl()?)
     }
 
+    /// The authorities' file, if it adds none to those in use. An end of trust waits for no other file.
+    fn fewer_authorities(&self, used: &Contents) -> Option<Vec<u8>> {
+        let file = self.authority.as_ref()?;
+        let (new, known) = (
+            file.read().ok()?,
+            file.certificates(used.authority.as_ref()?).ok()?,
+        );
+        let adds_none = file
+            .certificates(&new)
+            .ok()?
+            .iter()
+            .all(|one| known.contains(one));
+        adds_none.then_some(new)
+    }
+
     fn parse(&self, contents: &Contents) -> Result<Certificates, CertificateError> {
         let key = PrivateKeyDer::from_pem_slice(&contents.key);
         let mut lists = Vec::new();
@@ -342,6 +357,12 @@ impl<T: Clone> Renewed<T> {
             let list = files
                 .read_crl()
                 .and_then(|crl| self.adopt(Contents { crl, ..used() }));
+            if let authority @ Some(_) = files.fewer_authorities(&used()) {
+                drop(self.adopt(Contents {
+                    authority,
+                    ..used()
+                }));
+            }
             let Contents { authority, crl, .. } = used();
             drop(
                 files

@@ -287,3 +287,28 @@ fn a_list_goes_only_with_its_authority() {
     renewed.renew();
     assert!(renewals.has_changed().unwrap());
 }
+
+#[test]
+fn an_authority_is_removed_also_while_the_list_is_unusable() {
+    let [kept, removed] = ["kept", "removed"].map(Authority::named);
+    let roots = [&kept, &removed].map(|one| std::fs::read(one.path()).unwrap());
+    let path = kept.dir.path().join("crl");
+    std::fs::write(&path, kept.revoke(&[]).der()).unwrap();
+    let trust = |pem: &[u8]| std::fs::write(kept.path(), pem).unwrap();
+    trust(&roots.concat());
+    let renewed = Renewed::open(kept.node(1).with_crl(&path), |_, found| {
+        Ok(found.authorities.unwrap().len())
+    })
+    .unwrap();
+    assert_eq!(renewed.current(), 2);
+    std::fs::write(&path, "damaged").unwrap();
+    for pem in [&roots[0], &roots.concat()] {
+        trust(pem);
+        renewed.renew();
+        assert_eq!(
+            renewed.current(),
+            1,
+            "trust shrinks, and does not grow without a list"
+        );
+    }
+}

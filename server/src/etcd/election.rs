@@ -9,7 +9,7 @@ use multiraft_proto::v3electionpb::{
 use prost::Message;
 use tonic::{Request, Response as Reply, Status};
 
-use super::backend::Backend;
+use super::backend::{Backend, BackendError};
 use super::gate::Gate;
 use super::lease::grant_if_none;
 use super::line::{Line, Place};
@@ -37,7 +37,13 @@ impl<B: Backend> ElectionService<B> {
         let name = request.into_inner().name;
         let line = Line::new(self.gate.clone(), group, from, &name);
         let gate = self.gate.clone();
-        Ok(produce(|sink| observe(gate, group, line, sink)))
+        // The line keeps the name, and so do both ends of its range.
+        let room = gate.tenants().room_for_watch(group, 3 * name.len());
+        let room = room.ok_or(BackendError::Busy)?;
+        Ok(produce(move |sink| async move {
+            let _room = room;
+            observe(gate, group, line, sink).await
+        }))
     }
 }
 
@@ -128,7 +134,8 @@ async fn observe<B: Backend>(
         // The key shares its memory with the value.
         let holder = first
             .as_ref()
-            .map(|kv| (kv.key.to_vec().into(), kv.mod_revision));
+            .map(|kv| line.keep(&kv.key).map(|key| (key, kv.mod_revision)))
+            .transpose()?;
         if let Some(kv) = first.filter(|kv| kv.mod_revision != last) {
             last = kv.mod_revision;
             let held = gate.answers().hold(group, kv.encoded_len())?;

@@ -37,6 +37,8 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 pub struct Gate<B> {
     backend: Arc<B>,
     asking: Arc<Turns>,
+    /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
+    pub(super) places: Arc<Turns<(GroupId, u64)>>,
     lookout: Arc<Lookout>,
     answers: Answers,
     tenants: Arc<Tenants>,
@@ -47,6 +49,7 @@ impl<B> Clone for Gate<B> {
         Self {
             backend: Arc::clone(&self.backend),
             asking: Arc::clone(&self.asking),
+            places: Arc::clone(&self.places),
             lookout: Arc::clone(&self.lookout),
             answers: self.answers.clone(),
             tenants: Arc::clone(&self.tenants),
@@ -66,6 +69,7 @@ impl<B: Backend> Gate<B> {
         Self {
             backend,
             asking,
+            places: Arc::new(Turns::new(1)),
             lookout: Arc::default(),
             answers: Answers::new(limits.answer_bytes),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),

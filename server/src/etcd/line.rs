@@ -4,6 +4,7 @@
 //! the one before them is gone. These are ordinary keys: clients that build their locks themselves stand in the same
 //! line.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +20,13 @@ use multiraft_proto::etcdserverpb::{
     ResponseHeader, TxnRequest, TxnResponse, response_op,
 };
 use multiraft_proto::mvccpb::KeyValue;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tonic::Status;
 
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
 use super::outage::{LOOK_PERIOD, Outage};
-use crate::shares::Share;
+use crate::shares::{Share, keeping};
 
 /// The pause before a group is looked at again that was being changed.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
@@ -34,6 +35,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(10);
 const LEAVE_ATTEMPTS: usize = 10;
 /// About what the task takes that joins or leaves for a client that has gone.
 const TASK_BYTES: usize = 4 << 10;
+/// Such a key is small beside the call that keeps it.
+const SHORT_KEY_BYTES: usize = 1 << 10;
 
 /// A place in the line.
 #[derive(Debug, Clone)]
@@ -84,6 +87,8 @@ impl<B: Backend> Line<B> {
             success: only(Request::RequestPut(put)),
             failure: only(Request::RequestRange(get(&place.key))),
         });
+        // A cancelled call leaves first. Else it would delete the key that its repetition has found.
+        let turn = self.gate.places.take(self.id_of(&place)).await;
         // A proposal cannot be taken back. So a task waits for it, and drops the waiter if the client has gone meanwhile.
         let (mut call, _is_open) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
@@ -103,15 +108,33 @@ impl<B: Backend> Line<B> {
                     place,
                     is_granted: false,
                     room,
+                    turn: Some(turn),
                 },
                 known,
             ))
         });
-        let (waiter, known) = joining.await.map_err(|_| BackendError::Stopped)??;
+        let (mut waiter, known) = joining.await.map_err(|_| BackendError::Stopped)??;
+        waiter.turn = None;
         if known.is_some_and(|known| known.value != value) {
             waiter.line.change(&waiter.place, value).await?;
         }
         Ok(waiter)
+    }
+
+    fn id_of(&self, place: &Place) -> (GroupId, u64) {
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        (self.group, hasher.hash_one(&place.key))
+    }
+
+    /// A copy of a key that a call keeps while it waits. A long one counts against the group's memory.
+    pub fn keep(&self, key: &[u8]) -> Result<Bytes, BackendError> {
+        let copy = || Bytes::copy_from_slice(key);
+        if key.len() <= SHORT_KEY_BYTES {
+            return Ok(copy());
+        }
+        let room = self.gate.tenants().room_for_watch(self.group, key.len());
+        room.map(|room| keeping(copy(), room))
+            .ok_or(BackendError::Busy)
     }
 
     /// Who may not see the others takes no place: the transaction is refused to who may not write. Without credentials it
@@ -136,9 +159,14 @@ impl<B: Backend> Line<B> {
                 count_only: true,
                 ..self.all(SortOrder::None)
             };
+            // Many deleted keys are too much for a quick look. Then any news of the group ends the wait.
+            let since = news.clone();
             let is_free = |machine: &KvMachine| {
                 let now = machine.range_now(self.group, Index::ZERO, &self.from, &anybody);
-                Some(matches!(now, Some(Ok(found)) if found.count == 0))
+                Some(match now {
+                    Some(found) => found.is_ok_and(|found| found.count == 0),
+                    None => matches!(since.has_changed(), Ok(false)),
+                })
             };
             return self.while_so(news, is_free).await;
         };
@@ -208,10 +236,6 @@ impl<B: Backend> Line<B> {
     /// and gets the lock; 3. the first call leaves, and another client gets the lock too.
     async fn leave(&self, place: &Place) -> Result<(), Status> {
         while let Some(before) = self.before(place).await? {
-            let before = Place {
-                key: before.key,
-                revision: before.create_revision,
-            };
             let own = Request::RequestTxn(TxnRequest {
                 compare: vec![created(place)],
                 success: only(delete(place)),
@@ -224,14 +248,20 @@ impl<B: Backend> Line<B> {
         Ok(())
     }
 
-    /// The key right before a place.
-    async fn before(&self, place: &Place) -> Result<Option<KeyValue>, Status> {
+    /// The place right before this one.
+    async fn before(&self, place: &Place) -> Result<Option<Place>, Status> {
         let before = RangeRequest {
             max_create_revision: place.revision - 1,
             keys_only: true,
             ..self.all(SortOrder::Descend)
         };
-        Ok(self.read(before).await?.kvs.pop())
+        let Some(found) = self.read(before).await?.kvs.pop() else {
+            return Ok(None);
+        };
+        Ok(Some(Place {
+            key: self.keep(&found.key)?,
+            revision: found.create_revision,
+        }))
     }
 
     fn all(&self, order: SortOrder) -> RangeRequest {
@@ -311,6 +341,8 @@ pub(super) struct Waiter<B: Backend> {
     place: Place,
     is_granted: bool,
     room: Arc<Share<GroupId>>,
+    /// A call that is cancelled while it joins leaves in the same turn.
+    turn: Option<OwnedSemaphorePermit>,
 }
 
 impl<B: Backend> Waiter<B> {
@@ -328,7 +360,7 @@ impl<B: Backend> Waiter<B> {
             };
             let is_taken = |machine: &KvMachine| {
                 let (created, _) = machine.key_now(line.group, &before.key)?;
-                Some(created == before.create_revision)
+                Some(created == before.revision)
             };
             line.while_so(&mut news, is_taken).await?;
         }
@@ -352,8 +384,14 @@ impl<B: Backend> Drop for Waiter<B> {
         }
         let (line, room) = (Arc::clone(&self.line), Arc::clone(&self.room));
         let place = self.place.clone();
+        let id = line.id_of(&place);
+        let turn = self.turn.take().or_else(|| line.gate.places.try_take(id));
         tokio::spawn(async move {
             let _room = room;
+            let _turn = match turn {
+                Some(turn) => turn,
+                None => line.gate.places.take(id).await,
+            };
             for _ in 0..LEAVE_ATTEMPTS {
                 match line.leave(&place).await {
                     Ok(()) => return,

@@ -2,21 +2,22 @@
 //! some free, whatever one group asks for.
 
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::sync::{Arc, Weak};
 
 use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// See the module's documentation.
+/// See the module's documentation. Another key than the group has turns in the same way.
 #[derive(Debug)]
-pub struct Turns {
+pub struct Turns<K = GroupId> {
     most: usize,
     /// Nothing is kept of a group that does nothing, but for its entry here, which goes when the map would grow.
-    groups: Mutex<HashMap<GroupId, Weak<Semaphore>>>,
+    groups: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
-impl Turns {
+impl<K: Eq + Hash> Turns<K> {
     /// So many at a time.
     pub fn new(most: usize) -> Self {
         Self {
@@ -26,17 +27,17 @@ impl Turns {
     }
 
     /// Waits for the group's next turn. It ends when the permit is dropped, by whoever does the work.
-    pub async fn take(&self, group: GroupId) -> OwnedSemaphorePermit {
+    pub async fn take(&self, group: K) -> OwnedSemaphorePermit {
         let turn = self.of(group).acquire_owned().await;
         turn.expect("nobody closes it")
     }
 
     /// The group's next turn, if it need not wait for it.
-    pub fn try_take(&self, group: GroupId) -> Option<OwnedSemaphorePermit> {
+    pub fn try_take(&self, group: K) -> Option<OwnedSemaphorePermit> {
         self.of(group).try_acquire_owned().ok()
     }
 
-    fn of(&self, group: GroupId) -> Arc<Semaphore> {
+    fn of(&self, group: K) -> Arc<Semaphore> {
         let mut groups = self.groups.lock();
         if let Some(turns) = groups.get(&group).and_then(Weak::upgrade) {
             return turns;

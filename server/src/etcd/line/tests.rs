@@ -2,13 +2,14 @@
 //! What locks and elections answer where there is no answer; the rest is judged by etcd's own clients.
 
 use multiraft_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutResponse,
 };
 use multiraft_proto::v3electionpb::ResignRequest;
 use multiraft_proto::v3electionpb::election_server::Election;
 use tonic::Code;
 
 use super::*;
+use crate::config::ClientLimits;
 use crate::etcd::election::ElectionService;
 use crate::etcd::group_of_one::{GROUPS, GroupOfOne};
 
@@ -100,4 +101,69 @@ async fn two_calls_of_one_lease_wait_behind_a_holder() {
     first.wait().await.unwrap();
     drop(second);
     assert_eq!(outcome(&gate).await, (6, true));
+}
+
+#[tokio::test]
+async fn a_call_that_is_repeated_at_once_keeps_its_place() {
+    let gate = with_lease().await;
+    let holder = line(&gate).join(0, Bytes::new()).await.unwrap();
+    let (held, _) = holder.wait().await.unwrap();
+    drop(join(&gate).await);
+    let repeated = join(&gate).await;
+    outcome(&gate).await;
+    line(&gate).resign(&held).await.unwrap();
+    repeated.wait().await.unwrap();
+}
+
+async fn put(gate: &Gate<GroupOfOne>, name: &str) -> Place {
+    let key = Bytes::from(format!("lock/{name}"));
+    let put = command::Request::Put(PutRequest {
+        key: key.clone(),
+        ..PutRequest::default()
+    });
+    let done: PutResponse = gate
+        .propose(GROUPS[0], &Credentials::None, put)
+        .await
+        .unwrap();
+    let revision = done.header.unwrap().revision;
+    Place { key, revision }
+}
+
+#[tokio::test]
+async fn waiters_behind_a_long_key_count_against_the_memory_of_their_group() {
+    let limits = ClientLimits {
+        request_bytes: 8 << 20,
+        ..ClientLimits::default()
+    };
+    let gate = Gate::with_limits(GroupOfOne::new(), &limits);
+    put(&gate, &"k".repeat(1 << 20)).await;
+    let (place, mut kept) = (put(&gate, "own").await, Vec::new());
+    for _ in 0..8 {
+        kept.push(line(&gate).before(&place).await);
+    }
+    assert_eq!(
+        kept.pop().unwrap().unwrap_err().code(),
+        Code::ResourceExhausted
+    );
+    kept.clear();
+    line(&gate).before(&place).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_observer_waits_for_a_leader_also_after_many_have_resigned() {
+    let gate = with_lease().await;
+    let line = line(&gate);
+    for number in 0..1100 {
+        line.resign(&put(&gate, &number.to_string()).await)
+            .await
+            .unwrap();
+    }
+    let mut news = gate.backend().machine().news(GROUPS[0]);
+    let mut next = std::pin::pin!(line.next(&mut news, None));
+    tokio::select! {
+        biased;
+        _ = &mut next => panic!("nothing has changed"),
+        _ = put(&gate, "leader") => {}
+    }
+    next.await.unwrap();
 }
