@@ -126,11 +126,7 @@ impl Tenants {
         } else {
             Cost::of_request(bytes)
         };
-        let mut turn = None;
-        if ticket.tenant.is_limited() {
-            let waited = Box::pin(tokio::time::timeout(MOST_WAIT, ticket.tenant.wait(lane)));
-            turn = waited.await.map_err(|_| BackendError::Busy)?;
-        }
+        let turn = ticket.wait().await?;
         ticket.tenant.charge(lane, cost);
         // What a scan costs is known only at its end, so the next scan of a throttled group waits for that.
         ticket.turn = turn.filter(|_| kind == Kind::Scan);
@@ -175,6 +171,22 @@ impl Tenants {
 }
 
 impl Ticket<'_> {
+    async fn wait(&self) -> Result<Option<OwnedMutexGuard<()>>, BackendError> {
+        if !self.tenant.is_limited() {
+            return Ok(None);
+        }
+        let waited = Box::pin(tokio::time::timeout(MOST_WAIT, self.tenant.wait(self.lane)));
+        waited.await.map_err(|_| BackendError::Busy)
+    }
+
+    /// A scan looks at its group's debt again before it reads: many may have been let in before the first one's cost was known.
+    pub async fn before_reading(&mut self) -> Result<(), BackendError> {
+        if self.kind == Kind::Scan && self.turn.is_none() {
+            self.turn = self.wait().await?;
+        }
+        Ok(())
+    }
+
     /// These stages have ended now.
     pub fn stamp(&self, stages: &[Stage]) {
         let now = Instant::now();

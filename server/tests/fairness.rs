@@ -1,7 +1,7 @@
 //! A hundred groups, one of which takes all it can.
 //!
 //! Any build shows that this one is throttled and the others are served. A release build also holds their p99 against twice
-//! its usual value: `cargo test --release --test fairness -- --nocapture`. That target is missed so far (BENCHMARKS.md).
+//! its usual value: `cargo test --release --test fairness -- --nocapture`. BENCHMARKS.md has the results.
 #![allow(
     missing_docs,
     clippy::unwrap_used,
@@ -10,15 +10,18 @@
 
 mod support;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use support::{Cluster, PATIENCE, Process, all, overview, put};
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 const ABUSER: u32 = 100;
+/// The quiet groups have stalls of their own, which decide single rounds.
+const ROUNDS: usize = 7;
 const IS_MEASURED: bool = !cfg!(debug_assertions);
 /// Between two puts of the other groups, whether the first is answered or not.
 const INTERVAL: Duration = Duration::from_millis(if IS_MEASURED { 2 } else { 5 });
@@ -44,13 +47,17 @@ async fn others(channel: &Channel, puts: usize) -> Duration {
 }
 
 /// Goes on until it is dropped.
-async fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
+fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
+    // Tenants share no client. On one runtime, the others' answers would wait while the abuser decodes its own.
+    static THREADS: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     let (clients, bytes) = match kind {
         Abuse::SmallPuts => (512, 100),
         Abuse::LargePuts => (32, 256 << 10),
         Abuse::Ranges => (64, 0),
     };
-    let channel = node.channel().await;
+    let _entered = THREADS.enter();
+    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.api_port));
+    let channel = endpoint.unwrap().connect_lazy();
     let client = |_| {
         let (channel, served, value) = (channel.clone(), Arc::clone(served), "v".repeat(bytes));
         async move {
@@ -89,7 +96,7 @@ async fn one_group_at_full_load_is_throttled_for_the_sake_of_the_others() {
         measure(node, &channel).await;
     }
     others(&channel, 400).await;
-    let (_abuse, begin) = (abuse(node, Abuse::LargePuts, &served).await, Instant::now());
+    let (_abuse, begin) = (abuse(node, Abuse::LargePuts, &served), Instant::now());
     let mut throttled = Vec::new();
     while throttled.is_empty() {
         assert!(begin.elapsed() < PATIENCE, "the abuser is never throttled");
@@ -110,17 +117,18 @@ async fn measure(node: &Process, channel: &Channel) {
     let mut worst: f64 = 0.0;
     for kind in [Abuse::SmallPuts, Abuse::LargePuts, Abuse::Ranges] {
         let (mut p99s, mut rates) = ([const { Vec::new() }; 3], Vec::new());
-        for _ in 0..3 {
+        for _ in 0..ROUNDS {
             others(channel, 1000).await;
             p99s[0].push(others(channel, 2500).await);
             let served = Arc::default();
-            let _abuse = abuse(node, kind, &served).await;
+            let _abuse = abuse(node, kind, &served);
             p99s[1].push(others(channel, 1000).await);
             served.store(0, Relaxed);
             p99s[2].push(others(channel, 2500).await);
             rates.push(served.load(Relaxed) / (2500 * INTERVAL).as_secs());
         }
-        let [alone, onset, beside] = p99s.map(|mut rounds| *rounds.select_nth_unstable(1).1);
+        let [alone, onset, beside] =
+            p99s.map(|mut rounds| *rounds.select_nth_unstable(ROUNDS / 2).1);
         let ratio = beside.div_duration_f64(alone);
         println!(
             "{kind:?}: p99 alone {alone:.1?}, in the first 2 s {onset:.1?}, then {beside:.1?}: {ratio:.2} times; the abuser's calls/s {rates:?}"

@@ -52,7 +52,7 @@ impl Default for Quotas {
                 own: Vec::new(),
             },
             rate: Quota::default(),
-            guaranteed_rate: 1000,
+            guaranteed_rate: 500,
         }
     }
 }

@@ -94,12 +94,14 @@ impl<B: Backend> KvService<B> {
         }
         loop {
             let read = || async {
-                let ticket = self
+                let mut ticket = self
                     .gate
                     .ticket(group, &from, Kind::Scan, request.encoded_len())
                     .await?;
-                let (needed, request) =
-                    (self.barrier(&ticket, group, true).await?, request.clone());
+                let (needed, request) = (
+                    self.barrier(&mut ticket, group, true).await?,
+                    request.clone(),
+                );
                 let read = self
                     .gate
                     .read_counted(group, &from, move |machine, from, goes_on| {
@@ -141,7 +143,7 @@ impl<B: Backend> KvService<B> {
         } else {
             Kind::Scan
         };
-        let ticket = self
+        let mut ticket = self
             .gate
             .ticket(
                 group,
@@ -150,7 +152,7 @@ impl<B: Backend> KvService<B> {
                 request.key.len() + request.range_end.len(),
             )
             .await?;
-        let needed = self.barrier(&ticket, group, is_serializable).await?;
+        let needed = self.barrier(&mut ticket, group, is_serializable).await?;
         let now = self
             .gate
             .backend()
@@ -176,13 +178,14 @@ impl<B: Backend> KvService<B> {
     /// A read waits for its peers, and then for the store: the stages before each take no time.
     async fn barrier(
         &self,
-        ticket: &Ticket<'_>,
+        ticket: &mut Ticket<'_>,
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
         ticket.stamp(&[Stage::Admission, Stage::Log]);
         let needed = self.gate.barrier(group, is_serializable).await?;
         ticket.stamp(&[Stage::Peers, Stage::Apply]);
+        ticket.before_reading().await?;
         Ok(needed)
     }
 
@@ -222,11 +225,11 @@ impl<B: Backend> KvService<B> {
         request: &TxnRequest,
         is_serializable: bool,
     ) -> Result<Option<Reply<TxnResponse>>, Status> {
-        let ticket = self
+        let mut ticket = self
             .gate
             .ticket(group, from, Kind::Scan, txn_bytes(request))
             .await?;
-        let needed = self.barrier(&ticket, group, is_serializable).await?;
+        let needed = self.barrier(&mut ticket, group, is_serializable).await?;
         self.gate.check_reach(group, request).await?;
         let request = request.clone();
         let answer = self

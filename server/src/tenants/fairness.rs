@@ -5,9 +5,11 @@
 //! above that lowers the ceiling on every group's rate, and a good tail raises it slowly. The ceiling never falls below the
 //! guaranteed rate, and there is none without three light groups: one tenant must not be able to slow the others
 //! by slow requests of its own.
+//!
+//! A decision comes too late for a sudden flood. So beside light groups a group's rate also grows by steps, as in TCP's slow start.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use multiraft_engine::types::GroupId;
@@ -30,6 +32,8 @@ const TOLERANCE: f64 = 1.3;
 const FLOOD: f64 = 6.0;
 /// The highest ceiling, in guaranteed rates.
 const HIGHEST: u32 = 64;
+/// Beside light groups, a group's rate is at most so many times its load of the last second: it doubles three times a second.
+const GROWTH: f64 = 3.0;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
@@ -37,6 +41,7 @@ pub(super) struct Fairness {
     guaranteed: AtomicU32,
     /// Units a second; 0: there is none.
     ceiling: AtomicU32,
+    has_light_groups: AtomicBool,
     seen: Mutex<Seen>,
     pub throttled: Counter,
 }
@@ -48,30 +53,52 @@ struct Seen {
     /// Seconds of the usual tail.
     usual: Option<f64>,
     heavy: Option<Instant>,
+    /// The highest load of a group since the last decision.
+    peak: f64,
     decided: Option<Instant>,
 }
 
 impl Fairness {
     pub fn guarantee(&self, units: u32) {
         if self.guaranteed.swap(units, Relaxed) != units {
-            self.ceiling.store(0, Relaxed);
+            self.release();
         }
+    }
+
+    fn release(&self) {
+        self.has_light_groups.store(false, Relaxed);
+        self.ceiling.store(0, Relaxed);
     }
 
     pub fn guaranteed(&self) -> u32 {
         self.guaranteed.load(Relaxed)
     }
 
-    pub fn ceiling(&self) -> u32 {
+    fn ceiling(&self) -> u32 {
         self.ceiling.load(Relaxed)
+    }
+
+    /// Whether there are light groups to protect.
+    pub fn is_active(&self) -> bool {
+        self.has_light_groups.load(Relaxed)
+    }
+
+    /// Units a second for a group with this load.
+    pub fn rate(&self, load: f64) -> Option<f64> {
+        let grown = (GROWTH * load).max(self.guaranteed().into());
+        self.is_active().then(|| match self.ceiling() {
+            0 => grown,
+            ceiling => grown.min(ceiling.into()),
+        })
     }
 
     pub fn is_heavy(&self, load: f64) -> bool {
         2.0 * load >= f64::from(self.guaranteed())
     }
 
-    pub fn on_heavy(&self, now: Instant) {
-        self.seen.lock().heavy = Some(now);
+    pub fn on_heavy(&self, load: f64, now: Instant) {
+        let mut seen = self.seen.lock();
+        (seen.heavy, seen.peak) = (Some(now), seen.peak.max(load));
     }
 
     pub fn on_light(&self, group: GroupId, latency: Duration, now: Instant) {
@@ -95,6 +122,13 @@ impl Fairness {
         seen.decided = Some(now);
         let is_calm = seen.heavy.is_none_or(|at| now - at > HEAVY_TIME);
         let least = self.guaranteed();
+        self.has_light_groups.store(least > 0, Relaxed);
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "an estimate"
+        )]
+        let peak = std::mem::take(&mut seen.peak) as u32;
         let highest = least.saturating_mul(HIGHEST);
         let ceiling = Some(self.ceiling())
             .filter(|ceiling| *ceiling > 0)
@@ -129,7 +163,8 @@ impl Fairness {
         } else {
             // What a flood writes meanwhile stalls the others again later, when log and store tidy up.
             let is_flood = seen.usual.is_some_and(|usual| tail > usual * FLOOD);
-            (ceiling / if is_flood { 8 } else { 2 }).max(least)
+            // A ceiling far above every group's load slows none of them.
+            (ceiling.min(peak.saturating_mul(2)) / if is_flood { 8 } else { 2 }).max(least)
         };
         self.ceiling
             .store(if next < highest { next } else { 0 }, Relaxed);
@@ -137,7 +172,7 @@ impl Fairness {
 
     pub fn tend(&self, now: Instant) {
         if self.seen.lock().decided.is_some_and(|at| now - at > STALE) {
-            self.ceiling.store(0, Relaxed);
+            self.release();
         }
     }
 }
@@ -168,12 +203,13 @@ mod tests {
             (0, 0, 0),
             "no group is to blame"
         );
-        fairness.on_heavy(now);
+        fairness.on_heavy(1e5, now);
         assert_eq!(
             after(&fairness, now, 5, 2, 900),
             0,
             "two groups are no evidence"
         );
+        fairness.on_heavy(1e5, now);
         assert_eq!((windows(1, 9), windows(9, 9)), (32_000, 1000));
         assert!((1001..2000).contains(&windows(5, 2)));
         assert_eq!(windows(400, 9), 0, "throttling has not helped");
@@ -187,10 +223,25 @@ mod tests {
     }
 
     #[test]
+    fn beside_light_groups_a_rate_grows_with_the_load_and_stops_where_it_hurts() {
+        let (fairness, now) = (Fairness::default(), Instant::now());
+        fairness.guarantee(1000);
+        assert_eq!(fairness.rate(0.0), None, "a group alone has no limit");
+        after(&fairness, now, 5, 0, 0);
+        let rates = || [0.0, 2000.0, 1e6].map(|load| fairness.rate(load));
+        assert_eq!(rates(), [1000.0, 6000.0, 3e6].map(Some));
+        fairness.on_heavy(2000.0, now);
+        after(&fairness, now, 1, 3, 9);
+        assert_eq!(rates(), [1000.0, 2000.0, 2000.0].map(Some));
+        fairness.tend(now + 2 * STALE);
+        assert_eq!(rates(), [None; 3]);
+    }
+
+    #[test]
     fn a_harmless_group_that_is_heavy_from_the_start_is_slowed_for_one_window() {
         let (fairness, now) = (Fairness::default(), Instant::now());
         fairness.guarantee(1000);
-        fairness.on_heavy(now);
+        fairness.on_heavy(1e5, now);
         assert_eq!(
             [1, 1, 9].map(|windows| after(&fairness, now, windows, 0, 0)),
             [1000, 0, 0]

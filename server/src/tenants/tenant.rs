@@ -148,40 +148,43 @@ impl Tenant {
         self.quota.store(units, Relaxed);
     }
 
-    fn rate(&self) -> Option<f64> {
-        let rates = [self.quota.load(Relaxed), self.fairness.ceiling()];
-        rates
-            .into_iter()
-            .filter(|rate| *rate > 0)
-            .min()
-            .map(f64::from)
+    /// Makes up for the time that has passed, and gives the group's rate.
+    fn advance(&self, usage: &mut Usage) -> Option<f64> {
+        let now = Instant::now();
+        let quota = Some(self.quota.load(Relaxed)).filter(|quota| *quota > 0);
+        let rates = [quota.map(f64::from), self.fairness.rate(usage.load(now))];
+        let rate = rates.into_iter().flatten().reduce(f64::min);
+        usage.advance(now, rate);
+        rate
     }
 
     /// Whether the group has a rate now.
     pub fn is_limited(&self) -> bool {
-        self.rate().is_some()
+        self.quota.load(Relaxed) > 0 || self.fairness.is_active()
     }
 
     /// Seconds until a lane is out of debt.
     fn debt(&self, lane: Lane) -> Option<f64> {
-        let (rate, mut usage) = (self.rate()?, self.usage.lock());
-        usage.advance(Instant::now(), Some(rate));
+        let mut usage = self.usage.lock();
+        let rate = self.advance(&mut usage)?;
         // A burst is one second of the group's own rate, or of the guaranteed one: a rising ceiling must release no flood.
-        let burst = if self.fairness.ceiling() == 0 {
-            rate
-        } else {
+        let burst = if self.fairness.is_active() {
+            // The burst must last from one batch to the next, or it would bound the rate.
             rate.min(self.fairness.guaranteed().into())
+                .max(rate * LOOK_SECONDS)
+        } else {
+            rate
         };
         let seconds =
             Some((usage.used[lane as usize] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
         usage.throttled[lane as usize] = Some(usage.at);
-        self.fairness.on_heavy(usage.at);
+        self.fairness.on_heavy(usage.load, usage.at);
         Some(seconds)
     }
 
     /// Waits until a lane is out of debt. A throttled group's next request waits for what is returned.
     pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
-        self.rate()?;
+        self.is_limited().then_some(())?;
         let turn = Arc::clone(&self.queues[lane as usize]).lock_owned().await;
         while let Some(seconds) = self.debt(lane) {
             tokio::time::sleep(Duration::from_secs_f64(
@@ -199,11 +202,11 @@ impl Tenant {
     /// Counts work.
     pub fn charge(&self, lane: Lane, Cost(units): Cost) {
         let mut usage = self.usage.lock();
-        usage.advance(Instant::now(), self.rate());
+        self.advance(&mut usage);
         usage.used[lane as usize] += units;
         usage.load += units;
         if self.fairness.is_heavy(usage.load) {
-            self.fairness.on_heavy(usage.at);
+            self.fairness.on_heavy(usage.load, usage.at);
         }
     }
 

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, getrlimit, nice};
 
 use super::Place;
 use crate::error::StoreError;
@@ -27,6 +27,8 @@ const KEYS: &str = "keys";
 /// One thread writes memtables, the others merge tables: one a keyspace. With fewer, the first one spins while the
 /// others merge.
 const THREADS: usize = 5;
+/// Requests go before these threads, which still get a fifth of a request thread's share.
+const NICENESS: i32 = 7;
 /// Bytes of a memtable. Up to [`MOST_SEALED`] full ones of each keyspace wait beside it.
 const GROUPS_BYTES: u64 = 2 << 20;
 const REVISIONS_BYTES: u64 = 4 << 20;
@@ -62,7 +64,17 @@ fn most_files() -> usize {
 
 impl Tables {
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
-        Self::open_with(dir, cache_bytes, THREADS)
+        // The database's threads inherit the priority of the thread that opens it, and Linux keeps one for each thread.
+        let open = || {
+            if let Err(error) = nice(NICENESS) {
+                tracing::debug!(%error, "the store's threads keep their priority");
+            }
+            Self::open_with(dir, cache_bytes, THREADS)
+        };
+        thread::scope(|scope| {
+            let opened = thread::Builder::new().spawn_scoped(scope, open)?.join();
+            opened.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     /// The database as it is, to be read only: nothing goes on in the background.
