@@ -293,7 +293,9 @@ impl Compactor {
         let mut unreadable = Vec::new();
         let mut rested = self.is_gentle.then(Instant::now);
         for from in &plan.moves {
-            if rested.is_some_and(|at| at.elapsed() > GENTLE_READING) {
+            if rested.is_some_and(|at| at.elapsed() > GENTLE_READING)
+                && self.shared.reserve.may_pause()
+            {
                 std::thread::sleep(PAUSE);
                 rested = Some(Instant::now());
             }

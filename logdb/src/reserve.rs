@@ -184,9 +184,13 @@ impl Reserve {
 
     /// Whether a spare that has so many of its zeros can wait for the rest.
     pub(crate) fn has_time(&self, zeros: u64) -> bool {
+        self.written.load(Ordering::Relaxed) < zeros / LEAD && self.may_pause()
+    }
+
+    /// Whether neither the writer, nor a full disk, nor the log's end waits for the background.
+    pub(crate) fn may_pause(&self) -> bool {
         let desk = self.desk.lock();
-        let is_ahead = desk.ready.is_some() && self.written.load(Ordering::Relaxed) < zeros / LEAD;
-        is_ahead && !desk.stopping && self.has_room.load(Ordering::Relaxed)
+        desk.ready.is_some() && !desk.stopping && self.has_room.load(Ordering::Relaxed)
     }
 
     /// Gives back a file whose segment is dead.

@@ -108,7 +108,7 @@ impl Tenants {
         bytes: usize,
     ) -> Result<Ticket<'_>, BackendError> {
         let counted = if bytes < SMALL_BYTES { 0 } else { bytes };
-        let mut ticket = Ticket {
+        let ticket = Ticket {
             _memory: self
                 .memory
                 .take(tenant.group, counted)
@@ -126,10 +126,8 @@ impl Tenants {
         } else {
             Cost::of_request(bytes)
         };
-        let turn = ticket.wait().await?;
+        let _turn = ticket.wait().await?;
         ticket.tenant.charge(lane, cost);
-        // What a scan costs is known only at its end, so the next scan of a throttled group waits for that.
-        ticket.turn = turn.filter(|_| kind == Kind::Scan);
         Ok(ticket)
     }
 
@@ -180,8 +178,9 @@ impl Ticket<'_> {
     }
 
     /// A scan looks at its group's debt again before it reads: many may have been let in before the first one's cost was known.
+    /// The next scan of a throttled group waits for this one's end.
     pub async fn before_reading(&mut self) -> Result<(), BackendError> {
-        if self.kind == Kind::Scan && self.turn.is_none() {
+        if self.kind == Kind::Scan {
             self.turn = self.wait().await?;
         }
         Ok(())
@@ -217,5 +216,27 @@ impl Drop for Ticket<'_> {
             now,
             self.has_failed,
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_scan_that_was_let_in_waits_for_the_cost_of_the_one_before()
+    -> Result<(), BackendError> {
+        let tenants = Tenants::new(1 << 20);
+        let tenant = tenants.of(GroupId(1), || true);
+        tenant.set_quota(10);
+        let scan = || tenants.admit(Arc::clone(&tenant), Lane::Scans, Kind::Scan, 0);
+        let (first, mut second) = (scan().await?, scan().await?);
+        first.succeed(1 << 20);
+        tokio::select! {
+            biased;
+            _ = second.before_reading() => panic!("the group is in debt"),
+            () = async {} => tenant.set_quota(0),
+        }
+        second.before_reading().await
     }
 }

@@ -237,7 +237,7 @@ impl CertificateFiles {
         adds_none.then_some(new)
     }
 
-    fn parse(&self, contents: &Contents) -> Result<Certificates, CertificateError> {
+    fn parse(&self, contents: &Contents, list: List) -> Result<Certificates, CertificateError> {
         let key = PrivateKeyDer::from_pem_slice(&contents.key);
         let mut lists = Vec::new();
         if let (Some(file), Some(bytes)) = (&self.crl, &contents.crl) {
@@ -255,7 +255,7 @@ impl CertificateFiles {
             }
             // The list of another authority would take back every revocation.
             let is_ours = roots.roots.iter().any(|root| has_list_of(&lists, root));
-            if let Some(crl) = self.crl.as_ref().filter(|_| !is_ours) {
+            if let Some(crl) = self.crl.as_ref().filter(|_| !is_ours && list == List::Read) {
                 return Err(crl.unusable(format!(
                     "no list in it is of an authority in {}",
                     file.path.display()
@@ -283,6 +283,14 @@ impl CertificateFiles {
             optional_verifier,
         })
     }
+}
+
+/// Where a revocation list comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum List {
+    Read,
+    /// It is in use already, and may outlive its authority.
+    Kept,
 }
 
 /// Makes what is used out of what the files say.
@@ -319,7 +327,7 @@ impl<T: Clone> Renewed<T> {
         + 'static,
     ) -> Result<Arc<Self>, CertificateError> {
         let contents = files.read()?;
-        let parsed = files.parse(&contents)?;
+        let parsed = files.parse(&contents, List::Read)?;
         let state = State {
             shown: parsed.chain[0].to_vec(),
             used: contents,
@@ -352,22 +360,28 @@ impl<T: Clone> Renewed<T> {
     /// Looks at the files. Blocks for as long as their disk does.
     pub fn renew(&self) {
         let (files, mut faults) = (&self.files, BTreeMap::new());
-        if let Err(error) = files.read().and_then(|contents| self.adopt(contents)) {
+        if let Err(error) = files
+            .read()
+            .and_then(|contents| self.adopt(contents, List::Read))
+        {
             let used = || self.state.lock().used.clone();
             let list = files
                 .read_crl()
-                .and_then(|crl| self.adopt(Contents { crl, ..used() }));
+                .and_then(|crl| self.adopt(Contents { crl, ..used() }, List::Read));
             if let authority @ Some(_) = files.fewer_authorities(&used()) {
-                drop(self.adopt(Contents {
-                    authority,
-                    ..used()
-                }));
+                drop(self.adopt(
+                    Contents {
+                        authority,
+                        ..used()
+                    },
+                    List::Kept,
+                ));
             }
             let Contents { authority, crl, .. } = used();
             drop(
                 files
                     .read_with(crl)
-                    .and_then(|own| self.adopt(Contents { authority, ..own })),
+                    .and_then(|own| self.adopt(Contents { authority, ..own }, List::Kept)),
             );
             faults.extend(
                 list.err()
@@ -389,12 +403,12 @@ impl<T: Clone> Renewed<T> {
         }
     }
 
-    fn adopt(&self, contents: Contents) -> Result<(), CertificateError> {
+    fn adopt(&self, contents: Contents, list: List) -> Result<(), CertificateError> {
         let mut state = self.state.lock();
         if contents == state.used {
             return Ok(());
         }
-        let parsed = self.files.parse(&contents)?;
+        let parsed = self.files.parse(&contents, list)?;
         if let (Some(file), Some(new), Some(used), Some(authorities)) = (
             &self.files.crl,
             &contents.crl,

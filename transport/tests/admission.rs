@@ -293,7 +293,7 @@ fn an_authority_is_removed_also_while_the_list_is_unusable() {
     let [kept, removed] = ["kept", "removed"].map(Authority::named);
     let roots = [&kept, &removed].map(|one| std::fs::read(one.path()).unwrap());
     let path = kept.dir.path().join("crl");
-    std::fs::write(&path, kept.revoke(&[]).der()).unwrap();
+    std::fs::write(&path, removed.revoke(&[]).der()).unwrap();
     let trust = |pem: &[u8]| std::fs::write(kept.path(), pem).unwrap();
     trust(&roots.concat());
     let renewed = Renewed::open(kept.node(1).with_crl(&path), |_, found| {

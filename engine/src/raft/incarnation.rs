@@ -15,8 +15,8 @@
 //! and in a newer one it would know by itself that it is not the member, or who else is not.
 //!
 //! A hole is left, and stated: until a leader's change is applied, and for a replica that never heard
-//! of it, a node that is wiped and bootstrapped again within the first moments of a group is taken
-//! for the one that it was.
+//! of it, a node that is wiped and comes back under its id is taken for the one that it was.
+//! ARCHITECTURE.md has the cases.
 
 use std::collections::BTreeMap;
 

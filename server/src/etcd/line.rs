@@ -123,7 +123,9 @@ impl<B: Backend> Line<B> {
 
     fn id_of(&self, place: &Place) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        (self.group, hasher.hash_one(&place.key))
+        // A stranger is refused only in its turn, so it takes no user's.
+        let is_stranger = matches!(self.from, Credentials::None);
+        (self.group, hasher.hash_one((&place.key, is_stranger)))
     }
 
     /// A copy of a key that a call keeps while it waits. A long one counts against the group's memory.

@@ -53,7 +53,7 @@ struct Seen {
     /// Seconds of the usual tail.
     usual: Option<f64>,
     heavy: Option<Instant>,
-    /// The highest load of a group since the last decision.
+    /// The highest load of a group, as it was at `heavy`. It fades as loads do.
     peak: f64,
     decided: Option<Instant>,
 }
@@ -98,7 +98,10 @@ impl Fairness {
 
     pub fn on_heavy(&self, load: f64, now: Instant) {
         let mut seen = self.seen.lock();
-        (seen.heavy, seen.peak) = (Some(now), seen.peak.max(load));
+        let faded = seen
+            .heavy
+            .map_or(0.0, |at| seen.peak * (-(now - at).as_secs_f64()).exp());
+        (seen.heavy, seen.peak) = (Some(now).max(seen.heavy), faded.max(load));
     }
 
     pub fn on_light(&self, group: GroupId, latency: Duration, now: Instant) {
@@ -128,7 +131,7 @@ impl Fairness {
             clippy::cast_sign_loss,
             reason = "an estimate"
         )]
-        let peak = std::mem::take(&mut seen.peak) as u32;
+        let peak = seen.peak as u32;
         let highest = least.saturating_mul(HIGHEST);
         let ceiling = Some(self.ceiling())
             .filter(|ceiling| *ceiling > 0)
@@ -209,7 +212,6 @@ mod tests {
             0,
             "two groups are no evidence"
         );
-        fairness.on_heavy(1e5, now);
         assert_eq!((windows(1, 9), windows(9, 9)), (32_000, 1000));
         assert!((1001..2000).contains(&windows(5, 2)));
         assert_eq!(windows(400, 9), 0, "throttling has not helped");

@@ -117,12 +117,7 @@ impl Invariants {
             let description = self
                 .log(node, group)
                 .and_then(|log| log.description.as_ref());
-            // A member that has never had a log knows no more than one that has just begun the group.
-            let mut in_force = self.in_force[&group].all();
-            let has_taken_part = node == id
-                || self.past.contains_key(&(node, group))
-                || in_force.any(|membership| membership.incarnations.contains_key(&node));
-            description.map_or(has_taken_part, |description| {
+            description.is_none_or(|description| {
                 let membership = &description.membership;
                 let is_member = membership.configuration().contains(id);
                 !is_member || membership.incarnations.get(&id) == incarnation.as_ref()
@@ -130,6 +125,18 @@ impl Invariants {
         };
         let members = self.in_force[&group].all().flat_map(|m| m.members.keys());
         incarnation.is_some() && members.into_iter().all(knows)
+    }
+
+    /// Whether every other member has had a log. A member without one knows no life of any node.
+    pub fn have_others_begun(&self, id: NodeId, group: GroupId) -> bool {
+        self.in_force[&group].all().all(|membership| {
+            membership.members.keys().all(|&node| {
+                node == id
+                    || self.has_log(node, group)
+                    || self.past.contains_key(&(node, group))
+                    || membership.incarnations.contains_key(&node)
+            })
+        })
     }
 
     /// Whether a node's replica counts in the newest membership, and has forgotten nothing.

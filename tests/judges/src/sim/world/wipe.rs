@@ -45,6 +45,7 @@ impl World {
         let newborn = wanted.keys().filter(is_newborn).count();
         2 * newborn < wanted.len()
             && self.invariants.is_known(id, group)
+            && self.invariants.have_others_begun(id, group)
             && self.can_bear(group, Loss::Everything(id))
     }
 
