@@ -1,6 +1,7 @@
 //! A cluster and its time.
 
 mod asking;
+mod bootstrap;
 mod chaos;
 mod import;
 mod joining;
@@ -20,7 +21,7 @@ use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::shard::{ApplyTask, ShardInput, TurnEffects};
 use multiraft_engine::state_machine::StateMachine;
-use multiraft_engine::traits::{Log, PeerAddress, StoredGroup, Unsent};
+use multiraft_engine::traits::{Log, PeerAddress, Unsent};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 use multiraft_transport::codec::Item;
 use rand::Rng;
@@ -68,6 +69,7 @@ pub struct World {
     /// `None`: rests are short, and evidence against a node may be missing.
     rests: Option<Rests>,
     replies: Replies,
+    refused: bootstrap::Refused,
     clients: Clients,
     /// Who thinks that it leads a group, and in which term.
     leaders: BTreeMap<GroupId, BTreeMap<NodeId, Term>>,
@@ -124,6 +126,7 @@ impl World {
             rotten: BTreeMap::new(),
             rests,
             replies: Replies::default(),
+            refused: bootstrap::Refused::default(),
             clients: Clients::default(),
             leaders: BTreeMap::new(),
             counters: Counters::default(),
@@ -184,23 +187,6 @@ impl World {
         self.counters.count(fault);
         self.mix(fault as u64 + 1000);
         self.note(node, Kind::Fault, || format!("{fault} {}", text()));
-    }
-
-    /// The groups that a node should have and does not know are begun there: for the first time, again because it
-    /// crashed before that was durable, or with a new disk.
-    fn bootstrap(&mut self, at: usize, stored: &[StoredGroup]) {
-        let node = &mut self.nodes[at];
-        let id = node.id;
-        for (&group, membership) in &self.groups {
-            let is_there = stored.iter().any(|stored| stored.group == group);
-            let may_begin = !node.has_new_disk() || self.begins_again.contains(&(group, id));
-            let is_import = self.imports.contains_key(&group);
-            if membership.members.contains_key(&id) && !is_there && may_begin && !is_import {
-                let reply = self.replies.wait();
-                let input = ShardInput::Bootstrap(group, membership.clone(), reply);
-                node.push(group, input);
-            }
-        }
     }
 
     /// One tick: frames arrive, then each node does its work, in any order.

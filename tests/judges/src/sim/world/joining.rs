@@ -174,6 +174,7 @@ impl World {
 
     /// Every node without a replica of a group, or without its role in it, is asked to join.
     pub(super) fn join_absent(&mut self) {
+        self.repeat_bootstraps();
         for replicas in self.statuses() {
             let group = replicas[0].1.group;
             if self.is_importing(group) {
