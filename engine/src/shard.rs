@@ -111,7 +111,7 @@ pub struct Shard<P, R> {
     /// Snapshots that came for groups that are not here, and are being deleted.
     forgetting: BTreeMap<GroupId, Forgetting>,
     /// Groups that this node has left: what it promised, and the membership by which it is gone.
-    left: BTreeMap<GroupId, (HardState, Membership)>,
+    left: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
     /// Empty writes of the last turn with nothing before them on its way to the disk.
     settled: Vec<(GroupId, u64)>,
     /// The same for snapshots to be taken over.

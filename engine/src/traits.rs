@@ -178,6 +178,17 @@ pub struct PeerAddress {
     pub port: u16,
 }
 
+/// The longest host name there is (RFC 1035), in bytes.
+pub const MAX_HOST_BYTES: usize = 255;
+
+impl PeerAddress {
+    /// Whether a peer's word for it may be kept and shown in logs.
+    pub fn is_well_formed(&self) -> bool {
+        let is_odd = |c: char| c.is_control() || c.is_whitespace();
+        self.host.len() <= MAX_HOST_BYTES && !self.host.contains(is_odd)
+    }
+}
+
 impl std::fmt::Display for PeerAddress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.host.contains(':') {

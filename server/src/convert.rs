@@ -10,7 +10,7 @@ use multiraft_engine::raft::progress::ProgressState;
 use multiraft_engine::raft::recovery::RecoveryRefusal;
 use multiraft_engine::shard::{FollowerStatus, GroupStatus};
 use multiraft_engine::snapshot::SnapshotError;
-use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::traits::{MAX_HOST_BYTES, PeerAddress};
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_proto::admin;
 use multiraft_proto::node::member_config::Role;
@@ -18,9 +18,6 @@ use multiraft_proto::node::{GroupConfig, MemberConfig};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
-
-/// The longest host name there is (RFC 1035), bytes.
-pub const MAX_HOST_BYTES: usize = 255;
 
 /// A checked group: its id and members.
 pub fn group(config: Option<GroupConfig>) -> Result<(GroupId, Membership), Status> {

@@ -31,6 +31,11 @@ impl Addresses {
         self.introduced.iter().chain(after).chain(before)
     }
 
+    /// Whether a group names this peer.
+    pub fn is_named(&self) -> bool {
+        !self.named.is_empty()
+    }
+
     /// Whether no group names this peer, but it was introduced.
     pub fn is_only_introduced(&self) -> bool {
         self.named.is_empty() && self.introduced.is_some()

@@ -1,7 +1,7 @@
 //! Which nodes may connect, and stay connected.
 //!
-//! A handshake proves an identity at one moment. So each connection for messages or snapshots also waits for
-//! [`Admission::revoked`]. An introduction does not need to: it ends with its handshake.
+//! A handshake proves an identity at one moment. A peer can drag its handshake out, so the end of one verifies it again, and each
+//! connection then waits for [`Admission::revoked`]. An introduction does not need to: it ends with its handshake.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -44,6 +44,19 @@ impl Admission {
             return Err(Error::Banned(node.get()));
         }
         Ok(())
+    }
+
+    /// Whether `node` may be connected at this moment, with the `chain` that it has shown.
+    pub(crate) fn verify(
+        &self,
+        credentials: &Credentials,
+        node: NodeId,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
+        if let Credentials::Certificates(certificates) = credentials {
+            certificates.current().verify(chain).map_err(Error::Tls)?;
+        }
+        self.check(node)
     }
 
     /// A handshake with `node` at this address has succeeded.

@@ -27,6 +27,7 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use webpki::{BorrowedCertRevocationList, CertRevocationList};
 use x509_parser::parse_x509_crl;
+use x509_parser::revocation_list::CertificateRevocationList as RevocationList;
 
 /// How often the files are read.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
@@ -96,8 +97,7 @@ impl PemFile {
         Ok(lists)
     }
 
-    /// A missing or older list would take revocations back. A list is older by number or date, and newer by neither: an authority may begin
-    /// to count anew, and a clock may be wrong.
+    /// A missing or older list would take revocations back.
     fn check_not_older(
         &self,
         new: &[u8],
@@ -113,12 +113,7 @@ impl PemFile {
         }
         for (_, used) in used.iter().flat_map(|list| parse_x509_crl(list)) {
             for (_, new) in new.iter().flat_map(|list| parse_x509_crl(list)) {
-                let number = new.crl_number().cmp(&used.crl_number());
-                let date = new.last_update().cmp(&used.last_update());
-                if new.issuer() == used.issuer()
-                    && number.min(date).is_lt()
-                    && number.max(date).is_le()
-                {
+                if new.issuer() == used.issuer() && is_older(&new, &used) {
                     return Err(self.unusable(
                         "the list is older than the one in use: copy the newest one here",
                     ));
@@ -136,6 +131,19 @@ impl PemFile {
             found => found.map_err(|error| self.unusable(error)),
         }
     }
+}
+
+/// A list is older by number or date, and newer by neither: an authority may begin to count anew, and a clock may be wrong.
+/// But only a higher number may leave a certificate out. Else a list that was made from a lost or stale file would pass by its date.
+fn is_older<'a>(new: &RevocationList<'a>, used: &RevocationList<'a>) -> bool {
+    let number = new.crl_number().cmp(&used.crl_number());
+    let date = new.last_update().cmp(&used.last_update());
+    let serials = |list: &RevocationList<'a>| -> BTreeSet<Vec<u8>> {
+        let revoked = list.iter_revoked_certificates();
+        revoked.map(|one| one.raw_serial().to_vec()).collect()
+    };
+    (number.min(date).is_lt() && number.max(date).is_le())
+        || (number.is_le() && !serials(used).is_subset(&serials(new)))
 }
 
 fn has_list_of(lists: &[CertificateRevocationListDer], authority: &TrustAnchor) -> bool {
@@ -179,6 +187,8 @@ pub struct Certificates {
     pub verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// The same, but an end without a certificate passes.
     pub optional_verifier: Option<Arc<dyn ClientCertVerifier>>,
+    /// The own certificate is the one in use, and no authority is new: these files can only take trust away.
+    pub only_restricts: bool,
 }
 
 impl CertificateFiles {
@@ -224,17 +234,14 @@ impl CertificateFiles {
 
     /// The authorities' file, if it adds none to those in use. An end of trust waits for no other file.
     fn fewer_authorities(&self, used: &Contents) -> Option<Vec<u8>> {
-        let file = self.authority.as_ref()?;
-        let (new, known) = (
-            file.read().ok()?,
-            file.certificates(used.authority.as_ref()?).ok()?,
-        );
-        let adds_none = file
-            .certificates(&new)
-            .ok()?
-            .iter()
-            .all(|one| known.contains(one));
-        adds_none.then_some(new)
+        let new = self.authority.as_ref()?.read().ok()?;
+        self.adds_no_authority(&new, used).then_some(new)
+    }
+
+    fn adds_no_authority(&self, new: &[u8], used: &Contents) -> bool {
+        let parse = |pem| self.authority.as_ref()?.certificates(pem).ok();
+        let both = parse(new).zip(used.authority.as_deref().and_then(parse));
+        both.is_some_and(|(new, known)| new.iter().all(|one| known.contains(one)))
     }
 
     fn parse(&self, contents: &Contents, list: List) -> Result<Certificates, CertificateError> {
@@ -281,6 +288,7 @@ impl CertificateFiles {
             authorities,
             verifier,
             optional_verifier,
+            only_restricts: false,
         })
     }
 }
@@ -408,7 +416,10 @@ impl<T: Clone> Renewed<T> {
         if contents == state.used {
             return Ok(());
         }
-        let parsed = self.files.parse(&contents, list)?;
+        let mut parsed = self.files.parse(&contents, list)?;
+        let adds_none = |new: &Vec<u8>| self.files.adds_no_authority(new, &state.used);
+        parsed.only_restricts = contents.certificate == state.used.certificate
+            && contents.authority.iter().all(adds_none);
         if let (Some(file), Some(new), Some(used), Some(authorities)) = (
             &self.files.crl,
             &contents.crl,

@@ -329,7 +329,7 @@ fn membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
             let applied = Index(u64(meta)?);
             let membership = membership(meta)?;
             Message::Removed {
-                membership: Box::new(membership),
+                membership: membership.into(),
                 applied,
             }
         }

@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use multiraft_engine::backoff::Backoff;
-use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::traits::{MAX_HOST_BYTES, PeerAddress};
 use multiraft_engine::types::NodeId;
 
 use crate::credentials::Authentication;
 use crate::error::Error;
-use crate::introduce::MAX_HOST_BYTES;
 use crate::snapshot::wire::MAX_CHUNK_BYTES;
 
 /// The most chunks that a transfer may have under way.

@@ -153,6 +153,7 @@ fn ends(
         key,
         authorities,
         verifier,
+        only_restricts,
         ..
     } = found;
     let (authorities, verifier) = authorities.zip(verifier).ok_or_else(|| {
@@ -169,13 +170,21 @@ fn ends(
     let builder = builder
         .with_protocol_versions(&[&TLS13])
         .map_err(unusable)?;
-    // Else it would replace a good one, and cut the node off at its next connection.
-    let own = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
-    own.map_err(|error| {
-        files
-            .certificate
-            .unusable(format!("the other nodes would refuse it: {error}"))
-    })?;
+    match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
+        Ok(_) => {}
+        // Else: 1. the keys of this node and of another are stolen, and both are revoked; 2. this node refuses the list; 3. the
+        // thief goes on feeding it as the other node.
+        Err(error @ TlsError::InvalidCertificate(_)) if only_restricts => tracing::error!(
+            certificate = %files.certificate.path.display(),
+            %error,
+            "the other nodes refuse this node's certificate: replace it"
+        ),
+        // Else it would replace a good one, and cut the node off at its next connection.
+        Err(error) => {
+            let reason = format!("the other nodes would refuse it: {error}");
+            return Err(files.certificate.unusable(reason));
+        }
+    }
     let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
     let mut server = builder
         .with_single_cert(chain.clone(), key.clone_key())

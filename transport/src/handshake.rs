@@ -154,6 +154,9 @@ pub async fn connect_for_messages(
             tell_client_address(&mut stream, &common.config).await?;
             theirs.client_address = read_address(&mut stream).await?;
         }
+        common
+            .admission
+            .verify(&common.credentials, peer, &stream.chain)?;
         Ok((stream, theirs))
     };
     let result = tokio::time::timeout(common.config.handshake_timeout, connecting).await;
@@ -301,6 +304,7 @@ pub async fn accept(
         peer.client_address = read_address(&mut stream).await?;
         tell_client_address(&mut stream, config).await?;
     }
+    common.admission.verify(credentials, node, &stream.chain)?;
     let accepted = Accepted {
         node,
         peer,

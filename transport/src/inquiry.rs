@@ -59,7 +59,12 @@ impl Inquiries {
         receiver
     }
 
-    pub async fn serve(&self, from: NodeId, mut stream: Stream) -> Result<(), Error> {
+    pub async fn serve(
+        &self,
+        common: &Common,
+        from: NodeId,
+        mut stream: Stream,
+    ) -> Result<(), Error> {
         let _slot = self
             .slots
             .take(from)
@@ -69,6 +74,7 @@ impl Inquiries {
             .lock()
             .clone()
             .ok_or(Error::Refused("this node answers no inquiries"))?;
+        let chain = std::mem::take(&mut stream.chain);
         let serving = async {
             let question = read(&mut stream, QUESTION_BYTES).await?;
             let (answer, answered) = oneshot::channel();
@@ -85,9 +91,11 @@ impl Inquiries {
                 _ = stream.reader.read_u8() => Ok(()),
             }
         };
-        tokio::time::timeout(INQUIRY_TIME, serving)
-            .await
-            .unwrap_or(Err(Error::Silent))
+        tokio::select! {
+            biased;
+            error = common.admission.revoked(&common.credentials, from, &chain) => Err(error),
+            served = tokio::time::timeout(INQUIRY_TIME, serving) => served.unwrap_or(Err(Error::Silent)),
+        }
     }
 }
 

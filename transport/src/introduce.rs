@@ -28,7 +28,7 @@
 )]
 
 use bytes::{BufMut, Bytes, BytesMut};
-use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::traits::{MAX_HOST_BYTES, PeerAddress};
 use multiraft_engine::types::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -36,8 +36,6 @@ use crate::error::Error;
 use crate::handshake;
 use crate::link::{Common, Link};
 
-/// The longest host that an introduction can name; no name in the DNS is longer.
-pub const MAX_HOST_BYTES: usize = 255;
 const HEAD_BYTES: usize = 4;
 const CRC_BYTES: usize = 4;
 
@@ -129,9 +127,7 @@ pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<PeerAddress, 
     }
     let host = String::from_utf8(host)
         .map_err(|_| Error::Malformed("the host of an introduction is not UTF-8"))?;
-    // It will stand in logs.
-    if host.chars().any(|c| c.is_control() || c.is_whitespace()) {
-        return Err(Error::Malformed("no host in an introduction"));
-    }
-    Ok(PeerAddress { host, port })
+    Some(PeerAddress { host, port })
+        .filter(PeerAddress::is_well_formed)
+        .ok_or(Error::Malformed("no host in an introduction"))
 }

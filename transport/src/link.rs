@@ -180,8 +180,13 @@ impl Link {
         self.state.lock().addresses.is_only_introduced()
     }
 
+    /// Whether a group names the peer. Any node can introduce itself.
+    pub fn is_named(&self) -> bool {
+        self.state.lock().addresses.is_named()
+    }
+
     /// Whether no address of the peer is known, so that the link exists only because the peer has dialled.
-    pub fn is_unnamed(&self) -> bool {
+    pub fn lacks_address(&self) -> bool {
         self.state.lock().addresses.next().is_none()
     }
 

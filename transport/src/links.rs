@@ -144,7 +144,7 @@ impl Links {
     /// The peers that groups name, each with its first address.
     pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();
-        let named = links.iter().filter(|(_, link)| !link.is_unnamed());
+        let named = links.iter().filter(|(_, link)| link.is_named());
         named
             .filter_map(|(&node, link)| Some((node, link.addresses().into_iter().next()?)))
             .collect()
@@ -162,7 +162,7 @@ impl Links {
     ) -> Result<(), Error> {
         let (link, generation) = {
             let mut links = self.known.lock();
-            let unnamed = links.values().filter(|link| link.is_unnamed());
+            let unnamed = links.values().filter(|link| link.lacks_address());
             if !links.contains_key(&node) && unnamed.count() >= self.common.config.unnamed_peers {
                 return Err(Error::Refused(
                     "too many peers are connected that no group names",

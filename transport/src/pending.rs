@@ -58,11 +58,11 @@ impl Pending {
         self.enter(self.state.lock(), holder(from))
     }
 
-    /// The same for an address at which a peer has authenticated before.
+    /// The same for an address at which a peer has authenticated before. It shares nothing with its network, where strangers may be.
     pub fn admit_known(self: &Arc<Self>, from: IpAddr) -> Place {
         let mut state = self.state.lock();
-        state.known.insert(holder(from));
-        self.enter(state, holder(from))
+        state.known.insert(from.to_canonical());
+        self.enter(state, from.to_canonical())
     }
 
     fn enter(self: &Arc<Self>, mut state: MutexGuard<'_, State>, address: IpAddr) -> Place {
@@ -186,6 +186,16 @@ mod tests {
         let mut newest = pending.admit(from("::ffff:10.0.0.1"));
         assert!(is_lost(&mut first) && !is_lost(&mut peer) && !is_lost(&mut newest));
         assert_eq!(newest.address, from("10.0.0.1"));
+    }
+
+    #[test]
+    fn a_known_peer_keeps_its_place_beside_a_stranger_in_its_network() {
+        let pending = Pending::new(16);
+        let mut peer = pending.admit_known(from("2001:db8::1"));
+        let _stranger: Vec<Place> = (0..100)
+            .map(|_| pending.admit(from("2001:db8::2")))
+            .collect();
+        assert!(!is_lost(&mut peer));
     }
 
     #[test]

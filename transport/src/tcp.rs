@@ -239,7 +239,11 @@ impl Shared {
                 let sender = (node, peer.incarnation);
                 self.snapshots.receive(stream, sender).await;
             }
-            Purpose::Inquiry => self.inquiries.serve(node, connection.0).await?,
+            Purpose::Inquiry => {
+                self.inquiries
+                    .serve(&self.common, node, connection.0)
+                    .await?;
+            }
             Purpose::Introduction(address) => self.links.introduce(node, address)?,
         }
         Ok(())

@@ -19,9 +19,9 @@ use multiraft_transport::stream::Stream;
 use multiraft_transport::{Authentication, CertificateFiles, Config, Error};
 use support::certificates::{Age, Authority};
 use support::node::{End, end, local};
-use support::raw::{Place, rest};
+use support::raw::{self, Hello, Place, call, rest};
 use support::{PATIENCE, Seen, file, id, install};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 
@@ -311,4 +311,67 @@ fn an_authority_is_removed_also_while_the_list_is_unusable() {
             "trust shrinks, and does not grow without a list"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_revoked_itself_shuts_other_revoked_nodes_out() {
+    let authority = Authority::new();
+    let crl = authority.dir.path().join("crl");
+    std::fs::write(&crl, authority.revoke(&[]).der()).unwrap();
+    let files = authority.node(2).with_crl(&crl);
+    let two = node(2, Authentication::Certificates(files)).await;
+    let thief = dialler(&authority.authentication(1)).unwrap();
+    let streams = connect(&thief, &two).await.unwrap();
+    std::fs::write(&crl, authority.revoke(&["node-1", "node-2"]).der()).unwrap();
+    shut_out(streams, &thief, &two).await;
+}
+
+#[test]
+fn only_a_list_with_a_higher_number_leaves_a_certificate_out() {
+    let authority = Authority::new();
+    let path = authority.dir.path().join("crl");
+    let publish = |names| std::fs::write(&path, authority.revoke(names).der()).unwrap();
+    publish(&["node-2"]);
+    let renewed = Renewed::open(authority.node(1).with_crl(&path), |_, _| Ok(())).unwrap();
+    let renewals = renewed.subscribe();
+    for (names, is_taken) in [(&["node-3"][..], false), (&["node-3", "node-4"], true)] {
+        publish(names);
+        renewed.renew();
+        assert_eq!(renewals.has_changed().unwrap(), is_taken, "{names:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_node_has_no_use_of_an_open_inquiry_or_of_a_handshake_that_it_has_dragged_out() {
+    const INQUIRY: u32 = 4;
+    let two = node(2, Authentication::None).await;
+    let _inquiries = two.transport.inquiries();
+    let hello = |minor, kind| Hello {
+        minor,
+        from: 1,
+        to: 2,
+        kind,
+    };
+    let mut inquiry = call(&two, hello(6, INQUIRY)).await;
+    let mut dragged = call(&two, hello(6, raw::MESSAGES)).await;
+    for stream in [&mut inquiry, &mut dragged] {
+        stream.write_u64_le(9).await.unwrap();
+        stream.read_u64_le().await.expect("the node's process");
+    }
+    two.transport.set_refused_nodes([id(1)]);
+    assert_eq!(rest(inquiry).await, []);
+    let addresses = raw::told(b"127.0.0.1", 1).repeat(2);
+    dragged.write_all(&addresses).await.unwrap();
+    rest(dragged).await;
+    assert!(two.seen.try_recv().is_err(), "it was connected");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_introduces_itself_is_no_peer_of_any_group() {
+    let (one, place) = (node(1, Authentication::None).await, Place::new().await);
+    raw::introduce(&one, 2, "127.0.0.1", place.port).await;
+    let _stalled = place.called().await;
+    assert!(one.transport.peers().is_empty());
+    one.transport.set_peer(id(2), vec![local(place.port)]);
+    assert!(one.transport.peers().contains_key(&id(2)));
 }

@@ -246,3 +246,14 @@ fn lengths_beyond_the_limits_are_refused_at_the_header() {
         assert!(decode_header(header.first_chunk().unwrap()).is_err());
     }
 }
+
+/// Queues are bounded by weights: a message that weighs less than its bytes would let a peer fill the memory.
+#[test]
+fn no_message_is_longer_than_it_weighs() {
+    for item in every_item() {
+        let (mut meta, mut blocks) = (BytesMut::new(), Vec::new());
+        codec::encode(&item, &mut meta, &mut blocks);
+        let bytes = meta.len() + blocks.concat().len();
+        assert!(bytes <= codec::weight(&item.message), "{bytes}: {item:?}");
+    }
+}

@@ -1,11 +1,14 @@
 //! What replicas of a group say to each other: one variant for each RPC of the paper.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::conf_change::ConfChange;
 use super::effects::{Refusal, Snapshot};
 use super::membership::{Member, Membership};
 use crate::block::Block;
+use crate::traits::PeerAddress;
 use crate::types::{GroupId, Index, NodeId, Term};
 
 /// A message of one group with its sender, receiver and the sender's term (Raft §5.1).
@@ -152,8 +155,8 @@ pub enum Message {
     AmIMember,
     /// Answer to [`Message::AmIMember`]: no. Durable before it is sent.
     Removed {
-        /// Of the group, without the receiver.
-        membership: Box<Membership>,
+        /// Of the group, without the receiver. It is shared, because any node can ask for it again and again.
+        membership: Arc<Membership>,
         /// Up to where the sender has applied the log: the membership is that of this entry.
         applied: Index,
     },
@@ -234,9 +237,24 @@ impl Message {
         }
     }
 
-    /// Bytes of commands and entries in it, which is all that may be large.
+    /// Bytes of commands, entries and members in it, which is all that may be large.
     pub fn payload_bytes(&self) -> usize {
+        /// What a member takes beside its host, in memory.
+        const MEMBER_BYTES: usize = 64;
+        let of_address = |address: &PeerAddress| MEMBER_BYTES + address.host.len();
+        let of_membership = |membership: &Membership| {
+            let known = membership.incarnations.len() + membership.formats.known.len();
+            let addresses = membership.addresses().map(|(_, at)| of_address(at));
+            known * MEMBER_BYTES + addresses.sum::<usize>()
+        };
         match self {
+            Self::InstallSnapshot { snapshot } => of_membership(&snapshot.membership),
+            Self::Removed { membership, .. } => of_membership(membership),
+            Self::Join(request) => of_address(&request.member.address),
+            Self::ProposeConfChange { change, .. } => {
+                let named = change.changes.len() + change.incarnations.len() + change.formats.len();
+                named * MEMBER_BYTES + change.addresses.values().map(of_address).sum::<usize>()
+            }
             Self::AppendEntries { blocks, .. } => blocks.iter().map(|b| b.bytes().len() + 4).sum(),
             Self::Propose { payloads, .. } => payloads.iter().map(|p| p.len() + 4).sum(),
             Self::PreVote(_)
@@ -247,19 +265,23 @@ impl Message {
             | Self::Heartbeat { .. }
             | Self::HeartbeatResponse { .. }
             | Self::Rest { .. }
-            | Self::InstallSnapshot { .. }
             | Self::TimeoutNow
             | Self::TransferLeadership { .. }
             | Self::WantLeadership
-            | Self::ProposeConfChange { .. }
             | Self::ProposeResponse { .. }
             | Self::ReadIndex { .. }
             | Self::ReadIndexResponse { .. }
             | Self::AmIMember
-            | Self::Removed { .. }
-            | Self::Join(_)
             | Self::JoinRefused(_) => 0,
         }
+    }
+
+    /// Whether it asks to put something into the membership that is no address. Every replica would keep it.
+    pub(super) fn proposes_malformed_address(&self) -> bool {
+        if let Self::ProposeConfChange { change, .. } = self {
+            return !change.addresses.values().all(PeerAddress::is_well_formed);
+        }
+        matches!(self, Self::Join(request) if !request.member.address.is_well_formed())
     }
 
     /// Whether it answers something that the receiver asked.

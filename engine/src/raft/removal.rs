@@ -92,14 +92,14 @@ impl Group {
             return;
         }
         let removed = Message::Removed {
-            membership: Box::new(self.membership().clone()),
+            membership: self.shared_membership(),
             applied: self.log.applied(),
         };
         self.promise(from, removed);
     }
 
     /// A member has applied a configuration without us, and everything up to `applied`.
-    pub(super) fn on_removed(&mut self, from: NodeId, membership: Membership, applied: Index) {
+    pub(super) fn on_removed(&mut self, from: NodeId, membership: &Membership, applied: Index) {
         if self.leader != Some(from) && !self.known_others().contains(&from) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
         }
@@ -133,7 +133,7 @@ impl Group {
         let farewell = self.life.farewell_mut();
         if farewell.told.is_empty() || membership.index > farewell.newest.index {
             *farewell = Farewell {
-                newest: membership,
+                newest: membership.clone(),
                 told: BTreeSet::from([from]),
                 needs_kinds: false,
             };

@@ -31,6 +31,10 @@ impl Group {
             tracing::debug!(group = %self.id, from = %envelope.from, "message of a member's other life");
             return;
         }
+        if envelope.message.proposes_malformed_address() {
+            tracing::debug!(group = %self.id, from = %envelope.from, "message with a malformed address");
+            return;
+        }
         let Envelope {
             from,
             term,
@@ -84,7 +88,7 @@ impl Group {
             Message::Removed {
                 membership,
                 applied,
-            } => self.on_removed(from, *membership, applied),
+            } => self.on_removed(from, &membership, applied),
             Message::Join(request) => self.on_join(from, *request),
             Message::JoinRefused(reason) => self.on_join_refused(reason),
             Message::PreVote(request) => self.on_pre_vote(from, term, request),

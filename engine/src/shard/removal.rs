@@ -8,6 +8,8 @@
 //! for the new one. A crash on the way leaves a log that knows no replica; the next start deletes the
 //! rest.
 
+use std::sync::Arc;
+
 use super::joining::Rejoin;
 use super::membership::changed_nodes;
 use super::replica::Replica;
@@ -83,7 +85,7 @@ impl<P, R> Shard<P, R> {
     /// A group that this node has left, as the log holds it.
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
         self.left
-            .insert(stored.group, (stored.hard_state, membership));
+            .insert(stored.group, (stored.hard_state, membership.into()));
     }
 
     /// Whether something of an earlier replica of the group is still being deleted: what a new one puts in its place would
@@ -229,7 +231,8 @@ impl<P, R> Shard<P, R> {
         let (_, told) = &removing.kept;
         let told = told.clone();
         if removing.has_promised() {
-            self.left.insert(group, removing.kept);
+            let (hard_state, membership) = removing.kept;
+            self.left.insert(group, (hard_state, membership.into()));
         }
         let leavers = removing.leavers.into_iter();
         let done = leavers.map(|reply| Answer::Leave(reply, Ok(())));
@@ -250,7 +253,7 @@ impl<P, R> Shard<P, R> {
         let is_asked = matches!(envelope.message, Message::AmIMember);
         if is_asked && !membership.configuration().contains(envelope.from) {
             let removed = Message::Removed {
-                membership: Box::new(membership.clone()),
+                membership: Arc::clone(membership),
                 applied: membership.index,
             };
             self.turn.out.send.push(envelope.reply(removed));

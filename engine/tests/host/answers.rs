@@ -296,7 +296,7 @@ fn a_joining_replica_to_which_a_leader_speaks_leaves_by_a_change_of_the_group() 
     membership.index = Index(8);
     let applied = Index(8);
     let removed = Message::Removed {
-        membership: Box::new(membership),
+        membership: membership.into(),
         applied,
     };
     say(&mut node, removed);

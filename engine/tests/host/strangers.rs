@@ -1,5 +1,8 @@
 //! What a node of the cluster can do to a group of which it is no member.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::config::Config;
 use multiraft_engine::raft::Joins;
@@ -64,7 +67,7 @@ fn a_stranger_writes_nothing_moves_no_leader_and_removes_no_replica() {
         Message::TimeoutNow,
         Message::Join(Box::new(other)),
         Message::Removed {
-            membership: Box::new(alone),
+            membership: alone.into(),
             applied: Index(100),
         },
     ] {
@@ -228,4 +231,55 @@ async fn a_snapshot_is_stored_only_for_a_member_or_the_leader_of_its_group() {
         joined = host.join(GroupId(1), voters([1, 2])) => panic!("{joined:?}"),
         () = led => {}
     }
+}
+
+#[test]
+fn a_host_that_is_too_long_or_unprintable_is_neither_forwarded_nor_logged() {
+    for (host, is_taken) in [
+        ("h".repeat(255), true),
+        ("h".repeat(256), false),
+        ("h\n".to_owned(), false),
+    ] {
+        let mut member = voters([9]).members[&id(9)].clone();
+        member.address.host = host;
+        let change = ConfChange {
+            addresses: [(id(9), member.address.clone())].into(),
+            ..ConfChange::new(Transition::Auto, vec![Change::Learner(id(9))])
+        };
+        let change = Message::ProposeConfChange {
+            request: 1,
+            change: Box::new(change),
+        };
+        let join = Message::Join(Box::new(JoinRequest {
+            node: id(9),
+            incarnation: INCARNATION,
+            member,
+        }));
+        let of_member = Envelope {
+            from: id(1),
+            incarnation: 0,
+            ..envelope(2, 1, change)
+        };
+        for sent in [envelope(1, 1, join), of_member] {
+            let mut nodes = resting_pair(1);
+            let last = nodes[1].status()[0].last;
+            let to = &mut nodes[sent.to.get() as usize - 1];
+            to.inbox.push(ShardInput::Messages(vec![sent.clone()]));
+            pass(&mut nodes, 2);
+            assert_eq!(nodes[1].status()[0].last > last, is_taken, "{sent:?}");
+        }
+    }
+}
+
+#[test]
+fn a_flood_of_questions_makes_no_copy_of_the_membership() {
+    let [_, mut leader] = resting_pair(1);
+    let questions = vec![envelope(2, 1, Message::AmIMember); 1000];
+    leader.inbox.push(ShardInput::Messages(questions));
+    leader.settle();
+    let told = leader.outbox.iter().filter_map(|sent| match &sent.message {
+        Message::Removed { membership, .. } => Some(Arc::as_ptr(membership)),
+        _ => None,
+    });
+    assert_eq!(told.collect::<BTreeSet<_>>().len(), 1);
 }

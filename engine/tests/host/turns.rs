@@ -319,7 +319,7 @@ fn thousands_of_replicas_leave_at_once_and_take_back_what_they_were_about_to_pro
         term: Term::ZERO,
         incarnation: 0,
         message: Message::Removed {
-            membership: Box::new(membership.clone()),
+            membership: membership.clone().into(),
             applied: index,
         },
     };

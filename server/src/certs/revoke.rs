@@ -28,7 +28,7 @@ pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), F
             .filter(|(issuer, _)| *issuer == name)
             .map(|(_, serial)| serial.clone());
         let file = path(dir, name, "crl");
-        extend(dir, &file, &authority, serials).map_err(|error| about(&file, error))?;
+        extend(dir, name, &authority, serials).map_err(|error| about(&file, error))?;
     }
     print_line(&format!(
         "Copy both lists to every node. A node that was started with them reads them again by itself:\n--client-crl-file {} --peer-crl-file {}",
@@ -59,10 +59,48 @@ fn identify(dir: &Path, file: &Path) -> Result<(&'static str, SerialNumber), Box
     Err(format!("no authority in {} has signed it", dir.display()).into())
 }
 
-/// Replaces a list by a longer one, at once.
+/// A block of PEM, and its text.
+type Block = (Pem, String);
+
+fn read_all(file: &Path) -> Result<Vec<Block>, Box<dyn Error>> {
+    let text = std::fs::read_to_string(file)?;
+    let (mut rest, mut blocks) = (text.as_str(), Vec::new());
+    while !rest.trim().is_empty() {
+        let (after, pem) = parse_x509_pem(rest.as_bytes()).map_err(|_| "this is no file of PEM")?;
+        let block;
+        (block, rest) = rest.split_at(rest.len() - after.len());
+        blocks.push((pem, format!("{}\n", block.trim())));
+    }
+    Ok(blocks)
+}
+
+/// The newest list of each authority in `NAME.pem`, which has several while they are rotated. The first is the one that signs here.
+fn lists(dir: &Path, name: &str) -> Result<Vec<Option<Block>>, Box<dyn Error>> {
+    let file = path(dir, name, "crl");
+    let all = if file.try_exists()? {
+        read_all(&file)?
+    } else {
+        Vec::new()
+    };
+    let mut newest = Vec::new();
+    for (authority, _) in read_all(&path(dir, name, "pem"))? {
+        let (authority, mut own) = (authority.parse_x509()?, Vec::new());
+        for block in &all {
+            let (_, list) = parse_x509_crl(&block.0.contents)?;
+            if list.verify_signature(authority.public_key()).is_ok() {
+                own.push((list.crl_number().cloned(), block));
+            }
+        }
+        let highest = own.into_iter().max_by(|a, b| a.0.cmp(&b.0));
+        newest.push(highest.map(|(_, block)| block.clone()));
+    }
+    Ok(newest)
+}
+
+/// Replaces an authority's list by a longer one, at once. The lists of the other authorities that are trusted stay.
 fn extend(
     dir: &Path,
-    file: &Path,
+    name: &str,
     authority: &Authority,
     serials: impl Iterator<Item = SerialNumber>,
 ) -> Result<(), Box<dyn Error>> {
@@ -73,9 +111,8 @@ fn extend(
         reason_code: None,
         invalidity_date: None,
     };
-    let mut revoked = Vec::new();
-    if file.try_exists()? {
-        let pem = read(file)?;
+    let (mut revoked, mut lists) = (Vec::new(), lists(dir, name)?.into_iter());
+    if let Some((pem, _)) = lists.next().flatten() {
         for old in parse_x509_crl(&pem.contents)?.1.iter_revoked_certificates() {
             revoked.push(entry(
                 SerialNumber::from_slice(old.raw_serial()),
@@ -98,7 +135,70 @@ fn extend(
     };
     let mut new = tempfile::NamedTempFile::new_in(dir)?;
     new.write_all(list.signed_by(&authority.issuer)?.pem()?.as_bytes())?;
+    for (_, other) in lists.flatten() {
+        new.write_all(other.as_bytes())?;
+    }
     new.as_file().sync_all()?;
-    new.persist(file)?;
+    new.persist(path(dir, name, "crl"))?;
     Ok(std::fs::File::open(dir)?.sync_all()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    /// The steps of a rotation in OPERATIONS.md.
+    #[test]
+    fn no_revocation_is_lost_while_the_authorities_are_rotated() -> Result<(), Box<dyn Error>> {
+        let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
+        let [old, new] = [dirs[0].path(), dirs[1].path()];
+        let certs = |dir: &Path, line: String| {
+            let line = format!("multiraft certs {line} --dir {}", dir.display());
+            let Command::Certs(args) = Cli::parse_from(line.split(' ')).command else {
+                unreachable!("the line says so");
+            };
+            assert!(crate::certs::run(&args.command).is_ok(), "{line}");
+        };
+        let revoke = |dir: &Path, name: &str| {
+            certs(dir, format!("client --name {name}"));
+            certs(dir, format!("revoke {}/client-{name}.pem", dir.display()));
+        };
+        let append = |file: &str| {
+            let both = [
+                std::fs::read(new.join(file))?,
+                std::fs::read(old.join(file))?,
+            ];
+            std::fs::write(new.join(file), both.concat())
+        };
+        let counts = || -> Result<Vec<usize>, Box<dyn Error>> {
+            let lists = read_all(&new.join("ca.crl"))?.into_iter();
+            let count = |(pem, _): Block| {
+                Ok(parse_x509_crl(&pem.contents)?
+                    .1
+                    .iter_revoked_certificates()
+                    .count())
+            };
+            lists.map(count).collect()
+        };
+        for dir in [old, new] {
+            certs(dir, "init".to_owned());
+            revoke(dir, "first");
+        }
+        let alone = std::fs::read(new.join("ca.pem"))?;
+        append("ca.pem")?;
+        append("ca.crl")?;
+        revoke(new, "second");
+        assert_eq!(counts()?, [2, 1]);
+        revoke(old, "second");
+        append("ca.crl")?;
+        revoke(new, "third");
+        assert_eq!(counts()?, [3, 2]);
+        std::fs::write(new.join("ca.pem"), alone)?;
+        certs(new, "revoke".to_owned());
+        assert_eq!(counts()?, [3]);
+        Ok(())
+    }
 }

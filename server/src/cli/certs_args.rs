@@ -42,7 +42,7 @@ pub enum CertsCommand {
 /// The arguments of `multiraft certs revoke`.
 #[derive(Debug, Clone, Args)]
 pub struct RevokeArgs {
-    /// The directory of `certs init`.
+    /// The directory of `certs init`. Lists of other authorities stay for as long as those are in its ca.pem or peer-ca.pem.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
     /// Files of certificates, such as certs/client-shop.pem.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use multiraft_engine::raft::membership::{self, MemberRole, Membership};
-use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::traits::{MAX_HOST_BYTES, PeerAddress};
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::auth::Need;
 use multiraft_proto::etcdserverpb::cluster_server::Cluster;
@@ -21,7 +21,6 @@ use super::backend::{Backend, BackendError};
 use super::gate::Gate;
 use super::route::Authority;
 use crate::api::admin::{AdminService, url_exists};
-use crate::convert;
 
 /// The service.
 pub struct ClusterService<B> {
@@ -139,12 +138,10 @@ fn peer_address(urls: &[String]) -> Result<PeerAddress, Status> {
     let host = url.host().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']'); // of IPv6
     match port {
-        Some(port) if !host.is_empty() && host.len() <= convert::MAX_HOST_BYTES => {
-            Ok(PeerAddress {
-                host: host.to_owned(),
-                port,
-            })
-        }
+        Some(port) if !host.is_empty() && host.len() <= MAX_HOST_BYTES => Ok(PeerAddress {
+            host: host.to_owned(),
+            port,
+        }),
         Some(_) | None => Err(bad()),
     }
 }

@@ -547,7 +547,7 @@ fn message(input: &mut Unstructured<'_>) -> Result<Message> {
         21 => Message::AmIMember,
         26 => Message::WantLeadership,
         22 => Message::Removed {
-            membership: Box::new(Membership {
+            membership: Arc::new(Membership {
                 index: Index(number(input)?),
                 ..membership(input.arbitrary()?)
             }),

@@ -151,7 +151,7 @@ fn rare_messages() -> Vec<Message> {
         Message::AppendEntriesResponse(AppendResponse::StateMissing { from: Index(6) }),
         Message::AmIMember,
         Message::Removed {
-            membership: Box::new(joint),
+            membership: joint.into(),
             applied: Index(8),
         },
         Message::ProposeConfChange {
