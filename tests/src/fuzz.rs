@@ -9,6 +9,7 @@
 
 mod bytes;
 mod config;
+mod handshake;
 mod kv;
 mod raft_input;
 mod records;
@@ -22,6 +23,7 @@ use multiraft_judges::sim::{self, Fault, FaultSet, Plan};
 
 pub use self::bytes::{message_decode, wire_frame};
 pub use self::config::config_file;
+pub use self::handshake::{handshake, handshake_seeds};
 pub use self::kv::kv_ops;
 pub use self::raft_input::raft_input;
 pub use self::records::{log_image, logdb_ops, logdb_recover};
@@ -31,9 +33,10 @@ pub use self::snapshots::{snapshot_chunks, transfer_bytes};
 pub type Target = fn(&[u8]);
 
 /// All of them, by name.
-pub const TARGETS: [(&str, Target); 9] = [
+pub const TARGETS: [(&str, Target); 10] = [
     ("raft_step", raft_step),
     ("raft_input", raft_input),
+    ("handshake", handshake),
     ("wire_frame", wire_frame),
     ("message_decode", message_decode),
     ("logdb_recover", logdb_recover),
