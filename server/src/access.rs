@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tonic::Status;
 
-pub(crate) use self::guard::{Guard, guard};
+pub(crate) use self::guard::{Guard, audit_refusal, guard};
 pub(crate) use self::visitor::Visitor;
 use crate::config::Config;
 use crate::etcd::certificate::{ClientCertificate, ClientNames};

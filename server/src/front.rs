@@ -34,7 +34,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
-use crate::access::{Guarded, Visitor};
+use crate::access::{Guarded, Visitor, audit_refusal};
 use crate::account::{Account, Budgets, OpenCall, Verdict};
 use crate::clients::Port;
 use crate::config::ClientLimits;
@@ -93,10 +93,16 @@ where
     fn answer(
         &self,
         mut request: Request<Incoming>,
-        visitor: &Visitor,
+        (visitor, from): (&Visitor, SocketAddr),
         open: Arc<OpenCall>,
     ) -> Answering {
         let known = visitor.identify(&mut request);
+        if known.is_err() || !request.uri().path().starts_with(KEYS_PATH) {
+            request.extensions_mut().insert(from); // for the audit
+        }
+        if known.is_err() {
+            audit_refusal(request.uri().path(), request.extensions());
+        }
         keep_authority(&mut request);
         let path = request.uri().path();
         let is_call = is_grpc(&request);
@@ -109,15 +115,11 @@ where
         let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_call && path.starts_with(KEYS_PATH) && path != RANGE_STREAM);
-        let admitted = known.and_then(|()| {
-            open.has_place()
-                .then(|| Arc::clone(&open))
-                .ok_or_else(|| BackendError::Busy.into())
-        });
-        let answer: BoxFuture<_, _> = match (admitted.map(|open| Upload::of(request, open)), keys) {
+        let admitted = known.and_then(|()| Upload::of(request, Arc::clone(&open)));
+        let answer: BoxFuture<_, _> = match (admitted, keys) {
             (Ok(request), Some(keys)) => keys.clone().call(request),
             (Ok(request), None) => {
-                let answer = self.others.clone().call(request);
+                let answer = self.others.clone().call(Upload::for_router(request));
                 Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
             }
             (Err(status), _) => {
@@ -224,12 +226,9 @@ where
     type Error = h2::Error;
     type Future = Answering;
 
-    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        if !request.uri().path().starts_with(KEYS_PATH) {
-            request.extensions_mut().insert(self.from); // for the audit
-        }
-        self.front
-            .answer(request, &self.visitor, self.account.open())
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        let client = (&*self.visitor, self.from);
+        self.front.answer(request, client, self.account.open())
     }
 }
 

@@ -20,7 +20,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::OwnedMutexGuard;
 
 use self::fairness::Fairness;
-pub use self::tenant::{Cost, Lane, Tenant, WatchCount};
+pub use self::tenant::{Cost, Lane, Tenant, Unpaid, WatchCount};
 use crate::etcd::BackendError;
 use crate::shares::{Share, Shares};
 use crate::traces::{Kind, Traces};
@@ -126,8 +126,7 @@ impl Tenants {
         } else {
             Cost::of_request(bytes)
         };
-        let _turn = ticket.wait().await?;
-        ticket.tenant.charge(lane, cost);
+        ticket.pay(cost).await?;
         Ok(ticket)
     }
 
@@ -177,6 +176,18 @@ impl Ticket<'_> {
         waited.await.map_err(|_| BackendError::Busy)
     }
 
+    /// Waits until the group is out of debt, and counts more work. The next request sees that debt.
+    pub async fn pay(&self, cost: Cost) -> Result<(), BackendError> {
+        let _turn = self.wait().await?;
+        self.charge(cost);
+        Ok(())
+    }
+
+    /// Counts more work.
+    pub fn charge(&self, cost: Cost) {
+        self.tenant.charge(self.lane, cost);
+    }
+
     /// A scan looks at its group's debt again before it reads: many may have been let in before the first one's cost was known.
     /// The next scan of a throttled group waits for this one's end.
     pub async fn before_reading(&mut self) -> Result<(), BackendError> {
@@ -198,7 +209,7 @@ impl Ticket<'_> {
     pub fn succeed(mut self, bytes: usize) {
         self.has_failed = false;
         if bytes >= SMALL_BYTES {
-            self.tenant.charge(self.lane, Cost::of_answer(bytes));
+            self.charge(Cost::of_answer(bytes));
         }
     }
 }

@@ -5,16 +5,24 @@
 //!
 //! A call of one message is whole only with its end. A decoded message can be fifty times as large as its bytes, and
 //! must not wait for a client.
+//!
+//! A stream is read ahead of its service. Else: 1. a client reads no answers, so that its watch takes no more requests; 2. it sends
+//! a MiB more, which HTTP/2 keeps and nobody counts; 3. it does so on thousands of connections.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Request;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
 use crate::account::OpenCall;
@@ -26,22 +34,29 @@ const SMALL_BYTES: usize = 4 << 10;
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// A flag and a length stand before each message of gRPC.
 pub(crate) const PREFIX_BYTES: usize = 5;
+/// What a header or a piece of a stream takes in memory beside its bytes.
+const ITEM_BYTES: usize = 128;
+/// An operator's stream, which is not read ahead: it brings gigabytes, and has to wait for the disk.
+const IMPORT: &str = "/multiraft.admin.v1.Admin/Import";
 /// The calls in which a client sends more than one message.
 const STREAMS: [&str; 5] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
-    "/multiraft.admin.v1.Admin/Import",
+    IMPORT,
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
-/// The body of a request. Its largest message counts against its connection and its client's address.
+/// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
 pub(crate) struct Upload {
     body: Incoming,
     is_stream: bool,
     /// The last bytes of a call's one message, until the client ends the call.
     held: Option<Frame<Bytes>>,
     framing: Framing,
+    head_bytes: usize,
+    /// Bytes that were read ahead, and that the service has not taken.
+    ahead: Option<Arc<AtomicUsize>>,
     call: Arc<OpenCall>,
     /// When the unfinished message has to be whole.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -87,17 +102,83 @@ impl Framing {
 }
 
 impl Upload {
-    /// The request with a body that is counted.
-    pub fn of(request: Request<Incoming>, call: Arc<OpenCall>) -> Request<Self> {
+    /// The request with a body that is counted, if there is room for the call.
+    pub fn of(request: Request<Incoming>, call: Arc<OpenCall>) -> Result<Request<Self>, Status> {
         let is_stream = STREAMS.contains(&request.uri().path());
-        request.map(|body| Self {
+        let headers = request.headers().iter();
+        let headers = headers.map(|(name, value)| ITEM_BYTES + name.as_str().len() + value.len());
+        let path = request.uri().path_and_query();
+        let head_bytes = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
+        if !call.has_place() || (head_bytes > SMALL_BYTES && !call.may_take(head_bytes)) {
+            return Err(BackendError::Busy.into());
+        }
+        Ok(request.map(|body| Self {
             body,
             is_stream,
             held: None,
             framing: Framing::default(),
+            head_bytes: if head_bytes > SMALL_BYTES {
+                head_bytes
+            } else {
+                0
+            },
+            ahead: None,
             call,
             deadline: None,
-        })
+        }))
+    }
+
+    /// The request for any service.
+    pub fn for_router(request: Request<Self>) -> Request<axum::body::Body> {
+        if request.body().is_stream && request.uri().path() != IMPORT {
+            request.map(Self::read_ahead)
+        } else {
+            request.map(axum::body::Body::new)
+        }
+    }
+
+    fn read_ahead(mut self) -> axum::body::Body {
+        let ahead = Arc::clone(self.ahead.insert(Arc::default()));
+        // The queue can outlive a call that is reset, and stays counted.
+        let call = Arc::clone(&self.call);
+        let (queue, queued) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = poll_fn(|cx| self.poll_into(&queue, cx)) => {}
+                () = queue.closed() => {}
+            }
+        });
+        axum::body::Body::from_stream(UnboundedReceiverStream::new(queued).map(move |data| {
+            let _counted = &call;
+            data.inspect(|data| {
+                ahead.fetch_sub(ITEM_BYTES + data.len(), Relaxed);
+            })
+        }))
+    }
+
+    /// Queues all that has arrived as one piece. It is a copy: one byte would keep the connection's whole buffer. Ready at the end.
+    fn poll_into(
+        &mut self,
+        queue: &mpsc::UnboundedSender<Result<Bytes, Status>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        let mut arrived = Vec::new();
+        let last = loop {
+            match Pin::new(&mut *self).poll_frame(cx) {
+                Poll::Ready(Some(Ok(frame))) => {
+                    arrived.extend_from_slice(&frame.into_data().unwrap_or_default());
+                }
+                last => break last,
+            }
+        };
+        if let Some(ahead) = self.ahead.as_ref().filter(|_| !arrived.is_empty()) {
+            ahead.fetch_add(ITEM_BYTES, Relaxed);
+            drop(queue.send(Ok(arrived.into_boxed_slice().into())));
+        }
+        if let Some(Err(refusal)) = ready!(last) {
+            drop(queue.send(Err(refusal)));
+        }
+        Poll::Ready(())
     }
 
     /// Ready when the call may wait no longer for its client.
@@ -138,7 +219,9 @@ impl Body for Upload {
                 return Poll::Ready(Some(Err(surplus)));
             }
             let has_ended = self.framing.feed(data);
-            let bytes = self.framing.largest.max(data.len());
+            let ahead = self.ahead.as_ref();
+            let ahead = ahead.map_or(0, |ahead| ahead.fetch_add(data.len(), Relaxed));
+            let bytes = self.head_bytes + self.framing.largest.max(data.len()) + ahead;
             if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
                 return Poll::Ready(Some(Err(BackendError::Busy.into())));
             }

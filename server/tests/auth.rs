@@ -11,7 +11,7 @@ use multiraft_proto::etcdserverpb::auth_client::AuthClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
-    AuthenticateRequest, PutRequest, RangeRequest,
+    AuthenticateRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
 use support::{Cluster, Process, to_group};
 use tonic::{Code, Request, Status};
@@ -109,4 +109,63 @@ async fn a_token_is_good_on_each_node_and_after_restarts() {
         let old = use_at(node, &token).await.unwrap_err();
         assert_eq!(old.code(), Code::Unauthenticated, "{old}");
     }
+}
+
+/// A password of this length is refused by the hash itself, so the answer tells whether it was hashed.
+#[tokio::test]
+async fn a_password_is_hashed_only_for_root_of_a_group_that_is_here() {
+    let cluster = Cluster::start(1);
+    cluster.bootstrap(GROUP).await;
+    let node = &cluster.nodes[0];
+    enable(node).await;
+    let user = AuthUserAddRequest {
+        name: "ann".to_owned(),
+        password: "p".repeat(100),
+        ..AuthUserAddRequest::default()
+    };
+    let mut auth = AuthClient::new(node.channel().await);
+    let hashed = auth.user_add(with(&log_in(node).await, user.clone()));
+    let hashed = hashed.await.unwrap_err();
+    for group in [GROUP, GROUP + 1] {
+        let refused = auth.user_add(to_group(group, user.clone())).await;
+        assert_ne!(refused.unwrap_err().message(), hashed.message());
+    }
+}
+
+#[tokio::test]
+async fn a_group_does_not_pay_for_work_that_its_client_may_not_ask_for() {
+    const KEYS: &[u8] = b"abcdefghijklmnopq";
+    let cluster = Cluster::start(1);
+    cluster.bootstrap(GROUP).await;
+    let node = &cluster.nodes[0];
+    let (channel, value) = (node.channel().await, "v".repeat(1 << 20));
+    for &key in KEYS {
+        let key = char::from(key).to_string();
+        support::put(channel.clone(), GROUP, &key, &value)
+            .await
+            .unwrap();
+    }
+    enable(node).await;
+    let keep = |key: &u8| RequestOp {
+        request: Some(request_op::Request::RequestPut(PutRequest {
+            key: vec![*key].into(),
+            ignore_value: true,
+            ..PutRequest::default()
+        })),
+    };
+    let txn = TxnRequest {
+        success: KEYS.iter().map(keep).collect(),
+        ..TxnRequest::default()
+    };
+    let mut keys = KvClient::new(channel);
+    let refused = keys.txn(with(&log_in(node).await, txn.clone())).await;
+    assert_eq!(
+        refused.unwrap_err().message(),
+        "etcdserver: request is too large"
+    );
+    let refused = keys.txn(to_group(GROUP, txn)).await;
+    assert_eq!(
+        refused.unwrap_err().message(),
+        "etcdserver: user name is empty"
+    );
 }

@@ -5,6 +5,8 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "hostile/multiplied.rs"]
+mod multiplied;
 #[path = "hostile/random.rs"]
 mod random;
 #[path = "hostile/streams.rs"]

@@ -500,3 +500,27 @@ async fn a_revoked_client_is_cut_off_and_a_token_stands_in_for_a_certificate() {
             .success()
     );
 }
+
+#[test]
+fn a_name_that_is_listed_nowhere_learns_no_health_and_is_in_the_audit() {
+    let node = Secure::start();
+    node.done(&node.operator(), &["group", "create", "1"]);
+    let nobody = node.authority.sign("nobody", &[]);
+    let (health, _) = page(&node, &nobody, "/health").unwrap();
+    assert!(health.contains("opens no group"), "{health}");
+    let began = Instant::now();
+    let is_told = |line: &str| {
+        ["audit", "metrics", "refused", "nobody"]
+            .iter()
+            .all(|part| line.contains(part))
+    };
+    loop {
+        page(&node, &nobody, "/metrics").unwrap();
+        let log = std::fs::read_to_string(node.authority.path("log")).unwrap();
+        if log.lines().any(is_told) {
+            return;
+        }
+        assert!(began.elapsed() < PATIENCE, "{log}");
+        std::thread::sleep(LOOK);
+    }
+}

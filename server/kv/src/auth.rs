@@ -61,6 +61,8 @@ pub struct Auth {
     roles: BTreeMap<String, Role>,
     /// What users and roles take, about.
     bytes: u64,
+    /// The sum of [`User::granted_bytes`].
+    granted_bytes: u64,
     /// Rows that are new since they were taken, without the group; `None`: to be deleted.
     new_rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
@@ -73,9 +75,28 @@ struct User {
     since: u64,
     reads: Ranges,
     writes: Ranges,
+    /// What those two take at most, and the user's hold of each role.
+    granted_bytes: u64,
 }
 
 impl User {
+    /// Finds anew what the user may do. `total` has the bytes of all users.
+    fn refresh(&mut self, roles: &BTreeMap<String, Role>, total: &mut u64) {
+        let roles = self.account.roles.iter().filter_map(|role| roles.get(role));
+        let granted = roles.flat_map(|role| &role.key_permission);
+        let of = |kind: Type| {
+            let kinds = [kind as i32, Type::Readwrite as i32];
+            let granted = granted.clone();
+            ranges_of(granted.filter(move |permission| kinds.contains(&permission.perm_type)))
+        };
+        (self.reads, self.writes) = (of(Type::Read), of(Type::Write));
+        *total -= self.granted_bytes;
+        let held = self.account.roles.iter();
+        let held = held.map(|role| holding_bytes(&self.account.name, role));
+        self.granted_bytes = held.chain(granted.map(granted_bytes)).sum();
+        *total += self.granted_bytes;
+    }
+
     fn is_root(&self) -> bool {
         self.account.roles.iter().any(|role| role == ROOT)
     }
@@ -90,6 +111,7 @@ impl Default for Auth {
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             bytes: 0,
+            granted_bytes: 0,
             new_rows: BTreeMap::new(),
         }
     }
@@ -227,10 +249,12 @@ impl Auth {
                     since,
                     reads: Ranges::default(),
                     writes: Ranges::default(),
+                    granted_bytes: 0,
                 };
                 self.bytes += bytes_of(&user.account);
-                let old = self.users.insert(name_of(&user.account.name), user);
-                self.bytes -= old.map_or(0, |old| bytes_of(&old.account));
+                if let Some(old) = self.users.insert(name_of(&user.account.name), user) {
+                    self.forget(&old);
+                }
             }
             AuthRow::Role(role) => {
                 self.bytes += bytes_of(&role);
@@ -240,21 +264,17 @@ impl Auth {
         }
     }
 
+    /// A user is gone, or replaced.
+    fn forget(&mut self, user: &User) {
+        self.bytes -= bytes_of(&user.account);
+        self.granted_bytes -= user.granted_bytes;
+    }
+
     /// Finds anew what those users may do of whom this holds: their roles have changed.
     pub(crate) fn refresh(&mut self, is_changed: impl Fn(&authpb::User) -> bool) {
-        for user in self.users.values_mut() {
-            if !is_changed(&user.account) {
-                continue;
-            }
-            let roles = user.account.roles.iter();
-            let roles = roles.filter_map(|role| self.roles.get(role));
-            let granted = roles.flat_map(|role| &role.key_permission);
-            let of = |kind: Type| {
-                let kinds = [kind as i32, Type::Readwrite as i32];
-                let granted = granted.clone();
-                ranges_of(granted.filter(move |permission| kinds.contains(&permission.perm_type)))
-            };
-            (user.reads, user.writes) = (of(Type::Read), of(Type::Write));
+        let changed = self.users.values_mut();
+        for user in changed.filter(|user| is_changed(&user.account)) {
+            user.refresh(&self.roles, &mut self.granted_bytes);
         }
     }
 
@@ -295,6 +315,16 @@ fn ranges_of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Ranges {
         ranges.add(&permission.key, &permission.range_end);
     }
     ranges
+}
+
+/// What a permission takes for each user who has it: a range to read and one to write, each with a copy of a single key.
+fn granted_bytes(permission: &Permission) -> u64 {
+    2 * (2 * size_of::<Bytes>() + permission.key.len()) as u64
+}
+
+/// What it takes that a user has a role. The row of each such user is written again when the role is deleted.
+fn holding_bytes(user: &[u8], role: &str) -> u64 {
+    (size_of::<String>() + user.len() + role.len()) as u64
 }
 
 /// Of a user or a role.

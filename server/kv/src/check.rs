@@ -27,6 +27,12 @@ pub const MAX_NESTED_TXN_OPS: usize = 32 * MAX_TXN_OPS;
 /// memory a key, at once. Tests have few keys.
 pub const MAX_DELETED_KEYS: u64 = if cfg!(test) { 8 } else { 250_000 };
 
+/// The most bytes of values that the puts of one request may keep (`ignore_value`). Each member writes them again.
+pub const MAX_COPIED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 16 << 20 };
+
+/// The most that the permissions of all users of a group may take in memory: a role counts for each user who has it.
+pub const MAX_GRANTED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 32 << 20 };
+
 /// The longest time that a lease may be granted for, seconds, as in etcd.
 pub const MAX_LEASE_SECONDS: i64 = 9_000_000_000;
 

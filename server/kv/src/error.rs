@@ -47,6 +47,18 @@ pub enum Refusal {
         "multiraft: at most {MAX_DELETED_KEYS} keys can be deleted at once: delete a part of the range, then the rest"
     )]
     TooManyKeys,
+    /// The end of the lease would delete more than [`MAX_DELETED_KEYS`].
+    ///
+    /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
+    #[error("multiraft: a lease can have at most {MAX_DELETED_KEYS} keys: grant another one")]
+    LeaseFull,
+    /// More than [`MAX_GRANTED_BYTES`].
+    ///
+    /// [`MAX_GRANTED_BYTES`]: super::check::MAX_GRANTED_BYTES
+    #[error(
+        "multiraft: the users of this group would have too many permissions together: grant ranges of keys, or fewer roles"
+    )]
+    TooManyPermissions,
     /// A transaction would change a key twice.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,

@@ -103,12 +103,21 @@ impl Key {
 
     /// The change that is seen at revision `at`; `None`: there was no such key.
     pub fn at(&self, at: i64) -> Option<Revision> {
-        if self.modified.main <= at {
-            return self.is_live().then_some(self.modified);
-        }
-        let seen = self.past.partition_point(|past| past.main <= at);
-        let past = self.past[..seen].last()?;
-        (!past.is_deletion()).then_some(past.revision())
+        self.seen(at).map(|seen| seen.revision())
+    }
+
+    /// The bytes of that change in the store.
+    pub fn bytes_at(&self, at: i64) -> Option<u64> {
+        self.seen(at).map(|seen| seen.bytes().into())
+    }
+
+    fn seen(&self, at: i64) -> Option<Past> {
+        let seen = if self.modified.main <= at {
+            self.newest()
+        } else {
+            *self.past[..self.past.partition_point(|past| past.main <= at)].last()?
+        };
+        (!seen.is_deletion()).then_some(seen)
     }
 
     /// The change that the next one has before it; zero once compaction has forgotten it, whether it is still here or not:

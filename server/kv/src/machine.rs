@@ -18,6 +18,7 @@ use multiraft_proto::kv_command::HistoryCheck;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{broadcast, watch};
 
+use super::auth::TokenKey;
 use super::error::{KvError, Refusal, StoreError};
 use super::group::{Cached, Group};
 use super::rows::GroupRow;
@@ -32,6 +33,7 @@ use leases::Ending;
 pub use leases::LeaseInfo;
 use load::{Late, Wanted};
 use names::{Found, Names};
+pub use reach::{Reach, Work};
 use replace::Claims;
 
 mod access;
@@ -155,6 +157,8 @@ struct Slot {
     has_values: AtomicBool,
     /// Whether it is in memory and does not ask for users.
     is_open: AtomicBool,
+    /// The key of its tokens, if it is in memory and asks for users.
+    token_key: Mutex<Option<TokenKey>>,
     /// The member that this node is.
     member: u64,
     /// Whether it is in memory, and that member's data known to be wrong.
@@ -275,6 +279,10 @@ impl Slot {
             }
             Memory::Unknown | Memory::Broken => (0, 0, false, false),
         };
+        *self.token_key.lock() = match memory {
+            Memory::Loaded(group) => group.auth.token_key(),
+            Memory::Unknown | Memory::Broken => None,
+        };
         let is_loaded = matches!(memory, Memory::Loaded(_));
         let has_values = matches!(memory, Memory::Loaded(group) if group.has_values());
         self.has_values.store(has_values, Ordering::Relaxed);
@@ -302,6 +310,7 @@ impl Inner {
                 keys: AtomicU64::new(0),
                 has_values: AtomicBool::new(false),
                 is_open: AtomicBool::new(false),
+                token_key: Mutex::default(),
                 member: self.member,
                 is_corrupt: AtomicBool::new(false),
             })

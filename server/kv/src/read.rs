@@ -316,6 +316,11 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
         || needs_values(request))
 }
 
+/// Whether the value of each key of a range is read, whatever its limit.
+pub(crate) fn reads_all_values(request: &RangeRequest) -> bool {
+    needs_all(request) && needs_values(request)
+}
+
 /// Whether a limit applies to something else than the first keys. Where no order is asked for, etcd sorts only those.
 fn needs_all(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;

@@ -1,7 +1,7 @@
 //! Refuses the calls for which a client lacks the role, and audits those that change something or copy a group.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -13,7 +13,7 @@ use multiraft_proto::descriptor_pool;
 use multiraft_transport::throttle::Throttle;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
+use tonic::{Code, Extensions, Status};
 use tracing::Level;
 
 use super::{CLUSTER, Role};
@@ -41,7 +41,6 @@ const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 pub(crate) struct Guard {
     gate: Gate<HostBackend>,
     audited: Turns,
-    refusals: Throttle,
 }
 
 impl Guard {
@@ -49,7 +48,6 @@ impl Guard {
         Arc::new(Self {
             gate,
             audited: Turns::new(MOST_AUDITED),
-            refusals: Throttle::default(),
         })
     }
 
@@ -87,16 +85,8 @@ pub(crate) async fn guard(
     let metadata = MetadataMap::from_headers(request.headers().clone());
     let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
     let extensions = head.extensions();
-    let client = ClientNames::of(extensions)
-        .ok()
-        .flatten()
-        .and_then(|names| names.common.clone());
-    let from = extensions.get::<SocketAddr>().map(ToString::to_string);
     if let Err(refusal) = guard.admit(&head, role).await {
-        if let Some(refusals) = guard.refusals.pass() {
-            let call = method.get(..64).unwrap_or(method);
-            tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
-        }
+        audit_refusal(uri.path(), extensions);
         let advice = if service == CLUSTER {
             "; only operators change members: ask one"
         } else {
@@ -110,6 +100,7 @@ pub(crate) async fn guard(
     let group = service
         .starts_with("etcdserverpb.")
         .then(|| guard.gate.group(&head).ok());
+    let (client, from) = caller(extensions);
     let mut audit = Audit {
         call: method.to_owned(),
         client,
@@ -146,6 +137,24 @@ pub(crate) async fn guard(
         None => audit.end(Code::Ok),
     }
     response
+}
+
+/// Tells the audit of a request whose client lacks a name or a role: one line a second, with their number.
+pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
+    static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+    if let Some(refusals) = REFUSALS.pass() {
+        let method = path.rsplit('/').next().unwrap_or_default();
+        let call: String = method.chars().take(64).collect();
+        let (client, from) = caller(extensions);
+        tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
+    }
+}
+
+/// A client's name and address.
+fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
+    let names = ClientNames::of(extensions).ok().flatten();
+    let from = extensions.get::<SocketAddr>().map(ToString::to_string);
+    (names.and_then(|names| names.common.clone()), from)
 }
 
 fn describe(service: &str, method: &str) -> Option<MethodDescriptor> {

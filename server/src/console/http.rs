@@ -21,7 +21,7 @@ use tonic::codegen::Service;
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::access::Role;
+use crate::access::{Role, audit_refusal};
 use crate::api::admin::NodeParts;
 use crate::etcd::Backend;
 use crate::etcd::route::{Authority, host_of};
@@ -152,7 +152,8 @@ async fn call(
 ) -> Result<Response, Status> {
     let (mut head, body) = request.into_parts();
     check_origin(node, &head)?;
-    node.gate.check_role(&head.extensions, Role::Read)?;
+    let allowed = node.gate.check_role(&head.extensions, Role::Read);
+    allowed.inspect_err(|_| audit_refusal(path, &head.extensions))?;
     let method = method(path).expect("the API has the calls of the page");
     let json = to_bytes(body, REQUEST_BYTES).await.map_err(invalid)?;
     let message = DynamicMessage::deserialize(

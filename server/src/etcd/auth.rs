@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread::available_parallelism;
 
 use multiraft_engine::types::GroupId;
-use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, password};
-use multiraft_kv::{Refusal, command};
+use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, password};
+use multiraft_kv::{KvError, KvMachine, Refusal, command};
 use multiraft_proto::etcdserverpb::auth_server::Auth;
 use multiraft_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
@@ -23,7 +23,7 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_proto::kv_command::auth_change::Change;
 use multiraft_proto::kv_command::{AuthChange, AuthEnabling};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tonic::{Request, Response as Reply, Status};
 
 use super::answer::Answer;
@@ -57,24 +57,34 @@ impl<B: Backend> AuthService<B> {
         }
     }
 
-    /// Leave to hash one password. Whoever does it has this until the end, also if the client has gone.
-    async fn may_hash(&self) -> Result<OwnedSemaphorePermit, Status> {
-        let permit = Arc::clone(&self.hashing).acquire_owned().await;
-        permit.map_err(|error| Status::internal(error.to_string()))
+    /// Does work that hashes one password. It has its leave until the end, also if the client has gone.
+    async fn hashing<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let own = self.turns.take(group).await;
+        let turn = self.gate.turn(group).await; // before what all groups share
+        let shared = Arc::clone(&self.hashing).acquire_owned().await;
+        let leave = (own, shared.expect("nobody closes it"));
+        let done = self.gate.ask_in(turn, group, move |machine| {
+            let _leave = leave;
+            work(machine)
+        });
+        done.await
     }
 
-    /// The hash of a new password.
-    async fn hash(&self, group: GroupId, password: String) -> Result<String, Status> {
-        let leave = (self.turns.take(group).await, self.may_hash().await?);
-        let hashed = tokio::task::spawn_blocking(move || {
-            let hash = password::hash(&password);
-            drop(leave);
-            hash
-        });
-        let hash = hashed
-            .await
-            .map_err(|error| Status::internal(format!("the password is not hashed: {error}")))?;
-        hash.map_err(|refusal| refused(Refusal::Auth(refusal)))
+    /// The hash of a new password. Only root of a group that is here gets in line for one.
+    async fn hash<T: Sync>(
+        &self,
+        request: &Request<T>,
+        password: String,
+    ) -> Result<String, Status> {
+        let (group, from) = self.gate.sender(request)?;
+        self.gate.barrier(group, false).await?;
+        self.gate.check(group, &from, Need::Root).await?;
+        let hash = move |_: &KvMachine| Ok(password::hash(&password).map_err(Refusal::Auth)?);
+        self.hashing(group, hash).await
     }
 
     /// Puts a change of the rules into the group's log.
@@ -148,13 +158,8 @@ impl<B: Backend> Auth for AuthService<B> {
         let group = self.gate.group(&request)?;
         let AuthenticateRequest { name, password } = request.into_inner();
         let needed = self.gate.barrier(group, false).await?;
-        let own = self.turns.take(group).await;
-        let turn = self.gate.turn(group).await; // before what all groups share
-        let leave = (own, self.may_hash().await?);
-        let given = self.gate.ask_in(turn, group, move |machine| {
-            let given = machine.authenticate(group, needed, &name, &password);
-            drop(leave);
-            given
+        let given = self.hashing(group, move |machine| {
+            machine.authenticate(group, needed, &name, &password)
         });
         let (header, token) = given.await?;
         let mut header = Some(header);
@@ -166,11 +171,10 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         mut request: Request<AuthUserAddRequest>,
     ) -> Answered<AuthUserAddResponse> {
-        let group = self.gate.group(&request)?;
         let user = request.get_mut();
         let password = std::mem::take(&mut user.password);
         if !user.options.is_some_and(|options| options.no_password) {
-            user.hashed_password = self.hash(group, password).await?;
+            request.get_mut().hashed_password = self.hash(&request, password).await?;
         }
         self.change(request, Change::UserAdd).await
     }
@@ -212,14 +216,13 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         mut request: Request<AuthUserChangePasswordRequest>,
     ) -> Answered<AuthUserChangePasswordResponse> {
-        let group = self.gate.group(&request)?;
         let user = request.get_mut();
         let password = std::mem::take(&mut user.password);
         if password.is_empty() {
             let checked = password::check(&user.hashed_password); // the client's own, as in etcd
             checked.map_err(|refusal| refused(Refusal::Auth(refusal)))?;
         } else {
-            user.hashed_password = self.hash(group, password).await?;
+            request.get_mut().hashed_password = self.hash(&request, password).await?;
         }
         self.change(request, Change::UserChangePassword).await
     }

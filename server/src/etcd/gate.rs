@@ -1,6 +1,7 @@
 //! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
 
 mod identity;
+mod work;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,6 +38,7 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 pub struct Gate<B> {
     backend: Arc<B>,
     asking: Arc<Turns>,
+    heavy: Arc<Turns>,
     /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
     pub(super) places: Arc<Turns<(GroupId, u64)>>,
     lookout: Arc<Lookout>,
@@ -49,6 +51,7 @@ impl<B> Clone for Gate<B> {
         Self {
             backend: Arc::clone(&self.backend),
             asking: Arc::clone(&self.asking),
+            heavy: Arc::clone(&self.heavy),
             places: Arc::clone(&self.places),
             lookout: Arc::clone(&self.lookout),
             answers: self.answers.clone(),
@@ -69,6 +72,7 @@ impl<B: Backend> Gate<B> {
         Self {
             backend,
             asking,
+            heavy: Arc::new(Turns::new(work::MOST_HEAVY)),
             places: Arc::new(Turns::new(1)),
             lookout: Arc::default(),
             answers: Answers::new(limits.answer_bytes),
@@ -103,12 +107,8 @@ impl<B: Backend> Gate<B> {
         bytes: usize,
     ) -> Result<Ticket<'_>, BackendError> {
         let (tenant, machine) = (self.tenant(group), self.backend.machine());
-        let is_known = || {
-            machine.is_open(group)
-                || (!matches!(from, Credentials::None) && machine.caller_now(group, from).is_some())
-        };
         let lane = match kind {
-            _ if tenant.is_limited() && !is_known() => Lane::Strangers,
+            _ if tenant.is_limited() && !machine.seems_known(group, from) => Lane::Strangers,
             Kind::Write(_) | Kind::Get => Lane::Calls,
             Kind::Scan => Lane::Scans,
             Kind::Renewal => Lane::Renewals,
@@ -171,30 +171,26 @@ impl<B: Backend> Gate<B> {
             ticket = self.ticket(group, from, kind, bytes) => ticket?,
             () = cancelled => return Err(Status::cancelled("the client has gone")),
         };
-        if grows(&request) && !self.has_room_for(group, &request) {
-            return Err(BackendError::DiskFull.into());
-        }
+        self.check_room(group, &request)?;
         let caller = self.caller(group, from).await?;
         self.load(group).await;
         if needs_sound_data(&request) && self.backend.machine().is_corrupt(group) {
             return Err(refused(Refusal::Corrupt));
         }
-        if let command::Request::Txn(txn) = &request {
-            self.check_reach(group, txn).await?;
-        }
-        if let command::Request::DeleteRange(delete) = &request
-            && self.backend.machine().may_delete_many(group, delete)
-        {
-            let delete = delete.clone();
-            self.ask(group, move |machine| machine.check_deletion(group, &delete))
-                .await?;
+        let heavy = match self.backend.machine().reach(group, &request) {
+            Some(reach) => {
+                Box::pin(self.check_rights(group, from, &request)).await?;
+                Box::pin(self.pay_for(group, &ticket, &reach)).await?
+            }
+            None => None,
+        };
+        if heavy.is_some() {
+            self.check_room(group, &request)?; // those before it may have filled the group
         }
         let command = encode_command_of(caller, request).map_err(refused)?;
         ticket.stamp(&[Stage::Admission]);
-        let mut outcome = self
-            .backend
-            .propose(group, command.clone(), Some(&ticket.timeline))
-            .await?;
+        let propose = |command| self.propose_command(group, command, &ticket, &heavy);
+        let mut outcome = propose(command.clone()).await?;
         if let Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)) =
             outcome.result
             && !matches!(from, Credentials::None)
@@ -202,7 +198,7 @@ impl<B: Backend> Gate<B> {
             // This node was behind the rules when it looked who asks; now it has applied them, and nothing of the request.
             let caller = self.caller(group, from).await?;
             let command = by_caller(command, caller).map_err(refused)?;
-            outcome = self.backend.propose(group, command, None).await?;
+            outcome = propose(command).await?;
         }
         let response = outcome.result.map_err(refused)?;
         let mut answer = A::take(response).map_err(|other| mismatched(group, &other))?;
@@ -239,16 +235,6 @@ impl<B: Backend> Gate<B> {
         if let Err(status) = loaded.await {
             tracing::debug!(%group, %status, "the group does not come into memory");
         }
-    }
-
-    /// Whether the others can wait for a transaction.
-    pub async fn check_reach(&self, group: GroupId, txn: &TxnRequest) -> Result<(), Status> {
-        if !self.backend.machine().may_reach_far(group, txn) {
-            return Ok(());
-        }
-        let txn = txn.clone();
-        self.ask(group, move |machine| machine.check_reach(group, &txn))
-            .await
     }
 
     /// Asks the machine about who sends a request. If it does not know the token it is asked again, once all is applied
@@ -311,6 +297,13 @@ impl<B: Backend> Gate<B> {
         let quota = self.backend.group_quota(group);
         let is_over = quota > 0 && self.backend.machine().bytes_now(group) >= quota;
         is_over || self.backend.lacks_room()
+    }
+
+    fn check_room(&self, group: GroupId, request: &command::Request) -> Result<(), BackendError> {
+        if grows(request) && !self.has_room_for(group, request) {
+            return Err(BackendError::DiskFull);
+        }
+        Ok(())
     }
 
     /// Whether a request that brings something new is taken. A small one is, a little beyond the quota: who forgets history,

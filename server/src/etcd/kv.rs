@@ -230,7 +230,9 @@ impl<B: Backend> KvService<B> {
             .ticket(group, from, Kind::Scan, txn_bytes(request))
             .await?;
         let needed = self.barrier(&mut ticket, group, is_serializable).await?;
-        self.gate.check_reach(group, request).await?;
+        if let Some(reach) = self.gate.backend().machine().reach_of_txn(group, request) {
+            self.gate.work(group, &reach).await?;
+        }
         let request = request.clone();
         let answer = self
             .gate

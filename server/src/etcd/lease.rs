@@ -1,6 +1,7 @@
 //! `etcdserverpb.Lease`: keys that go when their owner is silent.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::Need;
@@ -17,6 +18,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response as Reply, Status, Streaming};
 
+use super::answers::counted;
 use super::backend::Backend;
 use super::gate::Gate;
 use super::status::refused;
@@ -78,9 +80,9 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Reply<Self::LeaseKeepAliveStream>, Status> {
         let (group, from) = self.gate.sender(&request)?;
-        let gate = self.gate.clone();
+        let (gate, from) = (self.gate.clone(), Arc::new(from));
         let renew = move |id| {
-            let (gate, from) = (gate.clone(), from.clone());
+            let (gate, from) = (gate.clone(), Arc::clone(&from));
             let request = command::Request::LeaseRenew(LeaseKeepAliveRequest { id });
             async move { gate.propose(group, &from, request).await }
         };
@@ -99,11 +101,13 @@ impl<B: Backend> Lease for LeaseService<B> {
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let needed = self.gate.barrier(group, false).await?;
         let need = if keys { Need::Lease(id) } else { Need::Known };
-        let lease = self.gate.ask(group, move |machine| {
-            machine.check(group, &from, &need)?;
-            machine.lease(group, needed, id)
-        });
-        let (header, lease) = lease.await?;
+        let lease = self
+            .gate
+            .read_counted(group, &from, move |machine, from, goes_on| {
+                machine.check(group, from, &need)?;
+                machine.lease_while(group, needed, id, keys.then_some(goes_on))
+            });
+        let ((header, lease), held) = lease.await?;
         let mut response = LeaseTimeToLiveResponse {
             header: Some(header),
             id,
@@ -113,10 +117,10 @@ impl<B: Backend> Lease for LeaseService<B> {
         if let Some(lease) = lease {
             response.ttl = i64::try_from(lease.remaining.as_secs()).unwrap_or(i64::MAX);
             response.granted_ttl = lease.ttl;
-            response.keys = if keys { lease.keys } else { Vec::new() };
+            response.keys = lease.keys;
         }
         self.gate.sign(&mut response.header);
-        self.gate.answers().reply(group, response)
+        Ok(counted(response, held))
     }
 
     async fn lease_leases(

@@ -27,6 +27,7 @@ use super::backend::{Backend, BackendError};
 use super::gate::Gate;
 use super::outage::{LOOK_PERIOD, Outage};
 use crate::shares::{Share, keeping};
+use crate::tenants::{Cost, Unpaid};
 
 /// The pause before a group is looked at again that was being changed.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
@@ -189,7 +190,9 @@ impl<B: Backend> Line<B> {
         let gone = |_| Status::from(BackendError::Elsewhere(self.group));
         let backend = self.gate.backend();
         let mut outage = Outage::default();
+        let (tenant, mut unpaid) = (self.gate.tenant(self.group), Unpaid::default());
         loop {
+            unpaid.add(&tenant, Cost::of_waking(1)).await;
             match is_so(backend.machine()) {
                 Some(true) => match tokio::time::timeout(LOOK_PERIOD, news.changed()).await {
                     Ok(changed) => {

@@ -15,13 +15,14 @@ use tonic::metadata::MetadataMap;
 use super::ETCD_VERSION;
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
-use crate::access::Role;
+use crate::access::{Role, audit_refusal};
 use crate::metrics_http::Metrics;
 
 /// The pages, for a node behind this gate.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
     let page = async move |State(gate): State<Gate<B>>, request: Request| {
         if gate.check_role(request.extensions(), Role::Read).is_err() {
+            audit_refusal(request.uri().path(), request.extensions());
             return StatusCode::FORBIDDEN.into_response(); // it tells of all groups
         }
         metrics.page().await

@@ -14,6 +14,8 @@ pub fn refused(refusal: Refusal) -> Status {
         | Refusal::TooLarge
         | Refusal::TooManyOps
         | Refusal::TooManyKeys
+        | Refusal::LeaseFull
+        | Refusal::TooManyPermissions
         | Refusal::DuplicateKey
         | Refusal::KeyNotFound
         | Refusal::BadName => Code::InvalidArgument,

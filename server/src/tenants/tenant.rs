@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use multiraft_engine::types::GroupId;
+use multiraft_kv::machine::Work;
 use multiraft_proto::console::WatchLoad;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
@@ -25,13 +26,43 @@ const RECENT: Duration = Duration::from_secs(2);
 const SHOWN_KEY_BYTES: usize = 80;
 
 /// Work in request units. One unit is about what a small put costs the cluster.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd)]
 pub struct Cost(f64);
 
 #[expect(clippy::cast_precision_loss, reason = "an estimate")]
 impl Cost {
     /// A lease's renewal, or one message of a watch.
     pub const MESSAGE: Self = Self(0.125);
+
+    /// Work that holds up other groups for milliseconds.
+    pub const HEAVY: Self = Self(64.0);
+
+    /// Counted work of the apply stage: a KiB that is written, 8 KiB that are read, 16 deletions or 2,048 looks are one unit.
+    pub fn of_work(work: Work) -> Self {
+        let parts = [
+            (work.copied_bytes, 1024.0),
+            (work.read_bytes, 8192.0),
+            (work.deleted, 16.0),
+            (work.looks, 2048.0),
+        ];
+        Self(parts.map(|(count, unit)| count as f64 / unit).iter().sum())
+    }
+
+    /// So many glances at a watcher.
+    pub fn of_looking(glances: usize) -> Self {
+        Self(glances as f64 / 8192.0)
+    }
+
+    /// A task wakes up for a change, and sorts so many watchers by their wishes.
+    pub fn of_waking(watchers: usize) -> Self {
+        Self(1.0 / 32.0 + watchers as f64 / 512.0)
+    }
+
+    /// What is more than `paid`.
+    #[must_use]
+    pub fn beyond(self, paid: Self) -> Self {
+        Self((self.0 - paid.0).max(0.0))
+    }
 
     /// One unit, and one for each KiB.
     pub fn of_request(bytes: usize) -> Self {
@@ -112,6 +143,21 @@ impl Usage {
             });
         }
         (self.load, self.at) = (self.load(now), now);
+    }
+}
+
+/// The small costs of one watching task. They are paid a unit at a time, so that the tasks of a group seldom meet at its lock.
+#[derive(Debug, Default)]
+pub struct Unpaid(f64);
+
+impl Unpaid {
+    /// Adds a cost, and waits for the group's rate if it is time to pay.
+    pub async fn add(&mut self, tenant: &Tenant, Cost(units): Cost) {
+        self.0 += units;
+        if self.0 >= 1.0 {
+            let _turn = tenant.wait(Lane::Watches).await;
+            tenant.charge(Lane::Watches, Cost(std::mem::take(&mut self.0)));
+        }
     }
 }
 

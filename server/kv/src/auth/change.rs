@@ -11,9 +11,13 @@ use prost::Message;
 
 use super::rows::{role_key, user_key};
 use super::token::TokenKey;
-use super::{Auth, AuthRefusal, AuthRow, ROOT, User, bytes_of, password};
-use crate::check::MAX_REQUEST_BYTES;
+use super::{
+    Auth, AuthRefusal, AuthRow, ROOT, User, bytes_of, granted_bytes, holding_bytes, name_of,
+    password,
+};
+use crate::check::{MAX_GRANTED_BYTES, MAX_REQUEST_BYTES};
 use crate::error::Refusal;
+use crate::machine::Work;
 
 /// The longest name of a user or role, bytes, as in etcd's store. Names are keys of rows.
 const MAX_NAME_BYTES: usize = 32 << 10;
@@ -39,6 +43,54 @@ impl Auth {
             Change::RoleGrantPermission(request) => self.grant_permission(request),
             Change::RoleRevokePermission(request) => self.revoke_permission(&request),
         }
+    }
+
+    /// What a change takes at most. Refuses a grant after which the permissions would take too much.
+    pub(crate) fn work_of(&self, change: &Change) -> Result<Work, Refusal> {
+        let accounts = || self.users.values().map(|user| &user.account);
+        let owners = |role| accounts().filter(move |user| user.roles.contains(role));
+        let user_row = |name| {
+            self.users
+                .get(name)
+                .map_or(0, |user| bytes_of(&user.account))
+        };
+        let role_row = |name| self.roles.get(name).map_or(0, bytes_of);
+        let (copied_bytes, added) = match change {
+            Change::UserGrantRole(request) => {
+                let role = self.roles.get(&request.role);
+                let permissions = role.iter().flat_map(|role| &role.key_permission);
+                let held = holding_bytes(request.user.as_bytes(), &request.role);
+                (
+                    user_row(&request.user),
+                    held + permissions.map(granted_bytes).sum::<u64>(),
+                )
+            }
+            Change::RoleGrantPermission(request) => {
+                let each = request.perm.as_ref().map_or(0, granted_bytes);
+                (
+                    role_row(&request.name),
+                    owners(&request.name).count() as u64 * each,
+                )
+            }
+            Change::UserChangePassword(request) => (user_row(&request.name), 0),
+            Change::UserRevokeRole(request) => (user_row(&request.name), 0),
+            Change::RoleRevokePermission(request) => (role_row(&request.role), 0),
+            Change::RoleDelete(request) => (owners(&request.role).map(bytes_of).sum(), 0),
+            Change::Enable(_)
+            | Change::Disable(_)
+            | Change::UserAdd(_)
+            | Change::UserDelete(_)
+            | Change::RoleAdd(_) => (0, 0),
+        };
+        if added > 0 && self.granted_bytes + added > MAX_GRANTED_BYTES {
+            return Err(Refusal::TooManyPermissions);
+        }
+        Ok(Work {
+            looks: accounts().map(|user| 1 + user.roles.len() as u64).sum(),
+            deleted: 0,
+            read_bytes: self.granted_bytes + added,
+            copied_bytes,
+        })
     }
 
     /// The rules have changed: whoever was identified before comes again.
@@ -93,7 +145,7 @@ impl Auth {
         }
         let user = self.users.remove(&request.name);
         let user = user.ok_or(AuthRefusal::UserNotFound)?;
-        self.bytes -= bytes_of(&user.account);
+        self.forget(&user);
         self.new_rows.insert(user_key(&user.account.name), None);
         self.commit();
         Ok(())
@@ -224,11 +276,12 @@ impl Auth {
     }
 
     fn set_user(&mut self, account: authpb::User, since: u64) {
-        let name = account.name.clone();
+        let name = name_of(&account.name);
         let row = AuthRow::User { account, since };
         self.keep(&row);
         self.load(row);
-        self.refresh(|user| user.name == name);
+        let user = self.users.get_mut(&name).expect("it was loaded");
+        user.refresh(&self.roles, &mut self.granted_bytes);
     }
 
     fn put_role(&mut self, role: Role) -> Result<(), Refusal> {

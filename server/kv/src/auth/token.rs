@@ -56,7 +56,7 @@ impl TokenKey {
     }
 
     /// What was signed. Takes as long for a hash that is nearly right as for any other.
-    fn open<'a>(&self, signed: &'a str) -> Option<&'a str> {
+    pub fn open<'a>(&self, signed: &'a str) -> Option<&'a str> {
         let (text, hash) = signed.rsplit_once('.')?;
         let hash = BASE64.decode(hash).ok()?;
         self.hash(text).verify_slice(&hash).ok()?;
@@ -65,6 +65,11 @@ impl TokenKey {
 }
 
 impl Auth {
+    /// The key of the group's tokens; `None`: users are not asked for.
+    pub(crate) fn token_key(&self) -> Option<TokenKey> {
+        self.key.clone()
+    }
+
     /// A token for a user who has given the password that was right at this revision.
     pub(crate) fn give_token(&self, user: &str, revision: u64) -> Result<String, AuthRefusal> {
         self.token_until(user, revision, now() + LIFE)

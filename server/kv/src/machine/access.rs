@@ -9,7 +9,9 @@ use multiraft_proto::etcdserverpb::ResponseHeader;
 use super::look::check_applied;
 use super::{KvMachine, Memory};
 use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, password};
+use crate::command::Request;
 use crate::error::{KvError, Refusal};
+use crate::group::Group;
 
 impl KvMachine {
     /// Who sends a request to a group. Nobody in particular where users are not asked for, or without credentials.
@@ -30,6 +32,26 @@ impl KvMachine {
         }
     }
 
+    /// Whether a request seems to come from one of the group's users. Never waits: while an entry is applied, the signature of a
+    /// token decides.
+    pub fn seems_known(&self, group: GroupId, from: &Credentials) -> bool {
+        let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
+            return false;
+        };
+        match from {
+            _ if slot.is_open.load(Ordering::Relaxed) => true,
+            Credentials::None => false,
+            Credentials::CommonName(_) => true,
+            Credentials::Token(token) => {
+                if let Some(Memory::Loaded(group)) = slot.memory.try_read().as_deref() {
+                    return group.auth.caller(from).is_ok();
+                }
+                let key = slot.token_key.lock().clone();
+                key.is_some_and(|key| key.open(token).is_some())
+            }
+        }
+    }
+
     /// Whether a group is known not to ask for users. Never waits.
     pub fn is_open(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
@@ -40,14 +62,32 @@ impl KvMachine {
     /// Whether somebody may have what changes nothing.
     pub fn check(&self, group: GroupId, from: &Credentials, need: &Need) -> Result<(), KvError> {
         let checked = self.inner.look(group, |group| {
-            let guard = Guard {
-                auth: &group.auth,
-                leases: &group.leases,
-                caller: &group.auth.caller(from)?,
-            };
-            guard.check_need(need)
+            guarded(group, from, |guard| guard.check_need(need))
         });
         Ok(checked?.map_err(Refusal::from)?)
+    }
+
+    /// Whether the present rules allow a request. The rules of the moment when its entry is applied decide.
+    pub fn check_request(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: &Request,
+    ) -> Result<(), KvError> {
+        let checked = self.inner.look(group, |group| {
+            guarded(group, from, |guard| guard.check(request))
+        });
+        Ok(checked?.map_err(Refusal::from)?)
+    }
+
+    /// As [`Self::check_request`], but never waits: also false if it would have to.
+    pub fn allows_now(&self, group: GroupId, from: &Credentials, request: &Request) -> bool {
+        let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
+            return false;
+        };
+        let allows = |group: &Group| guarded(group, from, |guard| guard.check(request)).is_ok();
+        slot.is_open.load(Ordering::Relaxed)
+            || matches!(slot.memory.try_read().as_deref(), Some(Memory::Loaded(group)) if allows(group))
     }
 
     /// A token for a user who knows the password, of a group that has applied at least this entry. Takes a core for tens
@@ -89,4 +129,16 @@ impl KvMachine {
             Ok((group.header(), told))
         })?
     }
+}
+
+fn guarded(
+    group: &Group,
+    from: &Credentials,
+    check: impl FnOnce(&Guard<'_>) -> Result<(), AuthRefusal>,
+) -> Result<(), AuthRefusal> {
+    check(&Guard {
+        auth: &group.auth,
+        leases: &group.leases,
+        caller: &group.auth.caller(from)?,
+    })
 }

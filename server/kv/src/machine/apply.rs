@@ -27,6 +27,8 @@ use crate::txn::Writer;
 
 /// The most entries of a group between two looks of others at it.
 const RUN_ENTRIES: usize = 256;
+/// A run ends when it has made so many new bytes, so that the keeper can catch up: a small entry can copy large values.
+const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 /// Bytes of what the entries of a group have read, of one call: all of it is in memory on each replica, and again when
 /// the entries are replayed. Tests have few keys.
 pub(super) const MAX_ANSWER_BYTES: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
@@ -41,10 +43,14 @@ impl KvMachine {
         let (mut halted, mut rooms) = (BTreeMap::new(), BTreeMap::new());
         let mut outcomes = Vec::with_capacity(entries.len());
         let of_groups = entries.chunk_by(|one, next| one.0 == next.0);
-        for run in of_groups.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
-            inner.wait_for_room()?;
+        for mut run in of_groups.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
             let room = rooms.entry(run[0].0).or_insert(MAX_ANSWER_BYTES);
-            inner.apply_run(run, room, &mut halted, &mut outcomes)?;
+            while !run.is_empty() {
+                inner.wait_for_room()?;
+                let before = outcomes.len();
+                inner.apply_run(run, room, &mut halted, &mut outcomes)?;
+                run = &run[outcomes.len() - before..];
+            }
         }
         halted.retain(|_, halt| halt.is_broken);
         if !halted.is_empty() {
@@ -69,7 +75,7 @@ pub(super) struct Halt {
 pub(super) type Halted = BTreeMap<GroupId, Halt>;
 
 impl Inner {
-    /// Applies entries of one group. Others look at it before and after, not in between. `room` is what their answers may
+    /// Applies entries of one group, at least the first. Others look at it before and after, not in between. `room` is what their answers may
     /// take, in bytes.
     fn apply_run(
         &self,
@@ -98,10 +104,16 @@ impl Inner {
             outcomes.extend(run.iter().map(late).map(Ok));
             return Ok(());
         };
-        let result = run.iter().try_for_each(|(_, entry)| {
-            outcomes.push(self.outcome(id, &mut memory, entry, room, halted)?);
+        let mut apply = || {
+            for (_, entry) in run {
+                outcomes.push(self.outcome(id, &mut memory, entry, room, halted)?);
+                if matches!(&*memory, Memory::Loaded(group) if group.new_bytes >= RUN_BYTES) {
+                    break;
+                }
+            }
             Ok(())
-        });
+        };
+        let result = apply();
         if matches!(&*memory, Memory::Loaded(group) if group.state.applied == Index::ZERO) {
             *memory = Memory::Unknown; // not even begun
         }

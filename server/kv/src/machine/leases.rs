@@ -50,14 +50,41 @@ impl KvMachine {
         needed: Index,
         id: i64,
     ) -> Result<(ResponseHeader, Option<LeaseInfo>), KvError> {
+        self.lease_while(group, needed, id, Some(&mut |_| true))
+    }
+
+    /// As [`Self::lease`]. `goes_on` is told the bytes of each key before it is copied, and may end the read. Without it the
+    /// keys are left out.
+    pub fn lease_while(
+        &self,
+        group: GroupId,
+        needed: Index,
+        id: i64,
+        goes_on: Option<&mut dyn FnMut(usize) -> bool>,
+    ) -> Result<(ResponseHeader, Option<LeaseInfo>), KvError> {
         self.inner.look(group, |group| {
             check_applied(group, needed)?;
-            let lease = group.leases.get(id).map(|lease| LeaseInfo {
-                ttl: lease.ttl,
-                remaining: lease.remaining(),
-                keys: lease.keys.iter().map(|key| key.to_vec().into()).collect(),
-            });
-            Ok((group.header(), lease))
+            let Some(lease) = group.leases.get(id) else {
+                return Ok((group.header(), None));
+            };
+            let mut keys = Vec::new();
+            if let Some(goes_on) = goes_on {
+                for key in &lease.keys {
+                    if !goes_on(size_of::<Bytes>() + key.len()) {
+                        return Err(KvError::Interrupted);
+                    }
+                    keys.push(Bytes::copy_from_slice(key));
+                }
+            }
+            let (ttl, remaining) = (lease.ttl, lease.remaining());
+            Ok((
+                group.header(),
+                Some(LeaseInfo {
+                    ttl,
+                    remaining,
+                    keys,
+                }),
+            ))
         })?
     }
 

@@ -1,20 +1,27 @@
-//! How many keys the ranges of a request look at, and how many it deletes.
+//! What a request costs where it is applied, beyond what its own bytes say.
 //!
-//! Whoever applies a transaction looks at each of them, and the other groups of its shard wait meanwhile: 4,000 ranges over
-//! 100,000 keys took minutes. And all that is deleted at once is in memory at a time. So it is known before the request is
-//! proposed; where its entry is applied nothing is refused.
+//! A few bytes can look at millions of keys, copy large values or rebuild the rights of thousands of users. Every replica does
+//! that, and the other groups of its shard wait meanwhile. So the work is counted before the request is proposed, to be refused
+//! or paid for. Where its entry is applied nothing is refused.
 
+use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use multiraft_engine::types::GroupId;
-use multiraft_proto::etcdserverpb::request_op::Request;
-use multiraft_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
+use multiraft_proto::etcdserverpb::request_op::Request as Op;
+use multiraft_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use multiraft_proto::kv_command::auth_change::Change;
 
+use super::apply::MAX_ANSWER_BYTES;
 use super::look::STEP_KEYS;
-use super::{Consultation, KvMachine};
-use crate::check::MAX_DELETED_KEYS;
+use super::{Consultation, KvMachine, Memory};
+use crate::check::{MAX_COPIED_BYTES, MAX_DELETED_KEYS};
+use crate::command::Request;
 use crate::error::{KvError, Refusal};
-use crate::read::has_filters;
+use crate::group::Group;
+use crate::read::{has_filters, reads_all_values};
 use crate::span::Span;
 use crate::txn::is_of_value;
 
@@ -23,150 +30,311 @@ use crate::txn::is_of_value;
 const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 /// Keys that could be looked at while the value of one comes from the disk.
 const KEYS_A_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
+/// The same of a sorted range. etcd's lock sorts all its waiters in a transaction, and must not be refused.
+const KEYS_A_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
+/// So many reads of single keys are not worth counting.
+const FEW_KEYS: usize = 4;
+/// Steps of a count that must not take long.
+const MOST_STEPS_NOW: usize = 6;
 
-/// A range of a request, and what becomes of its keys. Single keys cost nothing worth counting.
-struct Reach<'a> {
-    span: Span<'a>,
-    work: Work,
+/// What applying a request takes on each replica.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Keys and users that are looked at.
+    pub looks: u64,
+    /// Keys that are deleted.
+    pub deleted: u64,
+    /// Bytes of values and permissions that are read.
+    pub read_bytes: u64,
+    /// Bytes of values, users and roles that are written again.
+    pub copied_bytes: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Work {
-    /// What the index has of them is enough, or the answer has their values: those have a limit of their own.
-    Look,
-    /// Their values are needed, whether they are told or not.
-    Fetch,
-    Delete,
+/// The parts of a request whose cost depends on its group's state.
+#[derive(Debug, Clone, Default)]
+pub struct Reach {
+    ranges: Vec<Range>,
+    /// Each lease that gets a key, with that key.
+    attached: Vec<(i64, Bytes)>,
+    revoked: Option<i64>,
+    rules: Option<Change>,
 }
+
+#[derive(Debug, Clone)]
+struct Range {
+    key: Bytes,
+    end: Bytes,
+    /// The revision that is read.
+    at: i64,
+    usage: Usage,
+}
+
+/// What becomes of the keys of a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Usage {
+    /// The index has all that is needed, but for so many values in the answer. Answers have a limit of their own.
+    Tell(u64),
+    /// Their values are needed, whether they are told or not. Each counts as so many keys.
+    Fetch(u64),
+    /// They are deleted, and so many of their values are told.
+    Delete(u64),
+    /// A put keeps the value.
+    Copy,
+}
+
+/// Shows the group for one step of a count.
+type Look<'a> = &'a dyn Fn(&mut dyn FnMut(&Group)) -> Result<(), KvError>;
 
 impl KvMachine {
-    /// Whether a transaction may look at too many keys: only [`Self::check_reach`] can tell. Never waits.
-    pub fn may_reach_far(&self, id: GroupId, txn: &TxnRequest) -> bool {
-        self.may_be_refused(id, &reaches(txn))
-    }
-
-    /// Refuses a transaction whose ranges look at too many keys, or delete too many. Counts them.
-    pub fn check_reach(&self, id: GroupId, txn: &TxnRequest) -> Result<(), KvError> {
-        self.check_reaches(id, &reaches(txn))
-    }
-
-    /// Whether a deletion may be of too many keys: only [`Self::check_deletion`] can tell. Never waits.
-    pub fn may_delete_many(&self, id: GroupId, request: &DeleteRangeRequest) -> bool {
-        self.may_be_refused(id, &Vec::from_iter(deletion(request)))
-    }
-
-    /// Refuses a deletion of more than [`MAX_DELETED_KEYS`]. Counts them.
-    pub fn check_deletion(&self, id: GroupId, request: &DeleteRangeRequest) -> Result<(), KvError> {
-        self.check_reaches(id, &Vec::from_iter(deletion(request)))
-    }
-
-    fn may_be_refused(&self, id: GroupId, reaches: &[Reach<'_>]) -> bool {
-        let count = |work| reaches.iter().filter(|reach| reach.work == work).count() as u64;
-        let (fetches, deletions) = (count(Work::Fetch), count(Work::Delete));
-        let looks = reaches.len() as u64 + fetches * KEYS_A_VALUE;
-        if reaches.is_empty() {
-            return false;
+    /// What has to be counted of a request; `None`: nothing. Never waits.
+    pub fn reach(&self, id: GroupId, request: &Request) -> Option<Reach> {
+        let mut reach = Reach::default();
+        match request {
+            Request::Txn(txn) => return self.reach_of_txn(id, txn),
+            Request::Put(put) => reach.add_put(put),
+            Request::DeleteRange(delete) => reach.add_deletion(delete),
+            Request::LeaseRevoke(revoke) => reach.revoked = Some(revoke.id),
+            Request::Auth(auth) => reach.rules.clone_from(&auth.change),
+            Request::Compact(_)
+            | Request::AutoCompact(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRenew(_)
+            | Request::LeaseExpire(_)
+            | Request::Name(_)
+            | Request::Check(_)
+            | Request::Alarm(_) => {}
         }
+        self.if_large(id, reach)
+    }
+
+    /// The same of a transaction.
+    pub fn reach_of_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
+        let mut reach = Reach::default();
+        reach.add_txn(txn);
+        let mut reach = self.if_large(id, reach)?;
+        if Consultation::of(txn).is_none() {
+            return Some(reach);
+        }
+        // It is not applied: nobody waits while it fetches values, and its thread is paid for.
+        reach.ranges.retain(|range| !range.end.is_empty());
+        for range in &mut reach.ranges {
+            range.usage = Usage::Tell(0);
+        }
+        let looks = self.keys_now(id).saturating_mul(reach.ranges.len() as u64);
+        (looks > MAX_TXN_KEYS).then_some(reach)
+    }
+
+    fn if_large(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
+        if !reach.attached.is_empty() && self.keys_now(id) < MAX_DELETED_KEYS {
+            reach.attached.clear();
+        }
+        let is_large = reach.ranges.len() > FEW_KEYS
+            || reach.ranges.iter().any(|range| !range.end.is_empty())
+            || !reach.attached.is_empty()
+            || reach.revoked.is_some()
+            || reach.multiplies();
+        is_large.then_some(reach)
+    }
+
+    /// At least the number of a group's keys.
+    fn keys_now(&self, id: GroupId) -> u64 {
         let slots = self.inner.slots.read();
-        let keys = slots.get(&id).map(|slot| slot.keys.load(Ordering::Relaxed));
-        keys.is_none_or(|keys| {
-            keys.saturating_mul(looks) > MAX_TXN_KEYS
-                || keys.saturating_mul(deletions) > MAX_DELETED_KEYS
+        let slot = slots.get(&id);
+        slot.map_or(u64::MAX, |slot| slot.keys.load(Ordering::Relaxed))
+    }
+
+    /// Counts the work of a request by the group's present state, and refuses too much.
+    pub fn work(&self, id: GroupId, reach: &Reach) -> Result<Work, KvError> {
+        reach.count(&|step| self.inner.look(id, step))
+    }
+
+    /// As [`Self::work`], but never waits: `None` if it would have to, or would take long.
+    pub fn work_now(&self, id: GroupId, reach: &Reach) -> Option<Result<Work, KvError>> {
+        // A change of the rules looks at all users in one step.
+        reach.rules.is_none().then_some(())?;
+        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        let Memory::Loaded(group) = &*slot.memory.try_read()? else {
+            return None;
+        };
+        let steps = Cell::new(0);
+        let counted = reach.count(&|step| {
+            if steps.replace(steps.get() + 1) == MOST_STEPS_NOW {
+                return Err(KvError::Interrupted);
+            }
+            step(group);
+            Ok(())
+        });
+        (!matches!(counted, Err(KvError::Interrupted))).then_some(counted)
+    }
+}
+
+impl Reach {
+    /// Whether the request stores more than it brings. What it stores then grows with the requests that are applied before it.
+    pub fn multiplies(&self) -> bool {
+        self.rules.is_some() || self.ranges.iter().any(|range| range.usage == Usage::Copy)
+    }
+
+    fn add(&mut self, key: &Bytes, end: &Bytes, usage: Usage) {
+        self.add_at(key, end, i64::MAX, usage);
+    }
+
+    fn add_at(&mut self, key: &Bytes, end: &Bytes, at: i64, usage: Usage) {
+        let (key, end) = (key.clone(), end.clone());
+        self.ranges.push(Range {
+            key,
+            end,
+            at,
+            usage,
+        });
+    }
+
+    fn add_put(&mut self, put: &PutRequest) {
+        if put.ignore_value {
+            self.add(&put.key, &Bytes::new(), Usage::Copy);
+        } else if put.prev_kv {
+            self.add(&put.key, &Bytes::new(), Usage::Tell(1));
+        }
+        if put.lease != 0 {
+            self.attached.push((put.lease, put.key.clone()));
+        }
+    }
+
+    fn add_deletion(&mut self, delete: &DeleteRangeRequest) {
+        if delete.prev_kv {
+            self.add(&delete.key, &delete.range_end, Usage::Delete(u64::MAX));
+        } else if !delete.range_end.is_empty() {
+            self.add(&delete.key, &delete.range_end, Usage::Delete(0));
+        }
+    }
+
+    fn add_range(&mut self, range: &RangeRequest) {
+        let usage = match u64::try_from(range.limit) {
+            _ if range.count_only => Usage::Tell(0),
+            _ if has_filters(range) => Usage::Fetch(KEYS_A_VALUE),
+            _ if reads_all_values(range) => Usage::Fetch(KEYS_A_SORTED_VALUE),
+            Ok(limit @ 1..) => Usage::Tell(limit),
+            Ok(0) | Err(_) => Usage::Tell(u64::MAX),
+        };
+        let at = Some(range.revision).filter(|at| *at > 0);
+        self.add_at(&range.key, &range.range_end, at.unwrap_or(i64::MAX), usage);
+    }
+
+    /// Its comparisons, both branches and what is nested in them.
+    fn add_txn(&mut self, txn: &TxnRequest) {
+        for compare in &txn.compare {
+            if is_of_value(compare) {
+                self.add(&compare.key, &compare.range_end, Usage::Fetch(KEYS_A_VALUE));
+            } else if !compare.range_end.is_empty() {
+                self.add(&compare.key, &compare.range_end, Usage::Tell(0));
+            }
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Op::RequestRange(range)) => self.add_range(range),
+                Some(Op::RequestDeleteRange(delete)) => self.add_deletion(delete),
+                Some(Op::RequestPut(put)) => self.add_put(put),
+                Some(Op::RequestTxn(txn)) => self.add_txn(txn),
+                None => {}
+            }
+        }
+    }
+
+    fn count(&self, look: Look<'_>) -> Result<Work, KvError> {
+        let mut begun = Ok(Count::default());
+        look(&mut |group| begun = self.count_beside_keys(group))?;
+        let mut count = begun?;
+        for range in &self.ranges {
+            let span = Span::new(&range.key, &range.end);
+            let (mut usage, mut next) = (range.usage, None::<Box<[u8]>>);
+            loop {
+                let start = next.take();
+                let rest = start.as_deref().map_or(span, |start| span.rest(start));
+                look(&mut |group| next = count.step(group, rest, range.at, &mut usage))?;
+                count.check()?;
+                if next.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(count.work)
+    }
+
+    /// Leases and rules.
+    fn count_beside_keys(&self, group: &Group) -> Result<Count, Refusal> {
+        let keys_of = |id| group.leases.get(id).map(|lease| &lease.keys);
+        for (lease, key) in &self.attached {
+            // All its keys go at once in the end, and nobody can refuse that.
+            if keys_of(*lease).is_some_and(|keys| keys.len() as u64 >= MAX_DELETED_KEYS)
+                && group.keys.get(key).is_none_or(|key| key.lease != *lease)
+            {
+                return Err(Refusal::LeaseFull);
+            }
+        }
+        let mut work = Work::default();
+        if let Some(keys) = self.revoked.and_then(keys_of) {
+            work.deleted = keys.len() as u64;
+        }
+        if let Some(change) = &self.rules {
+            work = group.auth.work_of(change)?;
+        }
+        Ok(Count {
+            work,
+            fetched_bytes: 0,
+            most_looks: MAX_TXN_KEYS.max(group.keys.count()),
         })
     }
+}
 
-    fn check_reaches(&self, id: GroupId, reaches: &[Reach<'_>]) -> Result<(), KvError> {
-        let keys = self.inner.look(id, |group| group.keys.count())?;
-        let (mut left, mut left_to_delete) = (MAX_TXN_KEYS.max(keys), MAX_DELETED_KEYS);
-        for &Reach { span, work } in reaches {
-            self.count(id, span, |seen, live| {
-                let (fetched, deleted) = match work {
-                    Work::Look => (0, 0),
-                    Work::Fetch => (live, 0),
-                    Work::Delete => (0, live),
-                };
-                let looks = seen + fetched * KEYS_A_VALUE;
-                left = left.checked_sub(looks).ok_or(Refusal::TooManyOps)?;
-                let rest = left_to_delete.checked_sub(deleted);
-                left_to_delete = rest.ok_or(Refusal::TooManyKeys)?;
-                Ok(())
-            })?;
-        }
-        Ok(())
-    }
+#[derive(Default)]
+struct Count {
+    work: Work,
+    /// The bytes read that no answer's limit bounds.
+    fetched_bytes: u64,
+    most_looks: u64,
+}
 
-    /// Tells the keys of a span in steps: how many, and how many of them are not deleted.
-    fn count(
-        &self,
-        id: GroupId,
+impl Count {
+    /// Counts the first keys of a span, and returns the next one. `usage` becomes that of the rest.
+    fn step(
+        &mut self,
+        group: &Group,
         span: Span<'_>,
-        mut tell: impl FnMut(u64, u64) -> Result<(), Refusal>,
-    ) -> Result<(), KvError> {
-        let mut next: Option<Box<[u8]>> = None;
-        loop {
-            let rest = next.as_deref().map_or(span, |next| span.rest(next));
-            let (seen, live, after) = self.inner.look(id, |group| {
-                let mut keys = group.keys.range(rest);
-                let (mut seen, mut live) = (0, 0);
-                for (_, key) in keys.by_ref().take(STEP_KEYS) {
-                    seen += 1;
-                    live += u64::from(key.is_live());
+        at: i64,
+        usage: &mut Usage,
+    ) -> Option<Box<[u8]>> {
+        let (mut keys, work) = (group.keys.range(span), &mut self.work);
+        for (_, key) in keys.by_ref().take(STEP_KEYS) {
+            work.looks += 1;
+            let Some(bytes) = key.bytes_at(at) else {
+                continue;
+            };
+            work.deleted += u64::from(matches!(usage, Usage::Delete(_)));
+            match usage {
+                Usage::Tell(0) | Usage::Delete(0) => {}
+                Usage::Tell(left) | Usage::Delete(left) => {
+                    *left -= 1;
+                    work.read_bytes += bytes;
                 }
-                (seen, live, keys.next().map(|(name, _)| name.into()))
-            })?;
-            tell(seen, live)?;
-            if after.is_none() {
-                return Ok(());
+                Usage::Fetch(looks) => {
+                    work.looks += *looks;
+                    work.read_bytes += bytes;
+                    self.fetched_bytes += bytes;
+                }
+                Usage::Copy => work.copied_bytes += bytes,
             }
-            next = after;
         }
+        keys.next().map(|(name, _)| name.into())
     }
-}
 
-fn reaches(txn: &TxnRequest) -> Vec<Reach<'_>> {
-    let mut reaches = Vec::new();
-    add_reaches(txn, &mut reaches);
-    if Consultation::of(txn).is_some() {
-        for reach in &mut reaches {
-            reach.work = Work::Look; // nobody waits while it fetches values
-        }
-    }
-    reaches
-}
-
-/// The ranges of a transaction, of its comparisons, of both branches and of what is nested in them.
-fn add_reaches<'a>(txn: &'a TxnRequest, reaches: &mut Vec<Reach<'a>>) {
-    reaches.extend(txn.compare.iter().filter_map(|compare| {
-        let work = if is_of_value(compare) {
-            Work::Fetch
+    fn check(&self) -> Result<(), Refusal> {
+        if self.work.looks > self.most_looks || self.fetched_bytes > MAX_ANSWER_BYTES as u64 {
+            Err(Refusal::TooManyOps)
+        } else if self.work.deleted > MAX_DELETED_KEYS {
+            Err(Refusal::TooManyKeys)
+        } else if self.work.copied_bytes > MAX_COPIED_BYTES {
+            Err(Refusal::TooLarge)
         } else {
-            Work::Look
-        };
-        reach(&compare.key, &compare.range_end, work)
-    }));
-    for op in txn.success.iter().chain(&txn.failure) {
-        match &op.request {
-            Some(Request::RequestRange(range)) => {
-                let work = if has_filters(range) && !range.count_only {
-                    Work::Fetch
-                } else {
-                    Work::Look
-                };
-                reaches.extend(reach(&range.key, &range.range_end, work));
-            }
-            Some(Request::RequestDeleteRange(delete)) => reaches.extend(deletion(delete)),
-            Some(Request::RequestTxn(txn)) => add_reaches(txn, reaches),
-            Some(Request::RequestPut(_)) | None => {}
+            Ok(())
         }
     }
-}
-
-fn deletion(request: &DeleteRangeRequest) -> Option<Reach<'_>> {
-    reach(&request.key, &request.range_end, Work::Delete)
-}
-
-/// `None`: it is a single key.
-fn reach<'a>(key: &'a [u8], range_end: &'a [u8], work: Work) -> Option<Reach<'a>> {
-    let span = Span::new(key, range_end);
-    (!range_end.is_empty()).then_some(Reach { span, work })
 }

@@ -8,7 +8,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
 use super::Gate;
-use crate::access::{Role, unknown};
+use crate::access::{Role, audit_refusal, unknown};
 use crate::etcd::backend::{Backend, BackendError};
 use crate::etcd::certificate::ClientNames;
 use crate::etcd::route::Named;
@@ -30,7 +30,8 @@ impl<B: Backend> Gate<B> {
         if let (None, Some(access), Some(names)) =
             (own, self.backend.access(), self.client(extensions)?)
         {
-            access.borrow().check_keys(names)?;
+            let allowed = access.borrow().check_keys(names);
+            allowed.inspect_err(|_| audit_refusal("keys", extensions))?;
         }
         self.choose(own, metadata, extensions)
     }
@@ -41,7 +42,10 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
-        self.choose(self.certified(extensions)?, metadata, extensions)
+        match self.check_role(extensions, Role::Read) {
+            Ok(()) => self.choose(None, metadata, extensions),
+            Err(_) => self.group_of(metadata, extensions),
+        }
     }
 
     fn choose(

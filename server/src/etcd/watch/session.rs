@@ -23,7 +23,7 @@ use crate::etcd::backend::{Backend, BackendError};
 use crate::etcd::gate::Gate;
 use crate::etcd::outage::Outage;
 use crate::shares::Share;
-use crate::tenants::{Tenant, WatchCount};
+use crate::tenants::{Cost, Tenant, Unpaid, WatchCount};
 
 use super::told::Told;
 
@@ -33,8 +33,6 @@ const CHUNK_BYTES: usize = 1 << 20;
 const PROGRESS_PERIOD: Duration = Duration::from_secs(60);
 /// The longest pause of a session whose group has no room for answers.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
-/// A look at so many watchers counts against the rate of their group.
-const MANY_WATCHERS: usize = 1000;
 /// The id of answers that concern no watcher, or all.
 const NO_WATCHER: i64 = -1;
 
@@ -154,6 +152,7 @@ pub(super) struct Session<B> {
     is_starved: bool,
     outage: Outage,
     tenant: Arc<Tenant>,
+    unpaid: Unpaid,
 }
 
 impl<B: Backend> Session<B> {
@@ -166,6 +165,7 @@ impl<B: Backend> Session<B> {
     ) -> Self {
         Self {
             tenant: gate.tenant(group),
+            unpaid: Unpaid::default(),
             gate,
             group,
             from,
@@ -220,11 +220,14 @@ impl<B: Backend> Session<B> {
         if changed.is_err() {
             return self.end_elsewhere().await; // taken off this node
         }
+        // Also a watcher that is told nothing is work, for each change of its group.
+        self.pay(Cost::of_waking(self.watchers.len())).await;
         self.newest = self.newest.max(*news.borrow_and_update());
         Ok(())
     }
 
     async fn on_request(&mut self, request: WatchRequest) -> Result<(), Ended> {
+        self.pay(Cost::MESSAGE).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => Box::pin(self.create(request)).await,
             Some(RequestUnion::CancelRequest(request)) => {
@@ -339,9 +342,7 @@ impl<B: Backend> Session<B> {
     /// lack. True: there is more to tell now. A watcher can also be behind what is not here, where the group's state was
     /// replaced by an older one: that comes with the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
-        if self.watchers.len() >= MANY_WATCHERS {
-            self.pay(self.watchers.len()).await;
-        }
+        self.pay(Cost::of_looking(self.watchers.len())).await;
         let behind = self.watchers.values().map(|watcher| watcher.next);
         let behind = behind.filter(|&next| next <= self.newest);
         let (least, most) = (behind.clone().max(), behind.min());

@@ -135,3 +135,72 @@ fn leases_users_and_roles_count_in_the_size_of_their_group() {
     bench.request(revoked).unwrap();
     assert_eq!(size(&bench), sizes[0]);
 }
+
+/// Tests allow a MiB, and a permission counts twice.
+#[test]
+fn the_permissions_of_all_users_are_bounded_also_after_a_restart() {
+    fn ask(bench: &mut Bench, wanted: Change) -> Result<Response, Refusal> {
+        let request = AuthChange {
+            change: Some(wanted.clone()),
+        };
+        super::reach::work(&bench.machine, &Request::Auth(request))?;
+        change(bench, wanted)
+    }
+    let mut bench = Bench::new();
+    let large = |key: &str| allow("team", Type::Read, &key.repeat(200 << 10), "");
+    for wanted in [
+        role("team"),
+        large("a"),
+        user("ann"),
+        user("bob"),
+        user("cy"),
+    ] {
+        ask(&mut bench, wanted).unwrap();
+    }
+    for name in ["ann", "bob"] {
+        ask(&mut bench, grant(name, "team")).unwrap();
+    }
+    bench.machine.flush().unwrap();
+    let mut bench = bench.reopen();
+    for wanted in [grant("cy", "team"), large("b")] {
+        assert_eq!(ask(&mut bench, wanted), Err(Refusal::TooManyPermissions));
+    }
+    for wanted in [delete_user("bob"), grant("cy", "team")] {
+        ask(&mut bench, wanted).unwrap();
+    }
+}
+
+#[test]
+fn a_user_is_not_taken_for_a_stranger_while_an_entry_is_applied() {
+    let bench = guarded();
+    let machine = &bench.machine;
+    let token = |group: &Group| group.auth.give_token("ann", u64::MAX).unwrap();
+    let token = Credentials::Token(machine.inner.look(GROUP, token).unwrap());
+    let forged = Credentials::Token("YW5u.9.9.AAAA".to_owned());
+    let known =
+        || [&token, &forged, &Credentials::None].map(|from| machine.seems_known(GROUP, from));
+    assert_eq!(known(), [true, false, false]);
+    let slot = machine.inner.slot(GROUP);
+    let _applying = slot.memory.write();
+    assert_eq!(known(), [true, false, false]);
+}
+
+#[test]
+fn the_rows_that_a_change_of_the_rules_writes_again_are_counted() {
+    let (mut bench, long) = (Bench::new(), "r".repeat(10 << 10));
+    for wanted in [role(&long), role("short"), user("ann"), user("bob")] {
+        change(&mut bench, wanted).unwrap();
+    }
+    for (name, held) in [
+        ("ann", &*long),
+        ("ann", "short"),
+        ("bob", &long),
+        ("bob", "short"),
+    ] {
+        change(&mut bench, grant(name, held)).unwrap();
+    }
+    let change = Some(delete_role("short"));
+    let work = super::reach::work(&bench.machine, &Request::Auth(AuthChange { change }));
+    let work = work.unwrap().unwrap();
+    assert_eq!((work.copied_bytes >> 10, work.read_bytes >> 10), (20, 20));
+}

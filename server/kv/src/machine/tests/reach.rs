@@ -1,8 +1,9 @@
 //! What one transaction, and all that are applied with it, may read.
 
 use multiraft_proto::etcdserverpb::compare::CompareTarget;
+use multiraft_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use multiraft_proto::etcdserverpb::request_op::Request as Op;
-use multiraft_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
+use multiraft_proto::etcdserverpb::{Compare, LeaseRevokeRequest, RequestOp, TxnRequest};
 
 use super::*;
 
@@ -14,6 +15,22 @@ fn txn(requests: impl IntoIterator<Item = Op>) -> TxnRequest {
         success: requests.into_iter().map(op).collect(),
         ..TxnRequest::default()
     }
+}
+
+/// The work of a request; `None`: it is not worth counting. A count that does not wait gives the same, or nothing.
+pub(super) fn work(machine: &KvMachine, request: &Request) -> Result<Option<Work>, Refusal> {
+    let Some(reach) = machine.reach(GROUP, request) else {
+        return Ok(None);
+    };
+    let refusal = |error| match error {
+        KvError::Refused(refusal) => refusal,
+        error => panic!("{error}"),
+    };
+    let counted = machine.work(GROUP, &reach).map_err(refusal);
+    if let Some(now) = machine.work_now(GROUP, &reach) {
+        assert_eq!(now.map_err(refusal), counted);
+    }
+    counted.map(Some)
 }
 
 #[test]
@@ -93,13 +110,9 @@ fn a_transaction_looks_at_so_many_keys_and_no_more() {
             true,
         ),
     ] {
-        let machine = &bench.machine;
-        assert_eq!(machine.may_reach_far(GROUP, &request), may_reach_far);
-        let refused = match machine.check_reach(GROUP, &request) {
-            Ok(()) => false,
-            Err(KvError::Refused(Refusal::TooManyOps)) => true,
-            Err(error) => panic!("{error}"),
-        };
+        let counted = work(&bench.machine, &Request::Txn(request.clone()));
+        assert_eq!(counted != Ok(None), may_reach_far, "{request:?}");
+        let refused = counted == Err(Refusal::TooManyOps);
         assert_eq!(refused, is_refused, "{request:?}");
     }
     for key in 0..20 {
@@ -109,7 +122,7 @@ fn a_transaction_looks_at_so_many_keys_and_no_more() {
         };
         bench.put(request).unwrap();
     }
-    let check = |request| bench.machine.check_reach(GROUP, &request);
+    let check = |request| work(&bench.machine, &Request::Txn(request));
     check(txn([all()])).unwrap();
     check(txn([all(), all()])).unwrap_err();
 }
@@ -149,10 +162,8 @@ fn a_transaction_looks_at_few_values() {
             true,
         ),
     ] {
-        let machine = &bench.machine;
-        let checked = machine.check_reach(GROUP, &request);
+        let checked = work(&bench.machine, &Request::Txn(request.clone()));
         assert_eq!(checked.is_err(), is_refused, "{request:?}");
-        assert!(machine.may_reach_far(GROUP, &request) || !is_refused);
     }
 }
 
@@ -164,23 +175,134 @@ fn a_request_deletes_so_many_keys_and_no_more() {
     }
     bench.delete(delete("a", "")).unwrap();
     bench.set("i", "v");
-    let all = delete("a", "\0");
     let machine = Arc::clone(&bench.machine);
-    machine.check_deletion(GROUP, &all).unwrap();
+    let deletion = |key, end| work(&machine, &Request::DeleteRange(delete(key, end)));
+    assert_eq!(deletion("a", "\0").unwrap().unwrap().deleted, 8);
     bench.set("j", "v");
-    let error = machine.check_deletion(GROUP, &all).unwrap_err();
-    assert!(matches!(error, KvError::Refused(Refusal::TooManyKeys)));
+    let error = deletion("a", "\0").unwrap_err();
+    assert_eq!(error, Refusal::TooManyKeys);
     assert!(error.to_string().contains("at most 8 keys"), "{error}");
-    assert!(machine.may_delete_many(GROUP, &all));
-    assert!(!machine.may_delete_many(GROUP, &delete("a", "")));
-    machine
-        .check_deletion(GROUP, &delete("b", "\0"))
-        .unwrap_err();
-    machine.check_deletion(GROUP, &delete("c", "\0")).unwrap();
+    assert_eq!(deletion("a", ""), Ok(None));
+    deletion("b", "\0").unwrap_err();
+    deletion("c", "\0").unwrap();
     let [first, rest] = [delete("a", "d"), delete("d", "\0")].map(Op::RequestDeleteRange);
-    let both = txn([first.clone(), rest]);
-    assert!(machine.may_reach_far(GROUP, &both));
-    let error = machine.check_reach(GROUP, &both).unwrap_err();
-    assert!(matches!(error, KvError::Refused(Refusal::TooManyKeys)));
-    machine.check_reach(GROUP, &txn([first])).unwrap();
+    let both = Request::Txn(txn([first.clone(), rest]));
+    assert_eq!(work(&machine, &both), Err(Refusal::TooManyKeys));
+    work(&machine, &Request::Txn(txn([first]))).unwrap();
+}
+
+/// Four values of 300 KiB. Tests allow a MiB to be copied, and a MiB to be compared.
+fn large_values() -> Bench {
+    let mut bench = Bench::new();
+    for key in ["a", "b", "c", "d"] {
+        let large = PutRequest {
+            value: vec![b'v'; 300 << 10].into(),
+            ..put(key, "")
+        };
+        bench.put(large).unwrap();
+    }
+    bench
+}
+
+fn keep(key: &'static str) -> PutRequest {
+    PutRequest {
+        ignore_value: true,
+        ..put(key, "")
+    }
+}
+
+#[test]
+fn the_values_that_a_request_copies_or_reads_are_counted() {
+    let mut bench = large_values();
+    let machine = Arc::clone(&bench.machine);
+    let kib = |request: TxnRequest| {
+        let work = work(&machine, &Request::Txn(request))?.unwrap_or_default();
+        Ok((work.copied_bytes >> 10, work.read_bytes >> 10))
+    };
+    let keeps = ["a", "b", "c", "d"].map(|key| Op::RequestPut(keep(key)));
+    assert_eq!(kib(txn(keeps[..3].to_vec())), Ok((900, 0)));
+    assert_eq!(kib(txn(keeps)), Err(Refusal::TooLarge));
+    let change = || Op::RequestPut(put("z", "v"));
+    let get = Op::RequestRange(range("a", ""));
+    let first_two = Op::RequestRange(RangeRequest {
+        limit: 2,
+        ..range("a", "\0")
+    });
+    assert_eq!(kib(txn([get.clone(), change()])), Ok((0, 0)));
+    assert_eq!(kib(txn([first_two, change()])), Ok((0, 600)));
+    let gets = vec![get; 5].into_iter().chain([change()]);
+    assert_eq!(kib(txn(gets)), Ok((0, 1500)));
+    let newest = |revision| {
+        Op::RequestRange(RangeRequest {
+            limit: 1,
+            sort_order: SortOrder::Descend as i32,
+            sort_target: SortTarget::Mod as i32,
+            revision,
+            ..range("b", "\0")
+        })
+    };
+    assert_eq!(kib(txn([newest(0), change()])), Ok((0, 900)));
+    bench
+        .request(Request::DeleteRange(delete("a", "\0")))
+        .unwrap();
+    assert_eq!(kib(txn([newest(0), change()])), Ok((0, 0)));
+    assert_eq!(kib(txn([newest(4), change()])), Ok((0, 600)));
+}
+
+#[test]
+fn the_store_takes_copied_values_before_more_are_made() {
+    let mut bench = large_values();
+    let entries: Vec<_> = (0..256)
+        .map(|_| bench.request_entry(Request::Put(keep("a"))))
+        .collect();
+    let (machine, last) = (&bench.machine, bench.last());
+    let outcomes = std::thread::scope(|scope| {
+        let paused = machine.inner.queue.pause();
+        let before = machine.applied(GROUP).unwrap();
+        let applying = scope.spawn(|| machine.apply(&entries).unwrap());
+        while machine.applied(GROUP).unwrap() == before {
+            std::thread::yield_now();
+        }
+        assert!(
+            machine.applied(GROUP).unwrap() < last,
+            "75 MiB are more than may wait"
+        );
+        drop(paused);
+        applying.join().unwrap()
+    });
+    let indexes = outcomes.into_iter().map(|outcome| outcome.unwrap().index);
+    assert!(indexes.eq(entries.iter().map(|(_, entry)| entry.index)));
+}
+
+#[test]
+fn a_lease_has_no_more_keys_than_can_go_at_once() {
+    let mut bench = Bench::new();
+    let leased = |key, lease| PutRequest {
+        lease,
+        ..put(key, "v")
+    };
+    for lease in [5, 6] {
+        super::leases::grant(&mut bench, lease, 60).unwrap();
+    }
+    for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+        assert_eq!(
+            work(&bench.machine, &Request::Put(leased(key, 5))),
+            Ok(None)
+        );
+        bench.put(leased(key, 5)).unwrap();
+    }
+    let work = |request| work(&bench.machine, &request);
+    let nested = txn([Op::RequestTxn(txn([Op::RequestPut(leased("i", 5))]))]);
+    assert_eq!(work(Request::Txn(nested)), Err(Refusal::LeaseFull));
+    work(Request::Put(leased("a", 5))).unwrap();
+    work(Request::Put(leased("i", 6))).unwrap();
+    let revoked = work(Request::LeaseRevoke(LeaseRevokeRequest { id: 5 }));
+    assert_eq!(revoked.unwrap().unwrap().deleted, 8);
+
+    let told = |goes_on| bench.machine.lease_while(GROUP, Index::ZERO, 5, goes_on);
+    assert!(told(None).unwrap().1.unwrap().keys.is_empty());
+    let full = bench
+        .machine
+        .lease_while(GROUP, Index::ZERO, 5, Some(&mut |_| false));
+    assert!(matches!(full, Err(KvError::Interrupted)));
 }

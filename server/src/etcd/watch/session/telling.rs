@@ -99,7 +99,8 @@ impl<B: Backend> Session<B> {
             self.advance(&ids, next);
             compared += changes.len();
             if compared >= STEP {
-                self.pay(std::mem::take(&mut compared)).await;
+                self.pay(Cost::of_looking(std::mem::take(&mut compared)))
+                    .await;
                 tokio::task::yield_now().await;
                 if self.answers.is_closed() {
                     return Err(Ended);
@@ -129,10 +130,9 @@ impl<B: Backend> Session<B> {
         Ok(())
     }
 
-    /// Waits for the group's rate, for work like that of an answer with so many bytes.
-    pub(super) async fn pay(&self, bytes: usize) {
-        self.tenant.wait(Lane::Watches).await;
-        self.tenant.charge(Lane::Watches, Cost::of_answer(bytes));
+    /// Counts work, and waits for the group's rate.
+    pub(super) async fn pay(&mut self, cost: Cost) {
+        self.unpaid.add(&self.tenant, cost).await;
     }
 
     /// Returns the changes that are left; `None`: there is no room.
