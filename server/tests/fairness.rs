@@ -14,9 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use support::{Cluster, PATIENCE, Process, all, overview, put};
+use multiraft_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
+use multiraft_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
+use support::{Cluster, PATIENCE, Process, all, overview, put, to_group};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
+use tonic::Status;
 use tonic::transport::Channel;
 
 const ABUSER: u32 = 100;
@@ -31,6 +35,8 @@ enum Abuse {
     SmallPuts,
     LargePuts,
     Ranges,
+    /// Small transactions that compare a MB of values on each replica.
+    Comparisons,
 }
 
 /// The p99 of so many puts to the other groups.
@@ -46,6 +52,31 @@ async fn others(channel: &Channel, puts: usize) -> Duration {
     times[puts * 99 / 100]
 }
 
+async fn compare_all(channel: Channel) -> Result<(), Status> {
+    let compare = Compare {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        target: CompareTarget::Value as i32,
+        result: CompareResult::NotEqual as i32,
+        target_union: Some(TargetUnion::Value("x".into())),
+    };
+    let change = RequestOp {
+        request: Some(request_op::Request::RequestPut(PutRequest {
+            key: "k".into(),
+            ..PutRequest::default()
+        })),
+    };
+    let txn = TxnRequest {
+        compare: vec![compare],
+        success: vec![change],
+        failure: Vec::new(),
+    };
+    KvClient::new(channel)
+        .txn(to_group(ABUSER, txn))
+        .await
+        .map(drop)
+}
+
 /// Goes on until it is dropped.
 fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
     // Tenants share no client. On one runtime, the others' answers would wait while the abuser decodes its own.
@@ -53,7 +84,7 @@ fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
     let (clients, bytes) = match kind {
         Abuse::SmallPuts => (512, 100),
         Abuse::LargePuts => (32, 256 << 10),
-        Abuse::Ranges => (64, 0),
+        Abuse::Ranges | Abuse::Comparisons => (64, 0),
     };
     let _entered = THREADS.enter();
     let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.api_port));
@@ -64,6 +95,7 @@ fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
             loop {
                 let is_served = match kind {
                     Abuse::Ranges => all(channel.clone(), ABUSER).await.is_ok(),
+                    Abuse::Comparisons => compare_all(channel.clone()).await.is_ok(),
                     Abuse::SmallPuts | Abuse::LargePuts => {
                         put(channel.clone(), ABUSER, "k", &value).await.is_ok()
                     }
@@ -115,7 +147,12 @@ async fn one_group_at_full_load_is_throttled_for_the_sake_of_the_others() {
 /// Medians of alternating rounds. The node needs a moment to notice an abuser, which is told apart.
 async fn measure(node: &Process, channel: &Channel) {
     let mut worst: f64 = 0.0;
-    for kind in [Abuse::SmallPuts, Abuse::LargePuts, Abuse::Ranges] {
+    for kind in [
+        Abuse::SmallPuts,
+        Abuse::LargePuts,
+        Abuse::Ranges,
+        Abuse::Comparisons,
+    ] {
         let (mut p99s, mut rates) = ([const { Vec::new() }; 3], Vec::new());
         for _ in 0..ROUNDS {
             others(channel, 1000).await;

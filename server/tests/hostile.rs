@@ -226,7 +226,8 @@ async fn unread_answers_are_refused_beyond_their_budget() {
 
 #[tokio::test]
 async fn unread_watches_of_large_values_take_neither_all_calls_nor_all_memory() {
-    let cluster = start(&[]).await;
+    // On a busy machine the client would be cut off before it has made all calls.
+    let cluster = start(&["--client-timeout=1h"]).await;
     let node = &cluster.nodes[0];
     let (_unread, refusal) = Deaf::connect(node)
         .await

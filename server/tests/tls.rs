@@ -349,7 +349,8 @@ async fn each_role_opens_its_calls_and_no_others() {
             "{name}"
         );
         let (health, _) = page(&node, &files, "/health").unwrap();
-        assert!(!health.contains("certificate"), "{name}: {health}");
+        let is_refused = health.contains("certificate");
+        assert_eq!(is_refused, open.is_empty(), "{name}: {health}");
         let put = node.ask(&files, &["kv", "put", "--group", "orders", "k", "v"]);
         assert_eq!(put.status.success(), open.contains(&"MemberList"), "{name}");
     }

@@ -53,6 +53,7 @@ mod snapshot;
 mod span;
 mod store;
 mod txn;
+mod work;
 
 pub use auth::Credentials;
 pub use change::Change;
@@ -60,3 +61,4 @@ pub use contain::is_contained;
 pub use error::{KvError, Refusal, StoreError};
 pub use machine::{ApplyOutcome, KvConfig, KvMachine, Response};
 pub use read::is_in_key_order;
+pub use work::Work;

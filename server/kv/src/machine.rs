@@ -33,7 +33,7 @@ use leases::Ending;
 pub use leases::LeaseInfo;
 use load::{Late, Wanted};
 use names::{Found, Names};
-pub use reach::{Reach, Work};
+pub use reach::Reach;
 use replace::Claims;
 
 mod access;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use multiraft_engine::types::GroupId;
-use multiraft_kv::machine::Work;
+use multiraft_kv::Work;
 use multiraft_proto::console::WatchLoad;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::check::{MAX_GRANTED_BYTES, MAX_REQUEST_BYTES};
 use crate::error::Refusal;
-use crate::machine::Work;
+use crate::work::Work;
 
 /// The longest name of a user or role, bytes, as in etcd's store. Names are keys of rows.
 const MAX_NAME_BYTES: usize = 32 << 10;

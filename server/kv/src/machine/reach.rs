@@ -24,6 +24,7 @@ use crate::group::Group;
 use crate::read::{has_filters, reads_all_values};
 use crate::span::Span;
 use crate::txn::is_of_value;
+use crate::work::Work;
 
 /// The most keys that the ranges of one transaction look at, each as often as it is looked at. Where a group has more, each
 /// may be looked at once. Tests have few keys.
@@ -36,19 +37,6 @@ const KEYS_A_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 const FEW_KEYS: usize = 4;
 /// Steps of a count that must not take long.
 const MOST_STEPS_NOW: usize = 6;
-
-/// What applying a request takes on each replica.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Work {
-    /// Keys and users that are looked at.
-    pub looks: u64,
-    /// Keys that are deleted.
-    pub deleted: u64,
-    /// Bytes of values and permissions that are read.
-    pub read_bytes: u64,
-    /// Bytes of values, users and roles that are written again.
-    pub copied_bytes: u64,
-}
 
 /// The parts of a request whose cost depends on its group's state.
 #[derive(Debug, Clone, Default)]

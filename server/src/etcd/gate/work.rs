@@ -1,4 +1,4 @@
-//! A request pays before it is proposed for what its entry will cost ([`multiraft_kv::machine::Work`]).
+//! A request pays before it is proposed for what its entry will cost ([`Work`]).
 //!
 //! The work is counted by the state of this moment. Else unbounded: 1. a client puts a large value; 2. behind it, and before
 //! it is applied, come thousands of puts that keep that value; 3. each was counted by the small value before. So a group has
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::command::Request;
-use multiraft_kv::machine::{Reach, Work};
-use multiraft_kv::{ApplyOutcome, Credentials};
+use multiraft_kv::machine::Reach;
+use multiraft_kv::{ApplyOutcome, Credentials, Work};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 

@@ -6,6 +6,7 @@ use multiraft_proto::etcdserverpb::request_op::Request as Op;
 use multiraft_proto::etcdserverpb::{Compare, LeaseRevokeRequest, RequestOp, TxnRequest};
 
 use super::*;
+use crate::work::Work;
 
 fn txn(requests: impl IntoIterator<Item = Op>) -> TxnRequest {
     let op = |request| RequestOp {

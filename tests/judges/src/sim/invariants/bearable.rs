@@ -127,14 +127,16 @@ impl Invariants {
         incarnation.is_some() && members.into_iter().all(knows)
     }
 
-    /// Whether every other member has had a log. A member without one knows no life of any node.
+    /// Whether every other member has had a log. A member without one knows no life of any node. That a leader has admitted
+    /// its present life proves nothing: a replica whose disk hangs answers heartbeats.
     pub fn have_others_begun(&self, id: NodeId, group: GroupId) -> bool {
         self.in_force[&group].all().all(|membership| {
             membership.members.keys().all(|&node| {
                 node == id
                     || self.has_log(node, group)
                     || self.past.contains_key(&(node, group))
-                    || membership.incarnations.contains_key(&node)
+                    || (membership.incarnations.contains_key(&node)
+                        && !self.remembers(node, group, membership))
             })
         })
     }
