@@ -5,26 +5,21 @@
 //!
 //! A call of one message is whole only with its end. A decoded message can be fifty times as large as its bytes, and
 //! must not wait for a client.
-//!
-//! A stream is read ahead of its service. Else: 1. a client reads no answers, so that its watch takes no more requests; 2. it sends
-//! a MiB more, which HTTP/2 keeps and nobody counts; 3. it does so on thousands of connections.
 
-use std::future::poll_fn;
+mod ahead;
+
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Request;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
+use self::ahead::Ahead;
 use crate::account::OpenCall;
 use crate::etcd::BackendError;
 
@@ -34,8 +29,8 @@ const SMALL_BYTES: usize = 4 << 10;
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// A flag and a length stand before each message of gRPC.
 pub(crate) const PREFIX_BYTES: usize = 5;
-/// What a header or a piece of a stream takes in memory beside its bytes.
-const ITEM_BYTES: usize = 128;
+/// What a header takes in memory beside its bytes.
+const HEADER_BYTES: usize = 128;
 /// An operator's stream, which is not read ahead: it brings gigabytes, and has to wait for the disk.
 const IMPORT: &str = "/multiraft.admin.v1.Admin/Import";
 /// The calls in which a client sends more than one message.
@@ -56,7 +51,7 @@ pub(crate) struct Upload {
     framing: Framing,
     head_bytes: usize,
     /// Bytes that were read ahead, and that the service has not taken.
-    ahead: Option<Arc<AtomicUsize>>,
+    unread_bytes: usize,
     call: Arc<OpenCall>,
     /// When the unfinished message has to be whole.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -106,7 +101,7 @@ impl Upload {
     pub fn of(request: Request<Incoming>, call: Arc<OpenCall>) -> Result<Request<Self>, Status> {
         let is_stream = STREAMS.contains(&request.uri().path());
         let headers = request.headers().iter();
-        let headers = headers.map(|(name, value)| ITEM_BYTES + name.as_str().len() + value.len());
+        let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
         let head_bytes = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
         if !call.has_place() || (head_bytes > SMALL_BYTES && !call.may_take(head_bytes)) {
@@ -122,7 +117,7 @@ impl Upload {
             } else {
                 0
             },
-            ahead: None,
+            unread_bytes: 0,
             call,
             deadline: None,
         }))
@@ -131,54 +126,10 @@ impl Upload {
     /// The request for any service.
     pub fn for_router(request: Request<Self>) -> Request<axum::body::Body> {
         if request.body().is_stream && request.uri().path() != IMPORT {
-            request.map(Self::read_ahead)
+            request.map(|upload| axum::body::Body::new(Ahead::new(upload)))
         } else {
             request.map(axum::body::Body::new)
         }
-    }
-
-    fn read_ahead(mut self) -> axum::body::Body {
-        let ahead = Arc::clone(self.ahead.insert(Arc::default()));
-        // The queue can outlive a call that is reset, and stays counted.
-        let call = Arc::clone(&self.call);
-        let (queue, queued) = mpsc::unbounded_channel();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = poll_fn(|cx| self.poll_into(&queue, cx)) => {}
-                () = queue.closed() => {}
-            }
-        });
-        axum::body::Body::from_stream(UnboundedReceiverStream::new(queued).map(move |data| {
-            let _counted = &call;
-            data.inspect(|data| {
-                ahead.fetch_sub(ITEM_BYTES + data.len(), Relaxed);
-            })
-        }))
-    }
-
-    /// Queues all that has arrived as one piece. It is a copy: one byte would keep the connection's whole buffer. Ready at the end.
-    fn poll_into(
-        &mut self,
-        queue: &mpsc::UnboundedSender<Result<Bytes, Status>>,
-        cx: &mut Context<'_>,
-    ) -> Poll<()> {
-        let mut arrived = Vec::new();
-        let last = loop {
-            match Pin::new(&mut *self).poll_frame(cx) {
-                Poll::Ready(Some(Ok(frame))) => {
-                    arrived.extend_from_slice(&frame.into_data().unwrap_or_default());
-                }
-                last => break last,
-            }
-        };
-        if let Some(ahead) = self.ahead.as_ref().filter(|_| !arrived.is_empty()) {
-            ahead.fetch_add(ITEM_BYTES, Relaxed);
-            drop(queue.send(Ok(arrived.into_boxed_slice().into())));
-        }
-        if let Some(Err(refusal)) = ready!(last) {
-            drop(queue.send(Err(refusal)));
-        }
-        Poll::Ready(())
     }
 
     /// Ready when the call may wait no longer for its client.
@@ -219,9 +170,7 @@ impl Body for Upload {
                 return Poll::Ready(Some(Err(surplus)));
             }
             let has_ended = self.framing.feed(data);
-            let ahead = self.ahead.as_ref();
-            let ahead = ahead.map_or(0, |ahead| ahead.fetch_add(data.len(), Relaxed));
-            let bytes = self.head_bytes + self.framing.largest.max(data.len()) + ahead;
+            let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
             if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
                 return Poll::Ready(Some(Err(BackendError::Busy.into())));
             }

@@ -1,0 +1,107 @@
+//! A stream of requests is read ahead of its service, so that all its bytes are counted.
+//!
+//! Else: 1. a client reads no answers, so that its watch takes no more requests; 2. it sends a MiB more, which HTTP/2 keeps and
+//! nobody counts; 3. it does so on thousands of connections.
+//!
+//! A channel would do as the buffer, but takes a kilobyte more for each of tens of thousands of streams.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame};
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+use tonic::Status;
+
+use super::Upload;
+use crate::account::OpenCall;
+
+/// What the service gets at a time.
+const PIECE_BYTES: usize = 16 << 10;
+
+/// The body that the service reads.
+pub(super) struct Ahead {
+    buffer: Arc<Mutex<Buffer>>,
+    reading: AbortHandle,
+    /// The buffer can outlive a call that is reset, and stays counted.
+    _call: Arc<OpenCall>,
+}
+
+#[derive(Default)]
+struct Buffer {
+    /// A copy: one byte of a frame would keep the connection's whole buffer.
+    bytes: VecDeque<u8>,
+    /// How the stream has ended, behind those bytes.
+    end: Option<Result<(), Status>>,
+    service: Option<Waker>,
+}
+
+impl Ahead {
+    pub fn new(mut upload: Upload) -> Self {
+        let (buffer, call) = (Arc::<Mutex<Buffer>>::default(), Arc::clone(&upload.call));
+        let filled = Arc::clone(&buffer);
+        let reading = tokio::spawn(poll_fn(move |cx| {
+            loop {
+                upload.unread_bytes = filled.lock().bytes.len();
+                let frame = ready!(Pin::new(&mut upload).poll_frame(cx));
+                if filled.lock().take(frame) {
+                    return Poll::Ready(());
+                }
+            }
+        }));
+        Self {
+            buffer,
+            reading: reading.abort_handle(),
+            _call: call,
+        }
+    }
+}
+
+impl Buffer {
+    /// Returns whether the stream has ended.
+    fn take(&mut self, frame: Option<Result<Frame<Bytes>, Status>>) -> bool {
+        match frame {
+            Some(Ok(frame)) => self.bytes.extend(&*frame.into_data().unwrap_or_default()),
+            Some(Err(status)) => self.end = Some(Err(status)),
+            None => self.end = Some(Ok(())),
+        }
+        if let Some(service) = self.service.take() {
+            service.wake();
+        }
+        self.end.is_some()
+    }
+}
+
+impl Body for Ahead {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let buffer = &mut *self.buffer.lock();
+        let piece: Vec<u8> = match buffer.bytes.len() {
+            0 => {
+                let Some(end) = &mut buffer.end else {
+                    buffer.service = Some(cx.waker().clone());
+                    return Poll::Pending;
+                };
+                return Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err));
+            }
+            1..=PIECE_BYTES => std::mem::take(&mut buffer.bytes).into(),
+            _ => buffer.bytes.drain(..PIECE_BYTES).collect(),
+        };
+        Poll::Ready(Some(Ok(Frame::data(piece.into()))))
+    }
+}
+
+impl Drop for Ahead {
+    fn drop(&mut self) {
+        self.reading.abort();
+    }
+}
