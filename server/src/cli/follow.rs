@@ -16,8 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use multiraft_proto::admin::Backup;
 use multiraft_proto::etcdserverpb::{
-    LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse, ResponseHeader,
-    TxnRequest,
+    LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
 use multiraft_proto::mvccpb::Event;
 use tokio::time::Instant;
@@ -88,6 +87,8 @@ pub(super) struct Follower {
     client: Client,
     source: Source,
     leases: Leases,
+    /// The leases whose time the etcd could not tell, because they had ended there.
+    guessed: BTreeSet<i64>,
     signals: StopSignals,
     /// The revision at which the group is.
     at: i64,
@@ -112,6 +113,7 @@ impl Follower {
             shown,
             source,
             leases,
+            guessed: BTreeSet::new(),
             signals,
             at: 0,
             newest: 0,
@@ -278,6 +280,8 @@ impl Follower {
         {
             if id != 0 && !self.leases.has(id) {
                 self.begin_lease(id).await?;
+            } else {
+                self.correct_lease(id).await?;
             }
         }
         if let Some(txn) = replay::transaction(revision, events) {
@@ -286,6 +290,7 @@ impl Follower {
         if let Some(lease) = self.lease_of_all(events).await? {
             self.insist(revision, Step::Revoke(lease)).await?;
             self.leases.remove(lease);
+            self.guessed.remove(&lease);
             return Ok(());
         }
         let deleted = || events.iter().filter(|event| is_deletion(event)).map(key_of);
@@ -311,14 +316,7 @@ impl Follower {
         let Some(id) = first.kvs.first().map(|kv| kv.lease).filter(|id| *id != 0) else {
             return Ok(None);
         };
-        let lease = self
-            .ask(async |client: &Client, group: &Named| {
-                let request = LeaseTimeToLiveRequest { id, keys: true };
-                let request = client.group_request(group, request);
-                client.lease().lease_time_to_live(request).await
-            })
-            .await?;
-        let keys: BTreeSet<Bytes> = lease.keys.into_iter().collect();
+        let keys: BTreeSet<Bytes> = self.keys_of_lease(id).await?.into_iter().collect();
         let deleted: BTreeSet<Bytes> = events.iter().map(key_of).collect();
         Ok((keys == deleted).then_some(id))
     }

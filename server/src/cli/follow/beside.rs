@@ -3,13 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use multiraft_proto::etcdserverpb::{
     AuthStatusRequest, CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 };
 use tonic::Code;
 
-use super::{Follower, RETRY_PERIOD, passes, warn};
+use super::{Client, Follower, Named, RETRY_PERIOD, passes, warn};
 use crate::cli::Failure;
 
 /// The time of a lease that has ended in the etcd, but whose keys the group still gets: their end comes as well.
@@ -19,7 +20,43 @@ impl Follower {
     /// Begins a lease in the group that a change of the etcd needs.
     pub(super) async fn begin_lease(&mut self, id: i64) -> Result<(), Failure> {
         let seconds = self.source_lease_seconds(id).await?;
-        self.grant(id, seconds.unwrap_or(ENDED_LEASE_SECONDS)).await
+        let ttl = seconds.unwrap_or(ENDED_LEASE_SECONDS);
+        self.grant(id, ttl).await?;
+        self.guessed.extend(seconds.is_none().then_some(id));
+        Ok(())
+    }
+
+    /// The id of an ended lease may be granted again in the etcd. The group's lease then begins anew with the right time, as soon
+    /// as it has no keys: its end makes no revision then.
+    pub(super) async fn correct_lease(&mut self, id: i64) -> Result<(), Failure> {
+        if !self.guessed.contains(&id) {
+            return Ok(());
+        }
+        let Some(seconds) = self.source_lease_seconds(id).await? else {
+            return Ok(());
+        };
+        if self.keys_of_lease(id).await?.is_empty() {
+            self.ask(async |client: &Client, group: &Named| {
+                let request = client.group_request(group, LeaseRevokeRequest { id });
+                match client.lease().lease_revoke(request).await {
+                    Err(status) if !status.message().contains("lease not found") => Err(status),
+                    Ok(_) | Err(_) => Ok(tonic::Response::new(())),
+                }
+            })
+            .await?;
+            self.grant(id, seconds).await?;
+        }
+        Ok(())
+    }
+
+    /// The keys of a lease in the group.
+    pub(super) async fn keys_of_lease(&mut self, id: i64) -> Result<Vec<Bytes>, Failure> {
+        let lease = self.ask(async |client: &Client, group: &Named| {
+            let request = LeaseTimeToLiveRequest { id, keys: true };
+            let request = client.group_request(group, request);
+            client.lease().lease_time_to_live(request).await
+        });
+        Ok(lease.await?.keys)
     }
 
     /// Begins a lease in the group, as it is in the etcd.
@@ -36,6 +73,7 @@ impl Follower {
             }
         }
         self.leases.add(id, ttl);
+        self.guessed.remove(&id);
         Ok(())
     }
 
@@ -92,11 +130,15 @@ impl Follower {
                     Err(status) if status.code() != Code::NotFound => {
                         return Err(self.client.failure("import", status));
                     }
-                    Ok(_) | Err(_) => self.leases.remove(*id),
+                    Ok(_) | Err(_) => {
+                        self.leases.remove(*id);
+                        self.guessed.remove(id);
+                    }
                 }
             }
         }
         for id in there {
+            self.correct_lease(id).await?;
             if !self.leases.has(id)
                 && let Some(seconds) = link.lease_seconds(id).await?
             {

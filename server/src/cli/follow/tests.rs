@@ -94,7 +94,7 @@ impl Served {
     }
 
     async fn grant(&self, group: GroupId) {
-        let grant = LeaseGrantRequest { id: LEASE, ttl: 60 };
+        let grant = LeaseGrantRequest { id: LEASE, ttl: 90 };
         let mut request = tonic::Request::new(grant);
         let group = group.to_string().parse().unwrap();
         request.metadata_mut().insert("multiraft-group", group);
@@ -301,4 +301,20 @@ async fn an_etcd_without_a_leader_for_a_moment_does_not_spoil_the_end() {
     };
     ended.expect("it ends").unwrap();
     assert_eq!(node.revision(), 2);
+}
+
+#[tokio::test]
+async fn a_lease_whose_id_is_granted_again_gets_its_new_time() {
+    let (etcd, node) = (Served::start().await, Served::start().await);
+    let (mut follower, mut watch) = follower(&etcd, &[&node]).await;
+    follower.begin_lease(LEASE).await.unwrap();
+    etcd.grant(GROUPS[0]).await;
+    etcd.put("key", LEASE).await;
+    reach(&mut follower, &mut watch, 2).await;
+    let (_, lease) = node
+        .backend
+        .machine
+        .lease(GROUP, Index::ZERO, LEASE)
+        .unwrap();
+    assert_eq!((lease.unwrap().ttl, node.revision()), (90, 2));
 }
