@@ -2,7 +2,7 @@
 """Fuzzes each target until it has had its processor time on the present code. Needs Linux and cargo-fuzz.
 
 Each run is a row of ledger.tsv, kept up to date while it runs: an interrupted campaign goes on where it was.
-A row counts as long as the code that its target reaches is the same, but for comments and tests.
+A row counts as long as the code that its target reaches is the same, but for comments and files with tests only.
 """
 
 import argparse
