@@ -21,6 +21,8 @@ const USUAL_BYTES: usize = 512;
 const SENT_TOGETHER: usize = 32 << 10;
 /// A transaction with more parts is not decoded: two bytes of it can take a hundred in memory. No valid one has so many.
 const MOST_TXN_PARTS: usize = 16 << 10;
+/// What a message may have beyond twice the bytes of its known fields: a newer client's fields, for example.
+const SPARE_BYTES: usize = 4 << 10;
 
 fn buffers() -> BufferSettings {
     BufferSettings::new(USUAL_BYTES, SENT_TOGETHER)
@@ -89,12 +91,27 @@ impl<U: Message + Default + 'static> Decoder for MessageDecoder<U> {
                 "etcdserver: too many operations in txn request",
             ));
         }
-        self.0.decode(buffer)
+        let bytes = buffer.remaining();
+        let message = self.0.decode(buffer)?;
+        if message
+            .as_ref()
+            .is_some_and(|message| is_padded(message, bytes))
+        {
+            return Err(Status::invalid_argument(
+                "multiraft: most of the message consists of unknown or repeated fields",
+            ));
+        }
+        Ok(message)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
         buffers()
     }
+}
+
+/// Whether a message has come in far more bytes than it needs. Rates go by its fields, but its bytes had to be read.
+fn is_padded(message: &impl Message, bytes: usize) -> bool {
+    bytes > SPARE_BYTES && bytes - SPARE_BYTES > 2 * message.encoded_len()
 }
 
 /// Counts the comparisons and operations of an encoded transaction, with those of the transactions in it. `None`: they are

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -20,6 +20,7 @@ use tonic::body::Body;
 
 use crate::config::ClientLimits;
 use crate::etcd::answers::Held;
+use crate::meter::{Balance, Outcome};
 use crate::shares::{Share, Shares, keeping};
 
 /// Bytes a second that a client must read while an answer has waited for a whole period.
@@ -37,6 +38,7 @@ pub(crate) struct Budgets {
 
 /// One connection.
 pub(crate) struct Account {
+    pub balance: Arc<Balance>,
     from: IpAddr,
     budgets: Arc<Budgets>,
     uploads: Arc<Shares<()>>,
@@ -64,6 +66,9 @@ pub(crate) struct OpenCall {
     account: Arc<Account>,
     place: Result<Share<IpAddr>, Arc<()>>,
     request: Mutex<Option<(Share<()>, Share<IpAddr>)>>,
+    /// The most that the request has wanted to take.
+    bytes: AtomicUsize,
+    outcome: Mutex<Outcome>,
 }
 
 impl Budgets {
@@ -77,6 +82,7 @@ impl Budgets {
     /// A connection may have three quarters of what its address may have.
     pub fn account(self: &Arc<Self>, from: IpAddr) -> Arc<Account> {
         Arc::new(Account {
+            balance: Arc::default(),
             from,
             budgets: Arc::clone(self),
             uploads: Shares::new(self.uploads.most()),
@@ -104,6 +110,8 @@ impl Account {
             account: Arc::clone(self),
             place,
             request: Mutex::default(),
+            bytes: AtomicUsize::new(0),
+            outcome: Mutex::new(Outcome::Failed),
         })
     }
 
@@ -153,10 +161,26 @@ impl OpenCall {
             uploads,
             ..
         } = &*self.account;
+        self.bytes.fetch_max(bytes, Relaxed);
         let mut request = self.request.lock();
         let (own, shared) =
             request.get_or_insert_with(|| (uploads.nothing(()), budgets.uploads.nothing(*from)));
         own.grow_to(bytes) && shared.grow_to(bytes)
+    }
+
+    /// The call is answered so.
+    pub fn settle(&self, outcome: Outcome) {
+        *self.outcome.lock() = outcome;
+    }
+
+    /// The balance of the call's connection.
+    pub fn balance(&self) -> &Balance {
+        &self.account.balance
+    }
+
+    /// The same, if the call is served: its messages earn nothing otherwise.
+    pub fn earning(&self) -> Option<&Balance> {
+        matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
     }
 
     fn mark(&self) -> Arc<()> {
@@ -185,6 +209,13 @@ impl OpenCall {
     }
 }
 
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        let (bytes, outcome) = (*self.bytes.get_mut(), *self.outcome.get_mut());
+        self.balance().on_call(bytes, outcome);
+    }
+}
+
 /// The body of an answer.
 struct Download {
     body: Body,
@@ -204,7 +235,10 @@ impl hyper::body::Body for Download {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.waiting = None;
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let counted = |bytes| {
+        let counted = |bytes: Bytes| {
+            if let Some(balance) = self.call.earning() {
+                balance.on_answer(bytes.len());
+            }
             self.waiting = Some(self.call.mark());
             keeping(
                 bytes,

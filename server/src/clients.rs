@@ -30,8 +30,10 @@ use tokio_stream::StreamExt;
 use tonic::transport::server::TcpIncoming;
 
 use crate::etcd::certificate::ClientCertificate;
+use crate::meter::{Balance, Meter};
 use crate::shares::{Share, Shares};
 use crate::socket::Socket;
+use crate::tenants::Tenants;
 use crate::tls::Certificates;
 
 /// What a process may open where the system does not say.
@@ -79,6 +81,20 @@ pub(crate) struct Connection {
     /// What the greeting has read of HTTP.
     head: Bytes,
     stream: Box<dyn Io>,
+    meter: Option<Meter>,
+}
+
+impl Connection {
+    /// Makes the reads wait while the connection's address owes for them. Nothing may have been read yet.
+    pub fn meter(&mut self, balance: Arc<Balance>, tenants: Arc<Tenants>) {
+        let preface = self.head.starts_with(PREFACE).then_some(PREFACE.len());
+        self.meter = Some(Meter::new(
+            balance,
+            preface,
+            holder(self.from.ip()),
+            tenants,
+        ));
+    }
 }
 
 impl Port {
@@ -219,6 +235,7 @@ async fn greet(
         written: Arc::default(),
         head: head.freeze(),
         stream,
+        meter: None,
     })
 }
 
@@ -228,11 +245,19 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.head.is_empty() {
-            return Pin::new(&mut self.stream).poll_read(cx, buf);
+        if let Some(meter) = &mut self.meter {
+            ready!(meter.poll_paid(cx));
         }
-        let length = self.head.len().min(buf.remaining());
-        buf.put_slice(&self.head.split_to(length));
+        let before = buf.filled().len();
+        if self.head.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        } else {
+            let length = self.head.len().min(buf.remaining());
+            buf.put_slice(&self.head.split_to(length));
+        }
+        if let Some(meter) = &mut self.meter {
+            meter.count(&buf.filled()[before..]);
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -277,6 +302,25 @@ mod tests {
                 _ = port.next() => panic!("{said} bytes are let in"),
                 ended = timeout(Duration::from_secs(60), client.read_u8()) => drop(ended.unwrap().unwrap_err()),
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_not_read_while_its_address_owes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let pings = b"\0\0\x08\x06\0\0\0\0\0opaque!!".repeat(60_000);
+        tokio::spawn(async move { client.write_all(&[PREFACE, &pings].concat()).await });
+        let mut connection = Port::new(listener, None, 64).next().await.0;
+        let tenants = Arc::<Tenants>::default();
+        tenants.of_address(holder(address.ip())).set_quota(1);
+        connection.meter(Arc::default(), tenants);
+        let (mut read, mut buffer) = (0, [0; 16 << 10]);
+        while let Ok(more) = timeout(Duration::from_millis(200), connection.read(&mut buffer)).await
+        {
+            read += more.unwrap();
+            assert!(read < 1_000_000, "the whole flood is read");
         }
     }
 }

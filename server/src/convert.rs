@@ -106,13 +106,14 @@ fn member(config: MemberConfig) -> Result<(NodeId, Member), Status> {
             )));
         }
     };
-    Ok((
-        node,
-        Member {
-            role,
-            address: PeerAddress { host, port },
-        },
-    ))
+    let address = PeerAddress { host, port };
+    if !address.is_well_formed() {
+        let host = address.host;
+        return Err(invalid(format!(
+            "node {node}: the host {host:?} has a blank or a control character"
+        )));
+    }
+    Ok((node, Member { role, address }))
 }
 
 /// A group's members as the API shows them.

@@ -43,8 +43,10 @@ use crate::etcd::BackendError;
 use crate::etcd::backend::ELSEWHERE;
 use crate::etcd::route::keep_authority;
 use crate::etcd::streamed::RANGE_STREAM;
-use crate::requests::{Call, Requests};
-use crate::uploads::Upload;
+use crate::meter::Outcome;
+use crate::requests::{Call, Requests, code_in};
+use crate::tenants::Tenants;
+use crate::uploads::{self, Upload};
 
 /// The paths of the calls that a [`Front`] hands on by itself.
 const KEYS_PATH: &str = "/etcdserverpb.KV/";
@@ -75,6 +77,8 @@ pub(crate) struct Front<K> {
     pub others: Router,
     /// Told of each call.
     pub requests: Arc<Requests>,
+    /// The rates of clients' addresses.
+    pub tenants: Arc<Tenants>,
     /// Not zero: log or store have failed.
     pub failed: Gauge,
     /// `None`: no client is asked who it is.
@@ -110,6 +114,11 @@ where
         let timeout = convert::timeout(request.headers()).filter(|_| is_call);
         let is_own = path.starts_with(OWN_PATH);
         let is_shared = SHARED_PATHS.iter().any(|shared| path.starts_with(shared));
+        let outcome = match is_call {
+            true if is_shared && !uploads::is_stream(path) => Outcome::Paid,
+            true => Outcome::Served,
+            false => Outcome::Failed,
+        };
         let goes_on = is_shared && goes_on_elsewhere(request.headers());
         let is_refused = self.failed.get() != 0 && goes_on;
         let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
@@ -137,6 +146,7 @@ where
             open: Some(open),
             time,
             is_own,
+            outcome,
             is_refused,
             may_go_on,
         }
@@ -158,6 +168,8 @@ struct Answering {
     time: Option<Pin<Box<Sleep>>>,
     /// No call of etcd's.
     is_own: bool,
+    /// What it is unless it fails.
+    outcome: Outcome,
     /// Nothing is done for it here.
     is_refused: bool,
     /// If so, its client sends it to another node by itself.
@@ -192,6 +204,7 @@ impl Future for Answering {
             None => response,
         };
         if let Some(open) = self.open.take() {
+            open.settle(code_in(response.headers()).map_or(self.outcome, Outcome::of_failure));
             response = open.follow(response);
         }
         Poll::Ready(Ok(response))
@@ -278,6 +291,10 @@ pub(crate) async fn serve<K>(
             from: connection.from,
             account: budgets.account(holder(connection.from.ip())),
         };
+        connection.meter(
+            Arc::clone(&client.account.balance),
+            Arc::clone(&front.tenants),
+        );
         let unwelcome = Arc::clone(&client.visitor).lapse();
         let judged =
             Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
@@ -337,6 +354,7 @@ mod tests {
             keys: None,
             others: Router::new(),
             requests: Arc::default(),
+            tenants: Arc::default(),
             access: None,
             failed: failed.clone(),
         };
@@ -364,6 +382,7 @@ mod tests {
             keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
             others: Router::new(),
             requests: Arc::default(),
+            tenants: Arc::default(),
             access: None,
             failed: Gauge::default(),
         };
@@ -391,6 +410,7 @@ mod tests {
             open: None,
             time: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
             is_own,
+            outcome: Outcome::Served,
             is_refused: false,
             may_go_on: false,
         };

@@ -20,6 +20,7 @@ pub mod events;
 mod front;
 pub mod log_repair;
 pub mod log_tool;
+mod meter;
 pub mod metrics_http;
 pub mod node;
 mod process;

@@ -210,7 +210,8 @@ impl Drop for Call {
     }
 }
 
-fn code_in(headers: &HeaderMap) -> Option<Code> {
+/// The status of gRPC in headers or trailers.
+pub(crate) fn code_in(headers: &HeaderMap) -> Option<Code> {
     let code = headers.get(Status::GRPC_STATUS)?;
     Some(Code::from_bytes(code.as_bytes()))
 }

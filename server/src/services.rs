@@ -78,6 +78,7 @@ pub(crate) fn serve(
             .merge(console),
         access: node.gate.backend().access().cloned(),
         requests: figures.requests,
+        tenants: Arc::clone(node.gate.tenants()),
         failed,
     };
     let until = async {

@@ -10,17 +10,19 @@ mod fairness;
 mod tenant;
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use multiraft_engine::host::{Stage, Timeline};
 use multiraft_engine::types::GroupId;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use tokio::sync::OwnedMutexGuard;
 
 use self::fairness::Fairness;
 pub use self::tenant::{Cost, Lane, Tenant, Unpaid, WatchCount};
+use crate::config::ClientLimits;
 use crate::etcd::BackendError;
 use crate::shares::{Share, Shares};
 use crate::traces::{Kind, Traces};
@@ -28,6 +30,7 @@ use crate::traces::{Kind, Traces};
 /// How long a request waits for its group's rate before it is refused.
 const MOST_WAIT: Duration = Duration::from_secs(30);
 const TEND_PERIOD: Duration = Duration::from_secs(2);
+const WARNING_PERIOD: Duration = Duration::from_secs(60);
 /// Smaller requests are not counted against their group's memory.
 const SMALL_BYTES: usize = 4 << 10;
 /// What a watch or a renewal takes at least.
@@ -37,6 +40,8 @@ const ITEM_BYTES: usize = 512;
 #[derive(Debug)]
 pub struct Tenants {
     groups: RwLock<HashMap<GroupId, Arc<Tenant>>>,
+    /// Each address has a rate like a group, for the work that no group pays for.
+    addresses: Mutex<HashMap<IpAddr, Arc<Tenant>>>,
     fairness: Arc<Fairness>,
     /// Requests under way, and watches.
     memory: Arc<Shares<GroupId>>,
@@ -57,11 +62,18 @@ pub struct Ticket<'a> {
     turn: Option<OwnedMutexGuard<()>>,
 }
 
+impl Default for Tenants {
+    fn default() -> Self {
+        Self::new(ClientLimits::default().request_bytes)
+    }
+}
+
 impl Tenants {
     /// With so many bytes for the requests of all groups.
     pub fn new(bytes: usize) -> Self {
         Self {
             groups: RwLock::default(),
+            addresses: Mutex::default(),
             fairness: Arc::default(),
             memory: Shares::with_floor(bytes, 16 * SMALL_BYTES),
             traces: Traces::default(),
@@ -97,6 +109,12 @@ impl Tenants {
             return new;
         }
         Arc::clone(self.groups.write().entry(group).or_insert(new))
+    }
+
+    /// The tenant of a client's address.
+    pub fn of_address(&self, from: IpAddr) -> Arc<Tenant> {
+        let new = || Arc::new(Tenant::new(GroupId(0), Arc::clone(&self.fairness)));
+        Arc::clone(self.addresses.lock().entry(from).or_insert_with(new))
     }
 
     /// Waits until a request of so many bytes may begin.
@@ -154,15 +172,26 @@ impl Tenants {
         all
     }
 
-    /// Forgets the groups that have become quiet, until it is dropped.
+    /// Forgets the groups and addresses that have become quiet, and names a throttled address, until it is dropped.
     pub async fn tend(&self) {
+        let mut warned = None::<Instant>;
         loop {
             tokio::time::sleep(TEND_PERIOD).await;
             let now = Instant::now();
             self.fairness.tend(now);
-            self.groups
-                .write()
-                .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.is_quiet(now));
+            let stays =
+                |tenant: &Arc<Tenant>| Arc::strong_count(tenant) > 1 || !tenant.is_quiet(now);
+            self.groups.write().retain(|_, tenant| stays(tenant));
+            let mut addresses = self.addresses.lock();
+            addresses.retain(|_, tenant| stays(tenant));
+            let mut throttled = addresses.iter().filter(|(_, tenant)| tenant.load(now).1);
+            if warned.is_none_or(|at| now - at > WARNING_PERIOD)
+                && let Some((from, _)) = throttled.next()
+            {
+                warned = Some(now);
+                let others = throttled.count();
+                tracing::warn!(%from, others, "an address is slowed: it sends many calls that fail or belong to no group");
+            }
         }
     }
 }

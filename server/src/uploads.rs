@@ -22,6 +22,7 @@ use tonic::Status;
 use self::ahead::Ahead;
 use crate::account::OpenCall;
 use crate::etcd::BackendError;
+use crate::meter::Outcome;
 
 /// Smaller messages are not counted: an open call takes as much in any case.
 const SMALL_BYTES: usize = 4 << 10;
@@ -33,6 +34,7 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 const HEADER_BYTES: usize = 128;
 /// An operator's stream, which is not read ahead: it brings gigabytes, and has to wait for the disk.
 const IMPORT: &str = "/multiraft.admin.v1.Admin/Import";
+const REFLECTION: &str = "/grpc.reflection.";
 /// The calls in which a client sends more than one message.
 const STREAMS: [&str; 5] = [
     "/etcdserverpb.Watch/Watch",
@@ -42,10 +44,17 @@ const STREAMS: [&str; 5] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
+/// Whether a client may send more than one message in this call.
+pub(crate) fn is_stream(path: &str) -> bool {
+    STREAMS.contains(&path)
+}
+
 /// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
 pub(crate) struct Upload {
     body: Incoming,
     is_stream: bool,
+    /// Each of its messages counts as a call: no group pays for them.
+    is_reflection: bool,
     /// The last bytes of a call's one message, until the client ends the call.
     held: Option<Frame<Bytes>>,
     framing: Framing,
@@ -68,9 +77,9 @@ struct Framing {
 }
 
 impl Framing {
-    /// Returns whether a message has ended in these bytes.
-    fn feed(&mut self, mut bytes: &[u8]) -> bool {
-        let mut has_ended = false;
+    /// Returns how many messages have ended in these bytes.
+    fn feed(&mut self, mut bytes: &[u8]) -> usize {
+        let mut ended = 0;
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(self.missing().min(bytes.len()));
             if self.received < PREFIX_BYTES {
@@ -80,10 +89,10 @@ impl Framing {
             self.received += part.len();
             self.largest = self.largest.max(self.received);
             if self.missing() == 0 {
-                (self.received, has_ended) = (0, true);
+                (self.received, ended) = (0, ended + 1);
             }
         }
-        has_ended
+        ended
     }
 
     /// Bytes up to the end of the prefix, or behind it up to the end of the message.
@@ -99,7 +108,7 @@ impl Framing {
 impl Upload {
     /// The request with a body that is counted, if there is room for the call.
     pub fn of(request: Request<Incoming>, call: Arc<OpenCall>) -> Result<Request<Self>, Status> {
-        let is_stream = STREAMS.contains(&request.uri().path());
+        let is_stream = is_stream(request.uri().path());
         let headers = request.headers().iter();
         let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
@@ -107,9 +116,11 @@ impl Upload {
         if !call.has_place() || (head_bytes > SMALL_BYTES && !call.may_take(head_bytes)) {
             return Err(BackendError::Busy.into());
         }
+        let is_reflection = request.uri().path().starts_with(REFLECTION);
         Ok(request.map(|body| Self {
             body,
             is_stream,
+            is_reflection,
             held: None,
             framing: Framing::default(),
             head_bytes: if head_bytes > SMALL_BYTES {
@@ -129,6 +140,16 @@ impl Upload {
             request.map(|upload| axum::body::Body::new(Ahead::new(upload)))
         } else {
             request.map(axum::body::Body::new)
+        }
+    }
+
+    /// A frame of a stream has so many bytes, and the ends of so many messages.
+    fn settle_messages(&self, bytes: usize, ended: usize) {
+        if self.is_reflection {
+            let bytes = self.framing.largest;
+            (0..ended).for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
+        } else if let Some(balance) = self.call.earning() {
+            balance.on_upload(bytes, ended);
         }
     }
 
@@ -169,12 +190,15 @@ impl Body for Upload {
                 let surplus = Status::invalid_argument("multiraft: this call takes one message");
                 return Poll::Ready(Some(Err(surplus)));
             }
-            let has_ended = self.framing.feed(data);
+            let ended = self.framing.feed(data);
+            if self.is_stream {
+                self.settle_messages(data.len(), ended);
+            }
             let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
             if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
                 return Poll::Ready(Some(Err(BackendError::Busy.into())));
             }
-            if has_ended {
+            if ended > 0 {
                 if !self.is_stream {
                     self.held = Some(frame);
                     continue;
@@ -217,8 +241,8 @@ mod tests {
         let bytes = b"\0\0\0\0\x04four\0\0\0\0\0\0\0\0\0\x09ni";
         for size in 1..=bytes.len() {
             let mut framing = Framing::default();
-            let ends = bytes.chunks(size).filter(|part| framing.feed(part)).count();
-            assert!((1..=2).contains(&ends));
+            let ends: usize = bytes.chunks(size).map(|part| framing.feed(part)).sum();
+            assert_eq!(ends, 2);
             assert_eq!(
                 (framing.largest, framing.received, framing.missing()),
                 (9, 7, 7)

@@ -37,6 +37,8 @@ enum Abuse {
     Ranges,
     /// Small transactions that compare a MB of values on each replica.
     Comparisons,
+    /// Calls that fail before a group pays for them.
+    Refused,
 }
 
 /// The p99 of so many puts to the other groups.
@@ -82,7 +84,7 @@ fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
     // Tenants share no client. On one runtime, the others' answers would wait while the abuser decodes its own.
     static THREADS: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     let (clients, bytes) = match kind {
-        Abuse::SmallPuts => (512, 100),
+        Abuse::SmallPuts | Abuse::Refused => (512, 100),
         Abuse::LargePuts => (32, 256 << 10),
         Abuse::Ranges | Abuse::Comparisons => (64, 0),
     };
@@ -96,6 +98,7 @@ fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
                 let is_served = match kind {
                     Abuse::Ranges => all(channel.clone(), ABUSER).await.is_ok(),
                     Abuse::Comparisons => compare_all(channel.clone()).await.is_ok(),
+                    Abuse::Refused => put(channel.clone(), ABUSER, "", &value).await.is_err(),
                     Abuse::SmallPuts | Abuse::LargePuts => {
                         put(channel.clone(), ABUSER, "k", &value).await.is_ok()
                     }
@@ -152,6 +155,7 @@ async fn measure(node: &Process, channel: &Channel) {
         Abuse::LargePuts,
         Abuse::Ranges,
         Abuse::Comparisons,
+        Abuse::Refused,
     ] {
         let (mut p99s, mut rates) = ([const { Vec::new() }; 3], Vec::new());
         for _ in 0..ROUNDS {

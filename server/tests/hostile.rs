@@ -12,6 +12,8 @@ mod random;
 #[path = "hostile/streams.rs"]
 mod streams;
 mod support;
+#[path = "hostile/unpaid.rs"]
+mod unpaid;
 
 use std::future::poll_fn;
 use std::time::Duration;

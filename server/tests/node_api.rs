@@ -72,6 +72,11 @@ async fn each_wrong_bootstrap_is_refused_with_words_and_the_node_goes_on() {
         ("port 65536", 1, vec![own.clone(), voter(2, 65536)]),
         ("port -1", 1, vec![own.clone(), voter(2, -1)]),
         ("host", 1, vec![own.clone(), member(2, "", 9, Role::Member)]),
+        (
+            "blank",
+            1,
+            vec![own.clone(), member(2, "h ", 9, Role::Member)],
+        ),
         ("role", 1, vec![member(1, "h", 9, Role::Unknown)]),
         ("role", 1, vec![unknown]),
         ("voting member", 1, vec![member(1, "h", 9, Role::Observer)]),

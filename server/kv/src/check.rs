@@ -27,6 +27,9 @@ pub const MAX_NESTED_TXN_OPS: usize = 32 * MAX_TXN_OPS;
 /// memory a key, at once. Tests have few keys.
 pub const MAX_DELETED_KEYS: u64 = if cfg!(test) { 8 } else { 250_000 };
 
+/// The most bytes that those keys may have together: each deletion is stored with its whole key.
+pub const MAX_DELETED_BYTES: u64 = 512 * MAX_DELETED_KEYS;
+
 /// The most bytes of values that the puts of one request may keep (`ignore_value`). Each member writes them again.
 pub const MAX_COPIED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 

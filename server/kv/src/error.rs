@@ -8,7 +8,7 @@ use multiraft_engine::state_machine::{GroupError, StateError};
 use multiraft_engine::types::{GroupId, Index};
 
 use super::auth::AuthRefusal;
-use super::check::MAX_DELETED_KEYS;
+use super::check::{MAX_DELETED_BYTES, MAX_DELETED_KEYS};
 
 /// A request that the machine refuses, the same way on each replica.
 ///
@@ -44,13 +44,15 @@ pub enum Refusal {
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
-        "multiraft: at most {MAX_DELETED_KEYS} keys can be deleted at once: delete a part of the range, then the rest"
+        "multiraft: at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together, can be deleted at once: delete a part of the range, then the rest"
     )]
     TooManyKeys,
     /// The end of the lease would delete more than [`MAX_DELETED_KEYS`].
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
-    #[error("multiraft: a lease can have at most {MAX_DELETED_KEYS} keys: grant another one")]
+    #[error(
+        "multiraft: a lease can have at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together: grant another one"
+    )]
     LeaseFull,
     /// More than [`MAX_GRANTED_BYTES`].
     ///

@@ -23,6 +23,8 @@ pub(crate) struct Lease {
     pub ttl: i64,
     /// The keys that live as long as it.
     pub keys: BTreeSet<Box<[u8]>>,
+    /// Their bytes.
+    pub key_bytes: u64,
     /// The entry of the group's log by which it was granted or renewed, the last time.
     pub renewed_by: Index,
     /// When this node applied that, or started later.
@@ -60,6 +62,7 @@ impl Leases {
         let lease = Lease {
             ttl,
             keys: BTreeSet::new(),
+            key_bytes: 0,
             renewed_by,
             renewed: Instant::now(),
         };
@@ -93,15 +96,19 @@ impl Leases {
 
     /// A key lives as long as this lease from now on; 0: as long as nobody deletes it.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
-        if let Some(lease) = self.0.get_mut(&id) {
-            lease.keys.insert(key.into());
+        if let Some(lease) = self.0.get_mut(&id)
+            && lease.keys.insert(key.into())
+        {
+            lease.key_bytes += key.len() as u64;
         }
     }
 
     /// It does no longer.
     pub fn detach(&mut self, id: i64, key: &[u8]) {
-        if let Some(lease) = self.0.get_mut(&id) {
-            lease.keys.remove(key);
+        if let Some(lease) = self.0.get_mut(&id)
+            && lease.keys.remove(key)
+        {
+            lease.key_bytes -= key.len() as u64;
         }
     }
 

@@ -383,7 +383,7 @@ fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
     }
 }
 
-fn descends(request: &RangeRequest) -> bool {
+pub(crate) fn descends(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::Descend as i32
 }
 

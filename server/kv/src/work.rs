@@ -7,6 +7,8 @@ pub struct Work {
     pub looks: u64,
     /// Keys that are deleted.
     pub deleted: u64,
+    /// Bytes of those keys.
+    pub deleted_bytes: u64,
     /// Bytes of values and permissions that are read.
     pub read_bytes: u64,
     /// Bytes of values, users and roles that are written again.

@@ -77,11 +77,8 @@ fn read_all(file: &Path) -> Result<Vec<Block>, Box<dyn Error>> {
 /// The newest list of each authority in `NAME.pem`, which has several while they are rotated. The first is the one that signs here.
 fn lists(dir: &Path, name: &str) -> Result<Vec<Option<Block>>, Box<dyn Error>> {
     let file = path(dir, name, "crl");
-    let all = if file.try_exists()? {
-        read_all(&file)?
-    } else {
-        Vec::new()
-    };
+    let exists = file.try_exists()?;
+    let all = if exists { read_all(&file)? } else { Vec::new() };
     let mut newest = Vec::new();
     for (authority, _) in read_all(&path(dir, name, "pem"))? {
         let (authority, mut own) = (authority.parse_x509()?, Vec::new());
@@ -93,6 +90,10 @@ fn lists(dir: &Path, name: &str) -> Result<Vec<Option<Block>>, Box<dyn Error>> {
         }
         let highest = own.into_iter().max_by(|a, b| a.0.cmp(&b.0));
         newest.push(highest.map(|(_, block)| block.clone()));
+    }
+    if exists && newest.first().is_none_or(Option::is_none) {
+        let advice = "fetch the file back from a node, or remove it to begin an empty list";
+        return Err(format!("it has no list of the authority that signs here: {advice}").into());
     }
     Ok(newest)
 }
@@ -199,6 +200,10 @@ mod tests {
         std::fs::write(new.join("ca.pem"), alone)?;
         certs(new, "revoke".to_owned());
         assert_eq!(counts()?, [3]);
+        for damaged in [Vec::new(), std::fs::read(old.join("ca.crl"))?] {
+            std::fs::write(new.join("ca.crl"), damaged)?;
+            assert!(lists(new, CLIENTS).is_err(), "it passes as a first run");
+        }
         Ok(())
     }
 }

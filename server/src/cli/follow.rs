@@ -26,7 +26,7 @@ use self::replay::{is_deletion, key_of, leases_of};
 use self::watch::{Changes, Watch};
 use super::client::Client;
 use super::output::print_answer;
-use super::source::Source;
+use super::source::{Link, Source};
 use super::{ConnectionArgs, Failure, print_line};
 use crate::etcd::route::Named;
 use crate::stop::StopSignals;
@@ -89,6 +89,8 @@ pub(super) struct Follower {
     leases: Leases,
     /// The leases whose time the etcd could not tell, because they had ended there.
     guessed: BTreeSet<i64>,
+    /// The connection that has last told a lease's time. Each event of a guessed lease asks.
+    lease_link: Option<Link>,
     signals: StopSignals,
     /// The revision at which the group is.
     at: i64,
@@ -114,6 +116,7 @@ impl Follower {
             source,
             leases,
             guessed: BTreeSet::new(),
+            lease_link: None,
             signals,
             at: 0,
             newest: 0,

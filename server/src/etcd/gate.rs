@@ -81,7 +81,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// What the groups' clients ask of this node.
-    pub fn tenants(&self) -> &Tenants {
+    pub fn tenants(&self) -> &Arc<Tenants> {
         &self.tenants
     }
 

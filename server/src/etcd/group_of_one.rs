@@ -215,6 +215,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
         keys: None::<KvServer<KvService<GroupOfOne>>>,
         others: services.into_axum_router(),
         requests: Arc::default(),
+        tenants: Arc::default(),
         access: None,
         failed: Gauge::default(),
     };

@@ -230,7 +230,12 @@ impl<B: Backend> KvService<B> {
             .ticket(group, from, Kind::Scan, txn_bytes(request))
             .await?;
         let needed = self.barrier(&mut ticket, group, is_serializable).await?;
-        if let Some(reach) = self.gate.backend().machine().reach_of_txn(group, request) {
+        if let Some(reach) = self
+            .gate
+            .backend()
+            .machine()
+            .reach_of_consulted(group, request)
+        {
             self.gate.work(group, &reach).await?;
         }
         let request = request.clone();

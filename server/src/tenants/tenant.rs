@@ -40,12 +40,17 @@ impl Cost {
     /// Counted work of the apply stage: a KiB that is written, 8 KiB that are read, 16 deletions or 2,048 looks are one unit.
     pub fn of_work(work: Work) -> Self {
         let parts = [
-            (work.copied_bytes, 1024.0),
+            (work.copied_bytes + work.deleted_bytes, 1024.0),
             (work.read_bytes, 8192.0),
             (work.deleted, 16.0),
             (work.looks, 2048.0),
         ];
         Self(parts.map(|(count, unit)| count as f64 / unit).iter().sum())
+    }
+
+    /// So many units.
+    pub fn of_units(units: u32) -> Self {
+        Self(units.into())
     }
 
     /// So many glances at a watcher.
@@ -67,6 +72,11 @@ impl Cost {
     /// One unit, and one for each KiB.
     pub fn of_request(bytes: usize) -> Self {
         Self(1.0 + (bytes >> 10) as f64)
+    }
+
+    /// A message in a stream, and one unit for each KiB.
+    pub fn of_message(bytes: usize) -> Self {
+        Self(Self::MESSAGE.0 + (bytes >> 10) as f64)
     }
 
     /// A message, and one unit for each 8 KiB.
@@ -110,6 +120,8 @@ pub struct Tenant {
     queues: [Arc<tokio::sync::Mutex<()>>; LANES],
     usage: Mutex<Usage>,
     watches: Mutex<Vec<Weak<WatchCount>>>,
+    /// The replica here has applied all that was committed before this moment.
+    pub confirmed: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -155,8 +167,8 @@ impl Unpaid {
     pub async fn add(&mut self, tenant: &Tenant, Cost(units): Cost) {
         self.0 += units;
         if self.0 >= 1.0 {
-            let _turn = tenant.wait(Lane::Watches).await;
-            tenant.charge(Lane::Watches, Cost(std::mem::take(&mut self.0)));
+            tenant.pay(Lane::Watches, Cost(self.0)).await;
+            self.0 = 0.0;
         }
     }
 }
@@ -186,6 +198,7 @@ impl Tenant {
             queues: Default::default(),
             usage: Mutex::new(usage),
             watches: Mutex::default(),
+            confirmed: Mutex::default(),
         }
     }
 
@@ -243,6 +256,12 @@ impl Tenant {
             self.fairness.throttled.inc();
             turn
         })
+    }
+
+    /// Waits until a lane is out of debt, however long that takes, and counts more work.
+    pub async fn pay(&self, lane: Lane, cost: Cost) {
+        let _turn = self.wait(lane).await;
+        self.charge(lane, cost);
     }
 
     /// Counts work.

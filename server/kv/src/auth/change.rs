@@ -88,6 +88,7 @@ impl Auth {
         Ok(Work {
             looks: accounts().map(|user| 1 + user.roles.len() as u64).sum(),
             deleted: 0,
+            deleted_bytes: 0,
             read_bytes: self.granted_bytes + added,
             copied_bytes,
         })

@@ -16,12 +16,13 @@ use multiraft_proto::kv_command::auth_change::Change;
 
 use super::apply::MAX_ANSWER_BYTES;
 use super::look::STEP_KEYS;
-use super::{Consultation, KvMachine, Memory};
-use crate::check::{MAX_COPIED_BYTES, MAX_DELETED_KEYS};
+use super::{KvMachine, Memory};
+use crate::check::{MAX_COPIED_BYTES, MAX_DELETED_BYTES, MAX_DELETED_KEYS};
 use crate::command::Request;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
-use crate::read::{has_filters, reads_all_values};
+use crate::lease::Lease;
+use crate::read::{descends, has_filters, reads_all_values};
 use crate::span::Span;
 use crate::txn::is_of_value;
 use crate::work::Work;
@@ -33,8 +34,10 @@ const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 const KEYS_A_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 /// The same of a sorted range. etcd's lock sorts all its waiters in a transaction, and must not be refused.
 const KEYS_A_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
-/// So many reads of single keys are not worth counting.
-const FEW_KEYS: usize = 4;
+/// So many reads of single keys are not counted. Each transaction of Kubernetes has one.
+const FEW_KEYS: usize = 1;
+/// A lease of keys that are no longer is bounded by their number.
+const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// Steps of a count that must not take long.
 const MOST_STEPS_NOW: usize = 6;
 
@@ -62,6 +65,8 @@ struct Range {
 enum Usage {
     /// The index has all that is needed, but for so many values in the answer. Answers have a limit of their own.
     Tell(u64),
+    /// The same, but the answer has the last `limit` keys. A count goes forward, so it takes each for the largest so far.
+    TellLast { limit: u64, largest: u64, all: u64 },
     /// Their values are needed, whether they are told or not. Each counts as so many keys.
     Fetch(u64),
     /// They are deleted, and so many of their values are told.
@@ -74,11 +79,11 @@ enum Usage {
 type Look<'a> = &'a dyn Fn(&mut dyn FnMut(&Group)) -> Result<(), KvError>;
 
 impl KvMachine {
-    /// What has to be counted of a request; `None`: nothing. Never waits.
+    /// What has to be counted of a request that enters the log; `None`: nothing. Never waits.
     pub fn reach(&self, id: GroupId, request: &Request) -> Option<Reach> {
         let mut reach = Reach::default();
         match request {
-            Request::Txn(txn) => return self.reach_of_txn(id, txn),
+            Request::Txn(txn) => reach.add_txn(txn),
             Request::Put(put) => reach.add_put(put),
             Request::DeleteRange(delete) => reach.add_deletion(delete),
             Request::LeaseRevoke(revoke) => reach.revoked = Some(revoke.id),
@@ -95,15 +100,10 @@ impl KvMachine {
         self.if_large(id, reach)
     }
 
-    /// The same of a transaction.
-    pub fn reach_of_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
+    /// The same of a transaction that is only consulted: nobody waits while it fetches values, and its thread is paid for.
+    pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
-        let mut reach = self.if_large(id, reach)?;
-        if Consultation::of(txn).is_none() {
-            return Some(reach);
-        }
-        // It is not applied: nobody waits while it fetches values, and its thread is paid for.
         reach.ranges.retain(|range| !range.end.is_empty());
         for range in &mut reach.ranges {
             range.usage = Usage::Tell(0);
@@ -114,10 +114,13 @@ impl KvMachine {
 
     fn if_large(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
         if !reach.attached.is_empty() && self.keys_now(id) < MAX_DELETED_KEYS {
-            reach.attached.clear();
+            let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
+            reach.attached.retain(|(_, key)| is_long(key));
         }
+        let is_more_than_a_get =
+            |range: &Range| !range.end.is_empty() || matches!(range.usage, Usage::Fetch(_));
         let is_large = reach.ranges.len() > FEW_KEYS
-            || reach.ranges.iter().any(|range| !range.end.is_empty())
+            || reach.ranges.iter().any(is_more_than_a_get)
             || !reach.attached.is_empty()
             || reach.revoked.is_some()
             || reach.multiplies();
@@ -200,6 +203,11 @@ impl Reach {
             _ if range.count_only => Usage::Tell(0),
             _ if has_filters(range) => Usage::Fetch(KEYS_A_VALUE),
             _ if reads_all_values(range) => Usage::Fetch(KEYS_A_SORTED_VALUE),
+            Ok(limit @ 1..) if descends(range) => Usage::TellLast {
+                limit,
+                largest: 0,
+                all: 0,
+            },
             Ok(limit @ 1..) => Usage::Tell(limit),
             Ok(0) | Err(_) => Usage::Tell(u64::MAX),
         };
@@ -249,18 +257,21 @@ impl Reach {
 
     /// Leases and rules.
     fn count_beside_keys(&self, group: &Group) -> Result<Count, Refusal> {
-        let keys_of = |id| group.leases.get(id).map(|lease| &lease.keys);
-        for (lease, key) in &self.attached {
+        for (id, key) in &self.attached {
             // All its keys go at once in the end, and nobody can refuse that.
-            if keys_of(*lease).is_some_and(|keys| keys.len() as u64 >= MAX_DELETED_KEYS)
-                && group.keys.get(key).is_none_or(|key| key.lease != *lease)
+            let is_full = |lease: &Lease| {
+                lease.keys.len() as u64 >= MAX_DELETED_KEYS
+                    || lease.key_bytes + key.len() as u64 > MAX_DELETED_BYTES
+            };
+            if group.leases.get(*id).is_some_and(is_full)
+                && group.keys.get(key).is_none_or(|key| key.lease != *id)
             {
                 return Err(Refusal::LeaseFull);
             }
         }
         let mut work = Work::default();
-        if let Some(keys) = self.revoked.and_then(keys_of) {
-            work.deleted = keys.len() as u64;
+        if let Some(lease) = self.revoked.and_then(|id| group.leases.get(id)) {
+            (work.deleted, work.deleted_bytes) = (lease.keys.len() as u64, lease.key_bytes);
         }
         if let Some(change) = &self.rules {
             work = group.auth.work_of(change)?;
@@ -291,17 +302,29 @@ impl Count {
         usage: &mut Usage,
     ) -> Option<Box<[u8]>> {
         let (mut keys, work) = (group.keys.range(span), &mut self.work);
-        for (_, key) in keys.by_ref().take(STEP_KEYS) {
+        for (name, key) in keys.by_ref().take(STEP_KEYS) {
             work.looks += 1;
             let Some(bytes) = key.bytes_at(at) else {
                 continue;
             };
-            work.deleted += u64::from(matches!(usage, Usage::Delete(_)));
+            if matches!(usage, Usage::Delete(_)) {
+                work.deleted += 1;
+                work.deleted_bytes += name.len() as u64;
+            }
             match usage {
                 Usage::Tell(0) | Usage::Delete(0) => {}
                 Usage::Tell(left) | Usage::Delete(left) => {
                     *left -= 1;
                     work.read_bytes += bytes;
+                }
+                Usage::TellLast {
+                    limit,
+                    largest,
+                    all,
+                } => {
+                    work.read_bytes -= limit.saturating_mul(*largest).min(*all);
+                    (*largest, *all) = (bytes.max(*largest), *all + bytes);
+                    work.read_bytes += limit.saturating_mul(*largest).min(*all);
                 }
                 Usage::Fetch(looks) => {
                     work.looks += *looks;
@@ -317,7 +340,9 @@ impl Count {
     fn check(&self) -> Result<(), Refusal> {
         if self.work.looks > self.most_looks || self.fetched_bytes > MAX_ANSWER_BYTES as u64 {
             Err(Refusal::TooManyOps)
-        } else if self.work.deleted > MAX_DELETED_KEYS {
+        } else if self.work.deleted > MAX_DELETED_KEYS
+            || self.work.deleted_bytes > MAX_DELETED_BYTES
+        {
             Err(Refusal::TooManyKeys)
         } else if self.work.copied_bytes > MAX_COPIED_BYTES {
             Err(Refusal::TooLarge)

@@ -79,7 +79,15 @@ impl Follower {
 
     async fn source_lease_seconds(&mut self, id: i64) -> Result<Option<i64>, Failure> {
         loop {
-            let asked = async { self.source.connect().await?.lease_seconds(id).await };
+            let asked = async {
+                let link = match self.lease_link.take() {
+                    Some(link) => link,
+                    None => self.source.connect().await?,
+                };
+                let seconds = link.lease_seconds(id).await?;
+                self.lease_link = Some(link);
+                Ok(seconds)
+            };
             match asked.await {
                 Ok(seconds) => return Ok(seconds),
                 Err(failure) => tokio::select! {

@@ -5,6 +5,7 @@
 //! only a few such requests under way, and each is counted again when it is its turn.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use multiraft_engine::types::GroupId;
@@ -20,6 +21,9 @@ use crate::tenants::{Cost, Ticket};
 
 /// Heavy requests of one group between this node's gate and its state machine.
 pub(super) const MOST_HEAVY: usize = 8;
+
+/// A count goes by a state that is at most so old.
+const MOST_AGE: Duration = Duration::from_secs(1);
 
 /// The turn of a heavy request.
 pub(super) type Heavy = Option<Arc<OwnedSemaphorePermit>>;
@@ -58,6 +62,17 @@ impl<B: Backend> Gate<B> {
         check().await
     }
 
+    /// Waits until the replica here is recent. A replica that catches up after a restart would count by keys of long ago.
+    async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
+        let (tenant, begin) = (self.tenant(group), Instant::now());
+        let confirmed = *tenant.confirmed.lock();
+        if confirmed.is_none_or(|at| begin - at > MOST_AGE) {
+            self.barrier(group, false).await?;
+            *tenant.confirmed.lock() = Some(begin);
+        }
+        Ok(())
+    }
+
     /// Waits until the group has paid for the work, and a heavy request for its turn. The work is counted again after each wait.
     pub(super) async fn pay_for(
         &self,
@@ -67,6 +82,7 @@ impl<B: Backend> Gate<B> {
     ) -> Result<Heavy, Status> {
         let (mut paid, mut heavy) = (Cost::default(), None);
         loop {
+            self.catch_up(group).await?;
             let cost = Cost::of_work(self.work(group, reach).await?);
             let due = cost.beyond(paid);
             // A request does not wait again for a little more: a growing group would hold it back for ever.
@@ -124,6 +140,13 @@ mod tests {
         done.await.unwrap();
     }
 
+    /// From now on nothing is applied, and the gate takes its replica for recent.
+    fn hold(backend: &GroupOfOne, gate: &Gate<GroupOfOne>) {
+        *backend.late.lock().unwrap() = Some(Vec::new());
+        let far = Instant::now() + Duration::from_secs(3600);
+        *gate.tenant(GROUPS[0]).confirmed.lock() = Some(far);
+    }
+
     /// Waits for so many proposals, none of which is applied.
     async fn proposed(backend: &GroupOfOne, count: usize) {
         while backend.late.lock().unwrap().as_ref().unwrap().len() < count {
@@ -135,10 +158,27 @@ mod tests {
     async fn a_kept_value_is_paid_for_before_it_is_proposed() {
         let backend = GroupOfOne::new();
         put(Gate::new(Arc::clone(&backend)), 1 << 20).await;
-        *backend.late.lock().unwrap() = Some(Vec::new());
-        let (gate, begin) = (Gate::new(Arc::clone(&backend)), std::time::Instant::now());
+        let (gate, begin) = (Gate::new(Arc::clone(&backend)), Instant::now());
+        hold(&backend, &gate);
         tokio::spawn(put(gate.clone(), 0));
         proposed(&backend, 1).await;
+        let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
+        assert!(units >= 1024.0, "{units}");
+    }
+
+    #[tokio::test]
+    async fn a_replica_that_is_behind_catches_up_before_it_counts() {
+        let backend = GroupOfOne::new();
+        put(Gate::new(Arc::clone(&backend)), 1).await;
+        *backend.late.lock().unwrap() = Some(Vec::new());
+        tokio::spawn(put(Gate::new(Arc::clone(&backend)), 1 << 20));
+        proposed(&backend, 1).await;
+        let (gate, begin) = (Gate::new(Arc::clone(&backend)), Instant::now());
+        tokio::spawn(put(gate.clone(), 0));
+        let is_small = |late: &Vec<Bytes>| late.iter().any(|command| command.len() < 1 << 10);
+        while !backend.late.lock().unwrap().as_ref().is_some_and(is_small) {
+            tokio::task::yield_now().await;
+        }
         let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
         assert!(units >= 1024.0, "{units}");
     }
@@ -148,7 +188,7 @@ mod tests {
         let backend = GroupOfOne::new();
         let gate = Gate::new(Arc::clone(&backend));
         put(gate.clone(), 1).await;
-        *backend.late.lock().unwrap() = Some(Vec::new());
+        hold(&backend, &gate);
         for count in 1..=MOST_HEAVY {
             let client = tokio::spawn(put(gate.clone(), 0));
             proposed(&backend, count).await;

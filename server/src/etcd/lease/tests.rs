@@ -94,3 +94,12 @@ async fn a_lease_is_not_gone_because_its_node_leaves_the_group() {
         assert_eq!(status.code(), Code::Unavailable, "{status}");
     }
 }
+
+#[tokio::test]
+async fn repeated_requests_are_paid_for() {
+    let (gate, begin) = (Gate::new(GroupOfOne::new()), std::time::Instant::now());
+    let requests = paid(tokio_stream::iter(0..3200), gate.clone(), GroupId(1));
+    assert_eq!(requests.collect::<Vec<_>>().await.len(), 3200);
+    let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
+    assert!(units >= 100.0, "{units}");
+}

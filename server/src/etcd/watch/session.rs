@@ -14,6 +14,7 @@ use multiraft_kv::{Change, Credentials, KvMachine};
 use multiraft_proto::etcdserverpb::watch_create_request::FilterType;
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::StreamExt;
@@ -227,7 +228,7 @@ impl<B: Backend> Session<B> {
     }
 
     async fn on_request(&mut self, request: WatchRequest) -> Result<(), Ended> {
-        self.pay(Cost::MESSAGE).await;
+        self.pay(Cost::of_message(request.encoded_len())).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => Box::pin(self.create(request)).await,
             Some(RequestUnion::CancelRequest(request)) => {

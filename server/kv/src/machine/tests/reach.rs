@@ -111,8 +111,9 @@ fn a_transaction_looks_at_so_many_keys_and_no_more() {
             true,
         ),
     ] {
+        let consulted = bench.machine.reach_of_consulted(GROUP, &request);
+        assert_eq!(consulted.is_some(), may_reach_far, "{request:?}");
         let counted = work(&bench.machine, &Request::Txn(request.clone()));
-        assert_eq!(counted != Ok(None), may_reach_far, "{request:?}");
         let refused = counted == Err(Refusal::TooManyOps);
         assert_eq!(refused, is_refused, "{request:?}");
     }
@@ -157,7 +158,7 @@ fn a_transaction_looks_at_few_values() {
         (compared("\0", changes()), false),
         (txn([filtered("a"), changes()]), false),
         (txn([filtered("a"), filtered("b"), changes()]), true),
-        (txn([filtered("a"), filtered("b")]), false), // is not applied
+        (txn([filtered("a"), filtered("b")]), true), // it enters the log if a compaction overtakes it
         (
             compared("\0", Op::RequestTxn(txn([filtered("b"), changes()]))),
             true,
@@ -166,6 +167,13 @@ fn a_transaction_looks_at_few_values() {
         let checked = work(&bench.machine, &Request::Txn(request.clone()));
         assert_eq!(checked.is_err(), is_refused, "{request:?}");
     }
+    let consulted = txn([filtered("a"), filtered("b")]);
+    assert!(
+        bench
+            .machine
+            .reach_of_consulted(GROUP, &consulted)
+            .is_none()
+    );
 }
 
 #[test]
@@ -231,8 +239,22 @@ fn the_values_that_a_request_copies_or_reads_are_counted() {
     });
     assert_eq!(kib(txn([get.clone(), change()])), Ok((0, 0)));
     assert_eq!(kib(txn([first_two, change()])), Ok((0, 600)));
-    let gets = vec![get; 5].into_iter().chain([change()]);
-    assert_eq!(kib(txn(gets)), Ok((0, 1500)));
+    assert_eq!(kib(txn([get.clone(), get, change()])), Ok((0, 600)));
+    let filtered = Op::RequestRange(RangeRequest {
+        max_mod_revision: 1,
+        ..range("a", "")
+    });
+    assert_eq!(kib(txn([filtered, change()])), Ok((0, 300)));
+    bench.set("0", "small");
+    let last = |limit| {
+        Op::RequestRange(RangeRequest {
+            limit,
+            sort_order: SortOrder::Descend as i32,
+            ..range("0", "c")
+        })
+    };
+    assert_eq!(kib(txn([last(1), change()])), Ok((0, 300)));
+    assert_eq!(kib(txn([last(i64::MAX), change()])), Ok((0, 600)));
     let newest = |revision| {
         Op::RequestRange(RangeRequest {
             limit: 1,
@@ -306,4 +328,31 @@ fn a_lease_has_no_more_keys_than_can_go_at_once() {
         .machine
         .lease_while(GROUP, Index::ZERO, 5, Some(&mut |_| false));
     assert!(matches!(full, Err(KvError::Interrupted)));
+}
+
+/// Tests allow 4 KiB of keys to go at once.
+#[test]
+fn long_keys_go_a_few_at_a_time() {
+    let mut bench = Bench::new();
+    super::leases::grant(&mut bench, 5, 60).unwrap();
+    let long = |letter, lease| PutRequest {
+        key: vec![letter; 1500].into(),
+        lease,
+        ..PutRequest::default()
+    };
+    let machine = Arc::clone(&bench.machine);
+    let work = |request| work(&machine, &request);
+    for letter in [b'a', b'b', b'b'] {
+        work(Request::Put(long(letter, 5))).unwrap();
+        bench.put(long(letter, 5)).unwrap();
+    }
+    assert_eq!(work(Request::Put(long(b'c', 5))), Err(Refusal::LeaseFull));
+    let revoked = work(Request::LeaseRevoke(LeaseRevokeRequest { id: 5 }));
+    assert_eq!(revoked.unwrap().unwrap().deleted_bytes, 3000);
+    bench.put(long(b'a', 0)).unwrap();
+    work(Request::Put(long(b'c', 5))).unwrap();
+    bench.put(long(b'c', 5)).unwrap();
+    let deletion = |key| work(Request::DeleteRange(delete(key, "\0")));
+    assert_eq!(deletion("a"), Err(Refusal::TooManyKeys));
+    assert_eq!(deletion("b").unwrap().unwrap().deleted_bytes, 3000);
 }
