@@ -240,19 +240,20 @@ fn loaded_data_is_recovered_read_and_compacted() {
         (&true.into(), &0.into())
     );
     assert!(number(&report, "groups_read") > 0.0, "{report}");
+    // The first eight segments that become free stay as spares.
     let large = [
         "compact",
         "--groups",
         "4",
         "--entries",
-        "4000",
+        "10000",
         "--payload",
         "60000",
     ];
     let report = figures(dir.path(), &large);
     assert_eq!(report["ok"], true, "{report}");
-    assert!(number(&report, "disk_bytes_reclaimed") > 0.0, "{report}");
-    assert_eq!(report["live_payload_bytes"], 400 * 60_000);
+    assert!(number(&report, "disk_bytes_reclaimed") > 1e8, "{report}");
+    assert_eq!(report["live_payload_bytes"], 1000 * 60_000);
     assert!(names(dir.path()).is_empty(), "it left something");
 }
 
