@@ -1,5 +1,6 @@
 //! The key-value machine, and its snapshots, against a model.
 
+mod commands;
 mod nodes;
 mod requests;
 
@@ -27,12 +28,17 @@ use self::nodes::{Node, Nodes};
 const TERM: Term = Term(1);
 /// Revisions that are compared at most when two states must be equal.
 const COMPARED: usize = 24;
+/// Stores that one input may open again. Each takes as long as a thousand requests.
+const REOPENINGS: u32 = 2;
 
 /// Writes, reads and restarts of one group, held against the model; snapshots of it, written while
 /// it goes on, and taken over by another node, which then has what the model had, and goes on too.
 pub fn kv_ops(data: &[u8]) {
     let mut input = Unstructured::new(data);
     Nodes::with(|nodes, group| {
+        if input.ratio(1, 3).unwrap_or(false) {
+            return commands::run(nodes, group, &mut input);
+        }
         let mut bench = Bench {
             nodes,
             here: 0,
@@ -42,6 +48,7 @@ pub fn kv_ops(data: &[u8]) {
             view: None,
             store: SnapshotDir::open(SimDisk::new(), 1).unwrap(),
             saved: None,
+            reopenings: REOPENINGS,
         };
         bench.apply(&requests::first());
         while !input.is_empty() && bench.step(&mut input).is_ok() {}
@@ -54,6 +61,8 @@ struct Applied {
     payload: Bytes,
     /// The newest revision after it.
     revision: i64,
+    /// The oldest revision that can be read after it.
+    compacted: i64,
 }
 
 struct Bench<'a> {
@@ -69,11 +78,13 @@ struct Bench<'a> {
     store: Arc<SnapshotDir>,
     /// The newest snapshot that is written.
     saved: Option<Index>,
+    /// How many are left.
+    reopenings: u32,
 }
 
 impl Bench<'_> {
     fn step(&mut self, input: &mut Unstructured<'_>) -> Result<()> {
-        match input.int_in_range(0..=31)? {
+        match input.int_in_range(0..=37)? {
             0..10 => self.apply(&Request::Put(requests::put(input)?)),
             10..14 => self.apply(&Request::DeleteRange(requests::delete(input)?)),
             14..18 => self.apply(&Request::Txn(requests::txn(input)?)),
@@ -82,9 +93,17 @@ impl Bench<'_> {
             26 | 27 => self.save(),
             28 | 29 => self.move_on(),
             30 => self.break_off(input)?,
-            _ => self.restart(),
+            31 => self.restart(),
+            32 => self.apply(&requests::compact(input, self.model.revision())?),
+            _ => self.apply(&requests::lease(input, &self.model)?),
         }
         Ok(())
+    }
+
+    fn may_reopen(&mut self) -> bool {
+        let left = self.reopenings.checked_sub(1);
+        self.reopenings = left.unwrap_or(0);
+        left.is_some()
     }
 
     fn last(&self) -> Index {
@@ -113,8 +132,11 @@ impl Bench<'_> {
     fn apply(&mut self, request: &Request) {
         let payload = encode_command(request.clone()).unwrap();
         let want = self.model.apply(self.last().next().0, request);
-        let revision = self.model.revision();
-        self.log.push(Applied { payload, revision });
+        self.log.push(Applied {
+            payload,
+            revision: self.model.revision(),
+            compacted: self.model.compacted(),
+        });
         let entry = self.entry(self.last());
         let outcome = self.machine().apply(&[entry]).unwrap().remove(0);
         assert_eq!(outcome.unwrap().result, want, "{request:?}");
@@ -140,11 +162,7 @@ impl Bench<'_> {
         let Some((index, mut view)) = self.view.take() else {
             return;
         };
-        let snapshot = Snapshot {
-            index,
-            term: TERM,
-            membership: Box::new(Membership::default()),
-        };
+        let snapshot = snapshot_at(index);
         self.store.save(self.group, &snapshot, &mut *view).unwrap();
         self.store.remove_others(self.group, Some(index)).unwrap();
         self.saved = Some(index);
@@ -172,16 +190,21 @@ impl Bench<'_> {
     /// The state is that of the model after this entry, at each revision.
     fn check_state(&self, index: Index) {
         assert_eq!(self.machine().applied(self.group).unwrap(), index);
-        let newest = match usize::try_from(index.0).unwrap().checked_sub(1) {
-            Some(at) => self.log[at].revision,
-            None => 1,
+        let (oldest, newest) = match usize::try_from(index.0).unwrap().checked_sub(1) {
+            Some(at) => (self.log[at].compacted.max(1), self.log[at].revision),
+            None => (1, 1),
         };
         let stride = usize::try_from(newest).unwrap().div_ceil(COMPARED);
-        for revision in (1..=newest).rev().step_by(stride) {
+        for revision in (oldest..=newest).rev().step_by(stride) {
             let got = self.machine().range(self.group, &all_at(revision)).unwrap();
             assert_eq!(got.header.as_ref().unwrap().revision, newest);
-            let want = self.model.range(&all_at(revision)).unwrap();
-            assert_eq!(keys(got), keys(want), "at {revision}");
+            let want: Vec<_> = self.model.keys(revision).values().cloned().collect();
+            let count = i64::try_from(want.len()).unwrap();
+            assert_eq!(keys(got), (want, false, count), "at {revision}");
+        }
+        if oldest > 1 {
+            let gone = self.machine().range(self.group, &all_at(oldest - 1));
+            assert!(matches!(gone, Err(KvError::Refused(Refusal::Compacted))));
         }
         let future = self.machine().range(self.group, &all_at(newest + 1));
         let is_future = |error| matches!(error, KvError::Refused(Refusal::FutureRevision));
@@ -197,7 +220,7 @@ impl Bench<'_> {
         let (group, store) = (self.group, Arc::clone(&self.store));
         let bytes = store.open(group, index).unwrap().bytes();
         let at = input.int_in_range(0..=bytes)?;
-        let is_killed = input.arbitrary()?;
+        let is_killed = input.arbitrary()? && self.may_reopen();
         let node = self.there();
         let before = node.machine().range(group, &all_at(0)).ok();
         let before = before.map(|read| (node.machine().applied(group).unwrap(), read));
@@ -231,6 +254,9 @@ impl Bench<'_> {
 
     /// The node's process is killed and started again. What its store lacks comes once more, and one entry that it has.
     fn restart(&mut self) {
+        if !self.may_reopen() {
+            return;
+        }
         self.view = None; // it keeps the files open
         self.nodes.all[self.here].restart();
         let applied = self.machine().applied(self.group).unwrap();
@@ -246,9 +272,29 @@ impl Bench<'_> {
 
     fn end(self) {
         self.check_state(self.last());
+        let (machine, group) = (self.machine(), self.group);
+        let keys_of = |id| {
+            machine
+                .lease(group, Index::ZERO, id)
+                .unwrap()
+                .1
+                .unwrap()
+                .keys
+        };
+        let ids = machine.leases(group, Index::ZERO).unwrap().1.into_iter();
+        let leases: Vec<_> = ids.map(|id| (id, keys_of(id))).collect();
+        assert_eq!(leases, self.model.leases());
         for node in &self.nodes.all {
             node.machine().remove_group(self.group).unwrap();
         }
+    }
+}
+
+fn snapshot_at(index: Index) -> Snapshot {
+    Snapshot {
+        index,
+        term: TERM,
+        membership: Box::new(Membership::default()),
     }
 }
 

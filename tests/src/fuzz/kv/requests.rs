@@ -3,12 +3,18 @@
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use multiraft_kv::command::Request;
+use multiraft_kv::model::Model;
 use multiraft_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use multiraft_proto::etcdserverpb::range_request::SortOrder;
 use multiraft_proto::etcdserverpb::request_op::Request as Op;
 use multiraft_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use multiraft_proto::kv_command::LeaseExpiry;
+
+/// Leases are numbered up to this.
+const LEASES: i64 = 2;
 
 /// Short keys that are prefixes of each other and end in extreme bytes, so that requests meet.
 fn key(input: &mut Unstructured<'_>) -> Result<Bytes> {
@@ -57,8 +63,33 @@ pub fn put(input: &mut Unstructured<'_>) -> Result<PutRequest> {
         value: Bytes::copy_from_slice(value),
         prev_kv: input.arbitrary()?,
         ignore_value,
-        ..PutRequest::default()
+        ignore_lease: input.ratio(1, 8)?,
+        lease: input.int_in_range(-3..=LEASES)?.max(0),
     })
+}
+
+/// Begins, renews or ends a lease. An expiry may have been overtaken by a renewal.
+pub fn lease(input: &mut Unstructured<'_>, model: &Model) -> Result<Request> {
+    let id = input.int_in_range(1..=LEASES)?;
+    Ok(match input.int_in_range(0..=5)? {
+        0..3 => Request::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }),
+        3 => Request::LeaseRenew(LeaseKeepAliveRequest { id }),
+        4 => Request::LeaseRevoke(LeaseRevokeRequest { id }),
+        _ => {
+            let renewed_by = model
+                .renewed_by(id)
+                .saturating_sub(input.int_in_range(0..=1)?);
+            Request::LeaseExpire(LeaseExpiry { id, renewed_by })
+        }
+    })
+}
+
+/// Forgets history, up to a revision that was or is to come.
+pub fn compact(input: &mut Unstructured<'_>, newest: i64) -> Result<Request> {
+    Ok(Request::Compact(CompactionRequest {
+        revision: input.int_in_range(1..=newest + 1)?,
+        physical: false,
+    }))
 }
 
 /// Deletes one, or several.
@@ -70,27 +101,40 @@ pub fn delete(input: &mut Unstructured<'_>) -> Result<DeleteRangeRequest> {
     })
 }
 
-/// Does one thing or another, as often as some keys were set.
+/// Does one thing or another, by what some keys are.
 pub fn txn(input: &mut Unstructured<'_>) -> Result<TxnRequest> {
+    nested_txn(input, 2)
+}
+
+fn nested_txn(input: &mut Unstructured<'_>, depth: u8) -> Result<TxnRequest> {
+    let number = input.int_in_range(0..=7)?;
+    let (target, wanted) = match input.int_in_range(0..=4)? {
+        0 => (CompareTarget::Version, TargetUnion::Version(number)),
+        1 => (CompareTarget::Create, TargetUnion::CreateRevision(number)),
+        2 => (CompareTarget::Mod, TargetUnion::ModRevision(number)),
+        3 => (CompareTarget::Lease, TargetUnion::Lease(number)),
+        _ => (CompareTarget::Value, TargetUnion::Value(key(input)?)),
+    };
     let compare = Compare {
         result: input.int_in_range(0..=3)?,
-        target: CompareTarget::Version as i32,
+        target: target as i32,
         key: key(input)?,
         range_end: end(input)?,
-        target_union: Some(TargetUnion::Version(input.int_in_range(0..=3)?)),
+        target_union: Some(wanted),
     };
     Ok(TxnRequest {
         compare: vec![compare],
-        success: ops(input)?,
-        failure: ops(input)?,
+        success: ops(input, depth)?,
+        failure: ops(input, depth)?,
     })
 }
 
-fn ops(input: &mut Unstructured<'_>) -> Result<Vec<RequestOp>> {
+fn ops(input: &mut Unstructured<'_>, depth: u8) -> Result<Vec<RequestOp>> {
     let count = input.int_in_range(0..=3)?;
     let op = |_| {
-        let request = match input.int_in_range(0..=3)? {
-            0 => Op::RequestRange(range(input, 1)?),
+        let request = match input.int_in_range(0..=5)? {
+            0 => Op::RequestRange(range(input, 7)?),
+            2 if depth > 0 => Op::RequestTxn(nested_txn(input, depth - 1)?),
             1 => Op::RequestDeleteRange(delete(input)?),
             _ => Op::RequestPut(put(input)?),
         };
