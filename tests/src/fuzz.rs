@@ -24,7 +24,7 @@ use multiraft_judges::sim::{self, Fault, FaultSet, Plan};
 pub use self::bytes::{message_decode, wire_frame};
 pub use self::config::config_file;
 pub use self::handshake::{handshake, handshake_seeds};
-pub use self::kv::kv_ops;
+pub use self::kv::{kv_ops, kv_seeds};
 pub use self::raft_input::raft_input;
 pub use self::records::{log_image, logdb_ops, logdb_recover};
 pub use self::snapshots::{snapshot_chunks, transfer_bytes};

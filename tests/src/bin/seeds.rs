@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::BytesMut;
 use clap::Parser;
 use multiraft_judges::sim::{self, Options, Plan};
-use multiraft_tests::fuzz::{TARGETS, handshake_seeds, log_image, transfer_bytes};
+use multiraft_tests::fuzz::{TARGETS, handshake_seeds, kv_seeds, log_image, transfer_bytes};
 use multiraft_transport::codec::{Item, encode};
 use multiraft_transport::frame::FrameBuilder;
 use rand::rngs::SmallRng;
@@ -58,6 +58,7 @@ fn inputs(target: &str) -> Vec<Vec<u8>> {
             all.extend(damages.map(|bytes| [vec![0], bytes].concat()));
             all
         }
+        "kv_ops" => [schedules(u64::from(crc(target))), kv_seeds()].concat(),
         "config_file" => CONFIGS
             .iter()
             .map(|text| text.as_bytes().to_vec())

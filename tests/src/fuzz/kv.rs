@@ -23,6 +23,7 @@ use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use multiraft_proto::mvccpb::KeyValue;
 
+pub use self::commands::kv_seeds;
 use self::nodes::{Node, Nodes};
 
 const TERM: Term = Term(1);
