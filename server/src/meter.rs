@@ -29,8 +29,8 @@ const FIRST_BALANCE: i64 = 64 * UNIT;
 const MOST_BALANCE: i64 = 1024 * UNIT;
 /// A connection gets one frame in this time, for its pings and probes: four units a second.
 const FRAME_TIME: Duration = Duration::from_micros(15_625);
-/// The most that one payment covers. A bucket forgives a larger debt, and the balance may rise meanwhile.
-const MOST_PAID: i64 = 64 * UNIT;
+/// The most that one payment covers under a rate. A bucket forgives a larger debt, and the balance may rise meanwhile.
+const MOST_PAID: u32 = 64 * UNIT_FRAMES;
 /// So many bytes that are decoded for no group are one unit.
 const DECODED_BYTES: usize = 8 << 10;
 /// So many bytes of headers, of settings or of HTTP/1 count as one more frame.
@@ -200,9 +200,15 @@ impl Meter {
                 return Poll::Ready(());
             };
             let address = self.tenants.of_address(self.from);
+            let is_limited = address.is_limited();
+            let frames = if is_limited {
+                frames.min(MOST_PAID)
+            } else {
+                frames
+            };
             let units = frames.div_ceil(UNIT_FRAMES);
             let (cost, covered) = (Cost::of_units(units), i64::from(units) * UNIT);
-            if address.is_limited() {
+            if is_limited {
                 // A task of its own: a connection that cannot write is not polled, and would keep its address's turn.
                 self.paying = Some(tokio::spawn(async move {
                     let paid = timeout(frames * FRAME_TIME, address.pay(Lane::Calls, cost));
@@ -215,7 +221,7 @@ impl Meter {
         }
     }
 
-    /// The frames of the next payment, if the balance lacks any after its allowance.
+    /// The frames that the balance lacks after its allowance.
     fn deficit(&mut self) -> Option<u32> {
         if self.balance.0.load(Relaxed) >= 0 {
             return None;
@@ -224,7 +230,7 @@ impl Meter {
         let periods = u32::try_from(periods).unwrap_or(u32::MAX);
         self.allowed += periods * FRAME_TIME;
         self.balance.add(FIRST_BALANCE.min(periods.into()));
-        let lacking = MOST_PAID.min(-self.balance.0.load(Relaxed));
+        let lacking = (-self.balance.0.load(Relaxed)).min(u32::MAX.into());
         u32::try_from(lacking).ok().filter(|frames| *frames > 0)
     }
 }

@@ -14,15 +14,14 @@ use multiraft_proto::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use tokio::sync::mpsc;
+use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::answers::counted;
 use super::backend::Backend;
 use super::gate::Gate;
 use super::status::refused;
-use crate::tenants::{Cost, Lane};
 use keep_alive::keep_alive;
 
 mod keep_alive;
@@ -90,8 +89,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (answers, stream) = mpsc::channel(MOST_ANSWERS);
         let gate = self.gate.clone();
         let room = move |bytes| gate.tenants().room_in_stream(group, bytes);
-        let requests = Box::pin(paid(request.into_inner(), self.gate.clone(), group));
-        tokio::spawn(keep_alive(requests, answers, room, renew));
+        tokio::spawn(keep_alive(request.into_inner(), answers, room, renew));
         Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -143,28 +141,6 @@ impl<B: Backend> Lease for LeaseService<B> {
         self.gate.sign(&mut response.header);
         self.gate.answers().reply(group, response)
     }
-}
-
-/// The same requests, at their group's rate. A repeated one shares the renewal of the first, but is read and answered too.
-fn paid<B: Backend, T>(
-    requests: impl Stream<Item = T>,
-    gate: Gate<B>,
-    group: GroupId,
-) -> impl Stream<Item = T> {
-    const REQUESTS_A_UNIT: u64 = 32;
-    let mut read = 0;
-    requests.then(move |request| {
-        read += 1;
-        let tenant = (read % REQUESTS_A_UNIT == 0).then(|| gate.tenant(group));
-        async move {
-            if let Some(tenant) = tenant {
-                // A task of its own: the stream is not always polled, and would keep the turn of all renewals.
-                let pay = async move { tenant.pay(Lane::Renewals, Cost::of_units(1)).await };
-                drop(tokio::spawn(pay).await);
-            }
-            request
-        }
-    })
 }
 
 /// The lease that a client names, or a new one that nobody renews: for clients that ask for a lock without one.

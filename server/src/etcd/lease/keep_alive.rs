@@ -2,8 +2,10 @@
 //!
 //! etcd's client asks again each half second until it is answered, for each of its leases. So requests are read as they
 //! come, and a lease that waits for its answer is renewed once, however often it was asked for; it is answered as often.
+//! Only the renewal is paid for. So a stream that repeats a lease much faster is not read until that lease is answered.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
 
 use multiraft_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use tokio::sync::mpsc;
@@ -17,13 +19,18 @@ const MOST_PROPOSALS: usize = 64;
 const MOST_LEASES: usize = 16 << 10;
 /// What a renewal takes while it is proposed.
 const PROPOSAL_BYTES: usize = 4 << 10;
+/// So many requests for a lease share one renewal, and one more for each [`REPEAT_TIME`] that it takes.
+pub(super) const SHARED_REQUESTS: usize = 16;
+pub(super) const REPEAT_TIME: Duration = Duration::from_millis(250);
 
 pub(super) type Answer = Result<LeaseKeepAliveResponse, Status>;
 
 /// `R` is the room that each takes. A stream without room goes on with one lease at a time.
 struct Renewals<R> {
-    /// How often each lease was asked for since it was answered.
-    asked: BTreeMap<i64, usize>,
+    /// How often each lease was asked for since it was answered, and when first.
+    asked: BTreeMap<i64, (usize, Instant)>,
+    /// A lease that was asked for too often.
+    repeated: Option<i64>,
     waiting: VecDeque<(i64, Option<R>)>,
     proposed: VecDeque<(i64, JoinHandle<Answer>, Option<R>)>,
 }
@@ -38,11 +45,16 @@ impl<R> Drop for Renewals<R> {
 
 impl<R> Renewals<R> {
     fn add(&mut self, id: i64, room: Option<R>) {
-        let times = self.asked.entry(id).or_default();
+        let now = Instant::now();
+        let (times, first) = self.asked.entry(id).or_insert((0, now));
         if *times == 0 {
             self.waiting.push_back((id, room));
         }
         *times += 1;
+        let repeats = (now - *first).as_millis() / REPEAT_TIME.as_millis();
+        if *times as u128 >= SHARED_REQUESTS as u128 + repeats {
+            self.repeated = Some(id);
+        }
     }
 
     /// The answer that comes next, and how often it is to be given.
@@ -52,7 +64,8 @@ impl<R> Renewals<R> {
             let text = format!("the lease may have been renewed: {error}");
             Err(Status::internal(text))
         });
-        let times = self.asked.remove(id).unwrap_or_default();
+        let times = self.asked.remove(id).map_or(0, |(times, _)| times);
+        self.repeated.take_if(|repeated| repeated == id);
         self.proposed.pop_front();
         Some((answer, times))
     }
@@ -69,6 +82,7 @@ pub(super) async fn keep_alive<F, R>(
 {
     let mut renewals = Renewals {
         asked: BTreeMap::new(),
+        repeated: None,
         waiting: VecDeque::new(),
         proposed: VecDeque::new(),
     };
@@ -84,6 +98,7 @@ pub(super) async fn keep_alive<F, R>(
         }
         let next = room(0);
         let may_ask = is_asking
+            && renewals.repeated.is_none()
             && (next.is_some() || renewals.asked.is_empty())
             && renewals.asked.len() < MOST_LEASES;
         tokio::select! {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Barrier, mpsc};
 use tonic::Code;
 
+use super::keep_alive::{REPEAT_TIME, SHARED_REQUESTS};
 use super::*;
 use crate::etcd::group_of_one::GroupOfOne;
 
@@ -96,10 +97,21 @@ async fn a_lease_is_not_gone_because_its_node_leaves_the_group() {
 }
 
 #[tokio::test]
-async fn repeated_requests_are_paid_for() {
-    let (gate, begin) = (Gate::new(GroupOfOne::new()), std::time::Instant::now());
-    let requests = paid(tokio_stream::iter(0..3200), gate.clone(), GroupId(1));
-    assert_eq!(requests.collect::<Vec<_>>().await.len(), 3200);
-    let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
-    assert!(units >= 100.0, "{units}");
+async fn a_flood_of_one_lease_does_not_share_one_renewal() {
+    const TIMES: usize = 100 * SHARED_REQUESTS;
+    let requests = (0..TIMES).map(|_| Ok(LeaseKeepAliveRequest { id: 7 }));
+    let (renewals, begin) = (AtomicUsize::new(0), std::time::Instant::now());
+    let (answers, stream) = mpsc::channel(TIMES);
+    let renew = |id| {
+        renewals.fetch_add(1, Ordering::Relaxed);
+        async move {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            Ok(renewed(id))
+        }
+    };
+    keep_alive(tokio_stream::iter(requests), answers, Some, renew).await;
+    assert_eq!(stream.len(), TIMES);
+    let allowed = begin.elapsed().as_millis() / REPEAT_TIME.as_millis();
+    let shared = renewals.into_inner() * SHARED_REQUESTS;
+    assert!(shared as u128 + allowed >= TIMES as u128, "{shared}");
 }
