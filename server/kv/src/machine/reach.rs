@@ -36,7 +36,7 @@ const KEYS_A_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 const KEYS_A_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// So many reads of single keys are not counted. Each transaction of Kubernetes has one.
 const FEW_KEYS: usize = 1;
-/// A lease of keys that are no longer is bounded by their number.
+/// For keys of at most this length, the limit on their number also bounds their bytes.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// Steps of a count that must not take long.
 const MOST_STEPS_NOW: usize = 6;

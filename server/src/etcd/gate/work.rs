@@ -22,7 +22,7 @@ use crate::tenants::{Cost, Ticket};
 /// Heavy requests of one group between this node's gate and its state machine.
 pub(super) const MOST_HEAVY: usize = 8;
 
-/// A count goes by a state that is at most so old.
+/// A count goes by a state that is at most so much older than its request.
 const MOST_AGE: Duration = Duration::from_secs(1);
 
 /// The turn of a heavy request.

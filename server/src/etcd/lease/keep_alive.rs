@@ -1,7 +1,7 @@
 //! The renewals that one client asks for: many are under way at a time, and answered in their order.
 //!
 //! etcd's client asks again each half second until it is answered, for each of its leases. So requests are read as they
-//! come, and a lease that waits for its answer is renewed once, however often it was asked for; it is answered as often.
+//! come, and a lease that waits for its answer shares one renewal among its requests; each of them is answered.
 //! Only the renewal is paid for. So a stream that repeats a lease much faster is not read until that lease is answered.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -51,7 +51,7 @@ async fn renewals_are_under_way_together_and_answered_in_order() {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_asked_for_again_and_again_is_renewed_once() {
+async fn a_lease_that_is_asked_for_again_and_again_is_renewed_far_less_often() {
     const TIMES: usize = 100;
     let (asking, asked) = mpsc::channel(TIMES);
     for _ in 0..TIMES {
