@@ -298,3 +298,26 @@ async fn a_group_is_deleted_through_any_member_or_not_at_all() {
     done(&[b, a], &delete);
     have_no_groups(&[a, b]).await;
 }
+
+#[tokio::test]
+async fn a_repeated_create_does_not_found_a_group_again_on_wiped_nodes() {
+    let mut cluster = Cluster::start(3);
+    cluster.ready().await;
+    for group in ["orders", "7"] {
+        let all: Vec<_> = cluster.nodes.iter().collect();
+        done(&all, &["group", "create", group]);
+        done(&all[..1], &["kv", "put", "k", "v", "--group", group]);
+    }
+    for node in &mut cluster.nodes[1..] {
+        node.kill();
+        std::fs::remove_dir_all(&node.data_dir).unwrap();
+        node.start();
+    }
+    cluster.ready().await;
+    let all: Vec<_> = cluster.nodes.iter().collect();
+    for arguments in [&["orders"][..], &["7"], &["7", "--nodes=2,3"]] {
+        let refusal = refused(&all, &[&["group", "create"], arguments].concat());
+        assert!(refusal.contains("has data already"), "{refusal}");
+    }
+    assert!(support::group_status(all[1], 7).await.is_none());
+}

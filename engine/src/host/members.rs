@@ -54,6 +54,9 @@ type Reply<T> = Box<dyn FnOnce(T) + Send>;
 impl<M: StateMachine> Host<M> {
     /// Starts a new group here. Every member's node gets the same call; calling again is the same
     /// as calling once. Returns when this node would remember it after a crash.
+    ///
+    /// Never call it again on a node that has lost its data: with other empty members it would found a
+    /// second group, and committed entries would be lost. Replace such a node under a new id.
     pub async fn bootstrap(
         &self,
         group: GroupId,

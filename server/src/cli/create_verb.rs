@@ -42,6 +42,12 @@ pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
             find_called(name, &known, &args.connection).await?
         }
     };
+    let is_held =
+        |targets: &[Target], id| targets.iter().any(|target| has_data(target.replica(id)));
+    let is_held_nearby = match &args.group {
+        Named::Id(group) => is_held(&targets, group.0),
+        Named::Name(_) => has_data(called.as_ref()),
+    };
     let members = if args.members.is_empty() {
         choose(&mut targets, &args).await?
     } else {
@@ -53,6 +59,15 @@ pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
         Named::Name(name) => id_for(name, called, &targets, &members)?,
     };
     let group = GroupConfig { group_id, members };
+    if (is_held_nearby || is_held(&targets, group_id)) && founds(&targets, &group) {
+        return Err(Failure::Refused {
+            what: "create",
+            message: format!(
+                "group {group_id} has data already, and most of these voters have none: they would begin it anew and lose \
+                 that data. If their disks are lost, see `multiraft group recover-quorum --help`"
+            ),
+        });
+    }
     match &args.group {
         Named::Name(name) if is_new => begin_new(&mut targets, &group, name).await?,
         // Whoever repeats the call means the same id.
@@ -68,6 +83,41 @@ pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
         Named::Name(name) => format!("group {name} (id {group_id}) runs on the nodes {nodes}"),
     };
     print_answer("create", args.connection.json, &BootstrapResponse {}, &text)
+}
+
+impl Target {
+    fn replica(&self, group_id: u32) -> Option<&GroupStatus> {
+        self.status
+            .groups
+            .iter()
+            .find(|replica| replica.group_id == group_id)
+    }
+}
+
+fn has_data(replica: Option<&GroupStatus>) -> bool {
+    replica.is_some_and(|replica| replica.commit_index > 0)
+}
+
+/// Whether the call would give the group a majority of empty voters, which can elect a leader by themselves.
+fn founds(targets: &[Target], group: &GroupConfig) -> bool {
+    let voters = group
+        .members
+        .iter()
+        .filter(|member| member.role() != Role::Observer);
+    let is_empty = |member: &&MemberConfig| {
+        let target = targets
+            .iter()
+            .find(|target| target.status.node_id == member.node_id);
+        target.is_some_and(|target| {
+            target
+                .replica(group.group_id)
+                .is_none_or(|replica| replica.last_index == 0)
+        })
+    };
+    targets
+        .iter()
+        .any(|target| target.replica(group.group_id).is_none())
+        && 2 * voters.clone().filter(is_empty).count() > voters.count()
 }
 
 async fn begin(target: &Target, group: &GroupConfig) -> Result<(), Failure> {
