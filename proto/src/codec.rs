@@ -6,14 +6,14 @@
 use std::any::TypeId;
 use std::marker::PhantomData;
 
-use prost::Message;
 use prost::bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::{Message, Name};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
-use crate::etcdserverpb::TxnRequest;
+use crate::etcdserverpb::{LeaseKeepAliveRequest, TxnRequest};
 
 /// What a message has at first; a longer one gets what it needs.
 const USUAL_BYTES: usize = 512;
@@ -21,8 +21,10 @@ const USUAL_BYTES: usize = 512;
 const SENT_TOGETHER: usize = 32 << 10;
 /// A transaction with more parts is not decoded: two bytes of it can take a hundred in memory. No valid one has so many.
 const MOST_TXN_PARTS: usize = 16 << 10;
-/// What a message may have beyond twice the bytes of its known fields: a newer client's fields, for example.
+/// What a request may have beyond twice the bytes of its known fields: a newer client's fields, for example.
 const SPARE_BYTES: usize = 4 << 10;
+/// The same for a lease's renewal, which costs far less than a call.
+const SPARE_RENEWAL_BYTES: usize = 64;
 
 fn buffers() -> BufferSettings {
     BufferSettings::new(USUAL_BYTES, SENT_TOGETHER)
@@ -41,7 +43,7 @@ impl<T, U> Default for MessageCodec<T, U> {
 impl<T, U> Codec for MessageCodec<T, U>
 where
     T: Message + Send + 'static,
-    U: Message + Default + Send + 'static,
+    U: Name + Default + Send + 'static,
 {
     type Encode = T;
     type Decode = U;
@@ -80,7 +82,7 @@ impl<T: Message> Encoder for MessageEncoder<T> {
 #[derive(Debug, Clone)]
 pub struct MessageDecoder<U>(ProstDecoder<U>);
 
-impl<U: Message + Default + 'static> Decoder for MessageDecoder<U> {
+impl<U: Name + Default + 'static> Decoder for MessageDecoder<U> {
     type Item = U;
     type Error = Status;
 
@@ -109,9 +111,19 @@ impl<U: Message + Default + 'static> Decoder for MessageDecoder<U> {
     }
 }
 
-/// Whether a message has come in far more bytes than it needs. Rates go by its fields, but its bytes had to be read.
-fn is_padded(message: &impl Message, bytes: usize) -> bool {
-    bytes > SPARE_BYTES && bytes - SPARE_BYTES > 2 * message.encoded_len()
+/// Whether a request has come in far more bytes than it needs. Rates go by its fields, but its bytes had to be read.
+/// An answer never counts as padded: a newer node's may be mostly new fields.
+fn is_padded<M: Name>(message: &M, bytes: usize) -> bool {
+    let spare = if M::NAME == LeaseKeepAliveRequest::NAME {
+        SPARE_RENEWAL_BYTES
+    } else {
+        SPARE_BYTES
+    };
+    bytes > spare && is_request(M::NAME) && bytes - spare > 2 * message.encoded_len()
+}
+
+fn is_request(name: &str) -> bool {
+    name.ends_with("Request")
 }
 
 /// Counts the comparisons and operations of an encoded transaction, with those of the transactions in it. `None`: they are
@@ -135,4 +147,33 @@ fn count_parts(txn: &[u8]) -> Option<usize> {
         }
     }
     Some(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcdserverpb::{RangeRequest, RangeResponse};
+
+    #[test]
+    fn requests_are_known_by_their_names() {
+        for service in crate::descriptor_pool().services() {
+            for method in service.methods() {
+                assert!(is_request(method.input().name()), "{}", method.full_name());
+                assert!(
+                    !is_request(method.output().name()),
+                    "{}",
+                    method.full_name()
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_renewal_has_little_room_for_unknown_fields_and_an_answer_has_any() {
+        assert!(!is_padded(&LeaseKeepAliveRequest::default(), 60));
+        assert!(is_padded(&LeaseKeepAliveRequest::default(), 1000));
+        assert!(!is_padded(&RangeRequest::default(), 1000));
+        assert!(is_padded(&RangeRequest::default(), 1 << 20));
+        assert!(!is_padded(&RangeResponse::default(), 1 << 20));
+    }
 }

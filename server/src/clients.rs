@@ -1,9 +1,9 @@
 //! Which connections a port lets in.
 //!
 //! ```text
-//! accepted ─▶ greeting: TLS, the first bytes of HTTP ─▶ a place, as long as the connection lives
-//!             ten seconds; the address with most          shared by address; without one it is closed
-//!             greetings loses its oldest to a new one
+//! accepted ─▶ its address pays ─▶ greeting: TLS, the first bytes of HTTP ─▶ a place, as long as the connection lives
+//!             ten seconds each; the address with most of these                shared by address; without one it is closed
+//!             connections loses its oldest to a new one
 //! ```
 //! Each connection takes one of the files that the process may open, and log and store must always find one: 1. a client
 //! opens connections without end; 2. the log cannot begin its next segment; 3. no group can write any more.
@@ -30,7 +30,7 @@ use tokio_stream::StreamExt;
 use tonic::transport::server::TcpIncoming;
 
 use crate::etcd::certificate::ClientCertificate;
-use crate::meter::{Balance, Meter};
+use crate::meter::{Balance, Meter, Toll};
 use crate::shares::{Share, Shares};
 use crate::socket::Socket;
 use crate::tenants::Tenants;
@@ -59,6 +59,7 @@ pub(crate) fn files_for_clients() -> usize {
 pub(crate) struct Port {
     incoming: TcpIncoming,
     certificates: Option<Certificates>,
+    toll: Toll,
     pending: Arc<Pending>,
     greetings: JoinSet<io::Result<Connection>>,
     greeting_time: Duration,
@@ -82,11 +83,16 @@ pub(crate) struct Connection {
     head: Bytes,
     stream: Box<dyn Io>,
     meter: Option<Meter>,
+    /// Its address opens connections faster than its rate allows.
+    is_throttled: bool,
 }
 
 impl Connection {
     /// Makes the reads wait while the connection's address owes for them. Nothing may have been read yet.
     pub fn meter(&mut self, balance: Arc<Balance>, tenants: Arc<Tenants>) {
+        if self.is_throttled {
+            balance.on_throttled();
+        }
         let preface = self.head.starts_with(PREFACE).then_some(PREFACE.len());
         self.meter = Some(Meter::new(
             balance,
@@ -99,7 +105,12 @@ impl Connection {
 
 impl Port {
     /// A port whose connections take so many files at most.
-    pub fn new(listener: TcpListener, certificates: Option<Certificates>, files: usize) -> Self {
+    pub fn new(
+        listener: TcpListener,
+        certificates: Option<Certificates>,
+        files: usize,
+        toll: Toll,
+    ) -> Self {
         let greetings = (files / 4).min(MOST_GREETINGS);
         Self {
             // Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
@@ -107,6 +118,7 @@ impl Port {
                 .with_nodelay(Some(true))
                 .with_keepalive(Some(TCP_KEEPALIVE)),
             certificates,
+            toll,
             pending: Pending::new(greetings),
             greetings: JoinSet::new(),
             greeting_time: GREETING_TIME,
@@ -170,11 +182,15 @@ impl Port {
         };
         let mut place = self.pending.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
-        let greeting = timeout(self.greeting_time, greet(stream, from, tls));
+        let (paid, time) = (self.toll.pay(holder(from.ip())), self.greeting_time);
+        let greeting = async move {
+            let is_throttled = timeout(time, paid).await?;
+            timeout(time, greet(stream, from, tls, is_throttled)).await?
+        };
         self.greetings.spawn(async move {
             tokio::select! {
                 biased;
-                greeted = greeting => greeted?,
+                greeted = greeting => greeted,
                 () = place.lost() => Err(io::Error::other("newer connections have taken its place")),
             }
         });
@@ -207,6 +223,7 @@ async fn greet(
     stream: TcpStream,
     from: SocketAddr,
     tls: Option<TlsAcceptor>,
+    is_throttled: bool,
 ) -> io::Result<Connection> {
     let socket = Socket::new(stream);
     let (mut stream, chain): (Box<dyn Io>, _) = match tls {
@@ -236,6 +253,7 @@ async fn greet(
         head: head.freeze(),
         stream,
         meter: None,
+        is_throttled,
     })
 }
 
@@ -293,7 +311,7 @@ mod tests {
     async fn a_client_that_does_not_finish_its_greeting_is_let_go() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut port = Port::new(listener, None, 64);
+        let mut port = Port::new(listener, None, 64, Toll::of_api(Arc::default()));
         port.greeting_time = Duration::from_millis(50);
         for said in [0, 1, PREFACE.len() - 1] {
             let mut client = TcpStream::connect(address).await.unwrap();
@@ -306,13 +324,45 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn new_connections_wait_for_the_rate_of_their_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let tenants = Arc::<Tenants>::default();
+        let bucket = tenants.of_address(holder(address.ip()));
+        bucket.set_quota(1);
+        let mut port = Port::new(listener, None, 64, Toll::of_api(tenants));
+        port.greeting_time = Duration::from_secs(60);
+        let mut clients = Vec::new();
+        for _ in 0..15 {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_all(PREFACE).await.unwrap();
+            clients.push(client);
+        }
+        let mut greeted = 0;
+        while timeout(Duration::from_millis(200), port.next())
+            .await
+            .is_ok()
+        {
+            greeted += 1;
+        }
+        assert!(greeted < 10, "{greeted} have come in at once");
+        bucket.set_quota(0);
+        for _ in greeted..clients.len() {
+            port.next().await;
+        }
+    }
+
+    #[tokio::test]
     async fn a_connection_is_not_read_while_its_address_owes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();
         let pings = b"\0\0\x08\x06\0\0\0\0\0opaque!!".repeat(60_000);
         tokio::spawn(async move { client.write_all(&[PREFACE, &pings].concat()).await });
-        let mut connection = Port::new(listener, None, 64).next().await.0;
+        let mut connection = Port::new(listener, None, 64, Toll::of_api(Arc::default()))
+            .next()
+            .await
+            .0;
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(holder(address.ip())).set_quota(1);
         connection.meter(Arc::default(), tenants);

@@ -5,7 +5,7 @@
 //!
 //! Each connection has a balance. Frames and such calls lower it, and a group's calls raise it. A connection with a deficit is
 //! not read until its address has paid, at the rate of a busy group, or until its own allowance has. So a neighbour behind the same
-//! address can hold up a sound connection only for a moment.
+//! address can hold up a sound connection only for a moment. A new connection is paid for before its handshake ([`Toll`]).
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -25,6 +25,8 @@ const UNIT_FRAMES: u32 = 16;
 const UNIT: i64 = UNIT_FRAMES as i64;
 /// What a new connection has.
 const FIRST_BALANCE: i64 = 64 * UNIT;
+/// What it has instead if its address opens connections as fast as its rate allows. Else each would bring more than it costs.
+const THROTTLED_BALANCE: i64 = 4 * UNIT;
 /// What a connection can save. The frames of many calls arrive before the first call is answered.
 const MOST_BALANCE: i64 = 1024 * UNIT;
 /// A connection gets one frame in this time, for its pings and probes: four units a second.
@@ -45,6 +47,45 @@ fn signed(count: usize) -> i64 {
     i32::try_from(count).unwrap_or(i32::MAX).into()
 }
 
+/// What an address pays for a new connection.
+pub(crate) struct Toll {
+    tenants: Arc<Tenants>,
+    units: u32,
+    /// Each port has its own: a probe of health must not wait behind a flood of the API.
+    lane: Lane,
+}
+
+impl Toll {
+    /// At the API's port: a handshake of TLS.
+    pub fn of_api(tenants: Arc<Tenants>) -> Self {
+        Self {
+            tenants,
+            units: 4,
+            lane: Lane::Background,
+        }
+    }
+
+    /// At the port for metrics: the connection's one page.
+    pub fn of_metrics(tenants: Arc<Tenants>) -> Self {
+        Self {
+            tenants,
+            units: 16,
+            lane: Lane::Scans,
+        }
+    }
+
+    /// Waits until the address has paid. Returns whether its connections are throttled.
+    pub fn pay(&self, from: IpAddr) -> impl Future<Output = bool> + use<> {
+        let (address, cost) = (self.tenants.of_address(from), Cost::of_units(self.units));
+        let lane = self.lane;
+        async move {
+            let turn = address.wait(lane).await;
+            address.charge(lane, cost);
+            turn.is_some()
+        }
+    }
+}
+
 /// One connection's balance.
 #[derive(Debug)]
 pub(crate) struct Balance(AtomicI64);
@@ -58,6 +99,11 @@ impl Default for Balance {
 impl Balance {
     fn add(&self, frames: i64) {
         self.0.fetch_add(frames, Relaxed);
+    }
+
+    /// The new connection's address opens many.
+    pub fn on_throttled(&self) {
+        self.0.store(THROTTLED_BALANCE, Relaxed);
     }
 
     /// A call has ended, whose largest message had so many bytes.
@@ -305,6 +351,35 @@ mod tests {
         meter.count(&PING.repeat(1030));
         let paid = std::future::poll_fn(|cx| meter.poll_paid(cx));
         assert!(timeout(Duration::from_secs(60), paid).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_had_to_wait_begins_with_little() {
+        let tenants = Arc::<Tenants>::default();
+        tenants.of_address(FROM).set_quota(400);
+        let toll = Toll::of_api(Arc::clone(&tenants));
+        assert!(!toll.pay(FROM).await);
+        tenants
+            .of_address(FROM)
+            .charge(Lane::Background, Cost::of_units(800));
+        let throttled = async { while !toll.pay(FROM).await {} };
+        assert!(timeout(Duration::from_secs(60), throttled).await.is_ok());
+        let mut meter = meter(&tenants);
+        meter.balance.on_throttled();
+        meter.count(&PING.repeat(1000));
+        assert!(meter.deficit().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_probe_does_not_wait_behind_the_connections_of_the_api() {
+        let tenants = Arc::<Tenants>::default();
+        tenants.of_address(FROM).set_quota(1);
+        let is_paid = |toll: Toll| {
+            let mut cx = Context::from_waker(Waker::noop());
+            std::pin::pin!(toll.pay(FROM)).poll(&mut cx).is_ready()
+        };
+        while is_paid(Toll::of_api(Arc::clone(&tenants))) {}
+        assert!(is_paid(Toll::of_metrics(tenants)));
     }
 
     #[test]

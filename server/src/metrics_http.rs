@@ -26,6 +26,7 @@ use crate::clients::Port;
 use crate::condition::condition;
 use crate::config::is_near_quota;
 use crate::etcd::Backend;
+use crate::meter::Toll;
 use crate::process;
 
 /// The format's media type.
@@ -198,7 +199,8 @@ fn process() -> Registry {
 
 /// Serves `/metrics`, `/healthz` and `/readyz` until the task is dropped: one request on each connection.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
-    let mut port = Port::new(listener, None, PORT_FILES);
+    let toll = Toll::of_metrics(Arc::clone(metrics.node.gate.tenants()));
+    let mut port = Port::new(listener, None, PORT_FILES, toll);
     let mut connections = JoinSet::new();
     loop {
         let (connection, place) = port.next().await;

@@ -34,6 +34,7 @@ use crate::config::{Config, PeerIdentity};
 use crate::console::ConsoleService;
 use crate::etcd::{Backend, Gate, auto_compaction, corruption};
 use crate::events::EventHub;
+use crate::meter::Toll;
 use crate::metrics_http::{self, Metrics};
 use crate::requests::Requests;
 use crate::services::{Figures, serve};
@@ -188,7 +189,8 @@ impl Node {
             requests,
             console,
         };
-        let port = Port::new(api, tls, files_for_clients());
+        let toll = Toll::of_api(Arc::clone(parts.gate.tenants()));
+        let port = Port::new(api, tls, files_for_clients(), toll);
         let server = serve(admin, health_service, figures, port, config.limits, stopped)?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");

@@ -6,11 +6,13 @@
 //! ```
 //! Work is counted in request units ([`Cost`]). A group's rate is the lower of its quota and of what [`fairness`] allows.
 
+mod bucket;
+mod cost;
 mod fairness;
 mod tenant;
 
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,8 +22,10 @@ use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use tokio::sync::OwnedMutexGuard;
 
+pub use self::bucket::{Bucket, Lane};
+pub use self::cost::Cost;
 use self::fairness::Fairness;
-pub use self::tenant::{Cost, Lane, Tenant, Unpaid, WatchCount};
+pub use self::tenant::{Tenant, Unpaid, WatchCount};
 use crate::config::ClientLimits;
 use crate::etcd::BackendError;
 use crate::shares::{Share, Shares};
@@ -35,13 +39,16 @@ const WARNING_PERIOD: Duration = Duration::from_secs(60);
 const SMALL_BYTES: usize = 4 << 10;
 /// What a watch or a renewal takes at least.
 const ITEM_BYTES: usize = 512;
+/// So many addresses have a rate of their own. All further ones share the rate of [`OTHER_ADDRESSES`].
+const MOST_ADDRESSES: usize = 16 << 10;
+const OTHER_ADDRESSES: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 /// All groups with recent requests.
 #[derive(Debug)]
 pub struct Tenants {
     groups: RwLock<HashMap<GroupId, Arc<Tenant>>>,
     /// Each address has a rate like a group, for the work that no group pays for.
-    addresses: Mutex<HashMap<IpAddr, Arc<Tenant>>>,
+    addresses: Mutex<HashMap<IpAddr, Arc<Bucket>>>,
     fairness: Arc<Fairness>,
     /// Requests under way, and watches.
     memory: Arc<Shares<GroupId>>,
@@ -111,10 +118,12 @@ impl Tenants {
         Arc::clone(self.groups.write().entry(group).or_insert(new))
     }
 
-    /// The tenant of a client's address.
-    pub fn of_address(&self, from: IpAddr) -> Arc<Tenant> {
-        let new = || Arc::new(Tenant::new(GroupId(0), Arc::clone(&self.fairness)));
-        Arc::clone(self.addresses.lock().entry(from).or_insert_with(new))
+    /// The rate of a client's address.
+    pub fn of_address(&self, from: IpAddr) -> Arc<Bucket> {
+        let mut addresses = self.addresses.lock();
+        let has_own = addresses.len() < MOST_ADDRESSES || addresses.contains_key(&from);
+        let bucket = addresses.entry(if has_own { from } else { OTHER_ADDRESSES });
+        Arc::clone(bucket.or_insert_with(|| Arc::new(Bucket::new(Arc::clone(&self.fairness)))))
     }
 
     /// Waits until a request of so many bytes may begin.
@@ -163,7 +172,7 @@ impl Tenants {
     pub fn busiest(&self, most: usize) -> Vec<(GroupId, f64, bool)> {
         let now = Instant::now();
         let load = |tenant: &Arc<Tenant>| {
-            let (units, is_throttled) = tenant.load(now);
+            let (units, is_throttled) = tenant.bucket.load(now);
             (units >= 0.1 || is_throttled).then_some((tenant.group, units, is_throttled))
         };
         let mut all: Vec<_> = self.groups.read().values().filter_map(load).collect();
@@ -179,18 +188,18 @@ impl Tenants {
             tokio::time::sleep(TEND_PERIOD).await;
             let now = Instant::now();
             self.fairness.tend(now);
-            let stays =
-                |tenant: &Arc<Tenant>| Arc::strong_count(tenant) > 1 || !tenant.is_quiet(now);
-            self.groups.write().retain(|_, tenant| stays(tenant));
+            self.groups
+                .write()
+                .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.bucket.is_quiet(now));
             let mut addresses = self.addresses.lock();
-            addresses.retain(|_, tenant| stays(tenant));
-            let mut throttled = addresses.iter().filter(|(_, tenant)| tenant.load(now).1);
+            addresses.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_quiet(now));
+            let mut throttled = addresses.iter().filter(|(_, bucket)| bucket.load(now).1);
             if warned.is_none_or(|at| now - at > WARNING_PERIOD)
                 && let Some((from, _)) = throttled.next()
             {
                 warned = Some(now);
                 let others = throttled.count();
-                tracing::warn!(%from, others, "an address is slowed: it sends many calls that fail or belong to no group");
+                tracing::warn!(%from, others, "an address is slowed: it opens many connections, or sends many calls that fail or belong to no group");
             }
         }
     }
@@ -198,10 +207,13 @@ impl Tenants {
 
 impl Ticket<'_> {
     async fn wait(&self) -> Result<Option<OwnedMutexGuard<()>>, BackendError> {
-        if !self.tenant.is_limited() {
+        if !self.tenant.bucket.is_limited() {
             return Ok(None);
         }
-        let waited = Box::pin(tokio::time::timeout(MOST_WAIT, self.tenant.wait(self.lane)));
+        let waited = Box::pin(tokio::time::timeout(
+            MOST_WAIT,
+            self.tenant.bucket.wait(self.lane),
+        ));
         waited.await.map_err(|_| BackendError::Busy)
     }
 
@@ -214,7 +226,7 @@ impl Ticket<'_> {
 
     /// Counts more work.
     pub fn charge(&self, cost: Cost) {
-        self.tenant.charge(self.lane, cost);
+        self.tenant.bucket.charge(self.lane, cost);
     }
 
     /// A scan looks at its group's debt again before it reads: many may have been let in before the first one's cost was known.
@@ -247,7 +259,9 @@ impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
         if !self.has_failed && self.kind != Kind::Scan {
-            self.tenant.on_served(now - self.timeline.begin(), now);
+            self.tenant
+                .bucket
+                .on_served(self.tenant.group, now - self.timeline.begin(), now);
         }
         self.tenants.traces.record(
             self.tenant.group,
@@ -263,19 +277,30 @@ impl Drop for Ticket<'_> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn addresses_beyond_a_limit_share_one_rate() {
+        let tenants = Tenants::default();
+        let of = |number: usize| tenants.of_address(Ipv6Addr::from(1 + number as u128).into());
+        let first = of(0);
+        (1..2 * MOST_ADDRESSES).for_each(|number| drop(of(number)));
+        assert_eq!(tenants.addresses.lock().len(), MOST_ADDRESSES + 1);
+        assert!(Arc::ptr_eq(&first, &of(0)));
+        assert!(Arc::ptr_eq(&of(MOST_ADDRESSES), &of(MOST_ADDRESSES + 1)));
+    }
+
     #[tokio::test]
     async fn a_scan_that_was_let_in_waits_for_the_cost_of_the_one_before()
     -> Result<(), BackendError> {
         let tenants = Tenants::new(1 << 20);
         let tenant = tenants.of(GroupId(1), || true);
-        tenant.set_quota(10);
+        tenant.bucket.set_quota(10);
         let scan = || tenants.admit(Arc::clone(&tenant), Lane::Scans, Kind::Scan, 0);
         let (first, mut second) = (scan().await?, scan().await?);
         first.succeed(1 << 20);
         tokio::select! {
             biased;
             _ = second.before_reading() => panic!("the group is in debt"),
-            () = async {} => tenant.set_quota(0),
+            () = async {} => tenant.bucket.set_quota(0),
         }
         second.before_reading().await
     }

@@ -39,6 +39,8 @@ enum Abuse {
     Comparisons,
     /// Calls that fail before a group pays for them.
     Refused,
+    /// A new connection for each such call.
+    Connections,
 }
 
 /// The p99 of so many puts to the other groups.
@@ -86,19 +88,23 @@ fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
     let (clients, bytes) = match kind {
         Abuse::SmallPuts | Abuse::Refused => (512, 100),
         Abuse::LargePuts => (32, 256 << 10),
-        Abuse::Ranges | Abuse::Comparisons => (64, 0),
+        Abuse::Ranges | Abuse::Comparisons | Abuse::Connections => (64, 0),
     };
     let _entered = THREADS.enter();
-    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.api_port));
-    let channel = endpoint.unwrap().connect_lazy();
+    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", node.api_port)).unwrap();
+    let channel = endpoint.connect_lazy();
     let client = |_| {
         let (channel, served, value) = (channel.clone(), Arc::clone(served), "v".repeat(bytes));
+        let endpoint = endpoint.clone();
         async move {
             loop {
                 let is_served = match kind {
                     Abuse::Ranges => all(channel.clone(), ABUSER).await.is_ok(),
                     Abuse::Comparisons => compare_all(channel.clone()).await.is_ok(),
                     Abuse::Refused => put(channel.clone(), ABUSER, "", &value).await.is_err(),
+                    Abuse::Connections => put(endpoint.connect_lazy(), ABUSER, "", &value)
+                        .await
+                        .is_err(),
                     Abuse::SmallPuts | Abuse::LargePuts => {
                         put(channel.clone(), ABUSER, "k", &value).await.is_ok()
                     }
@@ -156,6 +162,7 @@ async fn measure(node: &Process, channel: &Channel) {
         Abuse::Ranges,
         Abuse::Comparisons,
         Abuse::Refused,
+        Abuse::Connections,
     ] {
         let (mut p99s, mut rates) = ([const { Vec::new() }; 3], Vec::new());
         for _ in 0..ROUNDS {

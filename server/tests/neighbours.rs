@@ -124,7 +124,7 @@ async fn keep_leases(channel: Channel) {
     let mut renewed = renewed.unwrap().into_inner();
     let mut answers = BTreeMap::new();
     while let Some(answer) = renewed.message().await.unwrap() {
-        assert_eq!(answer.ttl, 600);
+        assert!((540..=600).contains(&answer.ttl), "{answer:?}"); // less the time that it has waited
         *answers.entry(answer.id).or_insert(0) += 1;
     }
     assert!(answers.len() == 1_000 && answers.values().all(|&times| times == TIMES));

@@ -31,6 +31,7 @@ use super::backend::Backend;
 use super::gate::Gate;
 use super::status::refused;
 use super::turns::Turns;
+use crate::tenants::Lane;
 
 /// The service.
 #[derive(Debug)]
@@ -63,14 +64,16 @@ impl<B: Backend> AuthService<B> {
         group: GroupId,
         work: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let own = self.turns.take(group).await;
-        let turn = self.gate.turn(group).await; // before what all groups share
+        let turn = self.turns.take(group).await;
+        self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before what all groups share
         let shared = Arc::clone(&self.hashing).acquire_owned().await;
-        let leave = (own, shared.expect("nobody closes it"));
-        let done = self.gate.ask_in(turn, group, move |machine| {
-            let _leave = leave;
-            work(machine)
-        });
+        let leave = shared.expect("nobody closes it");
+        let done = self
+            .gate
+            .ask_in(turn, Some(Lane::Passwords), group, move |machine| {
+                let _leave = leave;
+                work(machine)
+            });
         done.await
     }
 
@@ -293,5 +296,29 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Answered<AuthRoleRevokePermissionResponse> {
         self.change(request, Change::RoleRevokePermission).await
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::etcd::group_of_one::{GROUPS, GroupOfOne, is_in_debt};
+
+    #[tokio::test]
+    async fn wrong_passwords_hold_up_only_other_passwords() {
+        let backend = GroupOfOne::new();
+        *backend.rate.lock().unwrap() = 1;
+        let service = AuthService::new(Gate::new(backend));
+        let hashed = service.hashing(GROUPS[0], |_| {
+            std::thread::sleep(Duration::from_millis(5));
+            Ok(())
+        });
+        hashed.await.unwrap();
+        let tenant = service.gate.tenant(GROUPS[0]);
+        assert!(is_in_debt(&tenant, Lane::Passwords));
+        assert!(!is_in_debt(&tenant, Lane::Background));
     }
 }

@@ -30,6 +30,8 @@ use crate::traces::Kind;
 
 /// Threads that may wait for the disk for one group at a time. There are some hundred for all.
 const MOST_ASKING: usize = 4;
+/// The same, for looking up who sends a write.
+const MOST_IDENTIFYING: usize = 2;
 /// What may go a little beyond a group's quota.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 
@@ -38,6 +40,7 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 pub struct Gate<B> {
     backend: Arc<B>,
     asking: Arc<Turns>,
+    identifying: Arc<Turns>,
     heavy: Arc<Turns>,
     /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
     pub(super) places: Arc<Turns<(GroupId, u64)>>,
@@ -51,6 +54,7 @@ impl<B> Clone for Gate<B> {
         Self {
             backend: Arc::clone(&self.backend),
             asking: Arc::clone(&self.asking),
+            identifying: Arc::clone(&self.identifying),
             heavy: Arc::clone(&self.heavy),
             places: Arc::clone(&self.places),
             lookout: Arc::clone(&self.lookout),
@@ -72,6 +76,7 @@ impl<B: Backend> Gate<B> {
         Self {
             backend,
             asking,
+            identifying: Arc::new(Turns::new(MOST_IDENTIFYING)),
             heavy: Arc::new(Turns::new(work::MOST_HEAVY)),
             places: Arc::new(Turns::new(1)),
             lookout: Arc::default(),
@@ -94,7 +99,7 @@ impl<B: Backend> Gate<B> {
                 .is_err_and(|error| error.is_absence())
         };
         let tenant = self.tenants.of(group, exists);
-        tenant.set_quota(self.backend.group_rate(group));
+        tenant.bucket.set_quota(self.backend.group_rate(group));
         tenant
     }
 
@@ -106,14 +111,30 @@ impl<B: Backend> Gate<B> {
         kind: Kind,
         bytes: usize,
     ) -> Result<Ticket<'_>, BackendError> {
-        let (tenant, machine) = (self.tenant(group), self.backend.machine());
+        let tenant = self.tenant(group);
         let lane = match kind {
-            _ if tenant.is_limited() && !machine.seems_known(group, from) => Lane::Strangers,
+            _ if self.is_stranger(&tenant, group, from) => Lane::Strangers,
             Kind::Write(_) | Kind::Get => Lane::Calls,
             Kind::Scan => Lane::Scans,
             Kind::Renewal => Lane::Renewals,
         };
         self.tenants.admit(tenant, lane, kind, bytes).await
+    }
+
+    /// Waits until the group has paid for requests that were read from a stream of renewals.
+    pub async fn pay_for_keep_alives(&self, group: GroupId, from: &Credentials, cost: Cost) {
+        let tenant = self.tenant(group);
+        let lane = if self.is_stranger(&tenant, group, from) {
+            Lane::Strangers
+        } else {
+            Lane::KeepAlives
+        };
+        tenant.bucket.pay(lane, cost).await;
+    }
+
+    /// Whether a sender without a user must be kept from using up the rate of the group's users.
+    fn is_stranger(&self, tenant: &Tenant, group: GroupId, from: &Credentials) -> bool {
+        tenant.bucket.is_limited() && !self.backend.machine().seems_known(group, from)
     }
 
     /// The answers on their way to clients.
@@ -219,10 +240,21 @@ impl<B: Backend> Gate<B> {
             Err(error) if error.is_absence() => return Err(error.into()),
             Ok(_) | Err(_) => {}
         }
-        self.ask_about(group, from, move |machine, from| {
-            machine.caller(group, from)
-        })
-        .await
+        let ask = || {
+            let from = from.clone();
+            self.identify(group, move |machine| machine.caller(group, &from))
+        };
+        self.again_if_unknown(group, ask).await
+    }
+
+    /// Asks the machine about the sender of a write, which has paid already. Behind an export, a renewal would come too late.
+    async fn identify<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.identifying.take(group).await;
+        self.ask_in(turn, None, group, ask).await
     }
 
     /// Waits until a group whose state is here is in memory: what becomes of entries that come before that, nobody is told.
@@ -237,8 +269,7 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Asks the machine about who sends a request. If it does not know the token it is asked again, once all is applied
-    /// that was committed before: another node may have given it, and this one be behind.
+    /// Asks the machine about who sends a request.
     pub async fn ask_about<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -249,6 +280,16 @@ impl<B: Backend> Gate<B> {
             let (from, ask) = (from.clone(), ask.clone());
             self.ask(group, move |machine| ask(machine, &from))
         };
+        self.again_if_unknown(group, ask).await
+    }
+
+    /// If the machine does not know a token it is asked again, once all is applied that was committed before: another node
+    /// may have given the token, and this one be behind.
+    async fn again_if_unknown<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        group: GroupId,
+        ask: impl Fn() -> F,
+    ) -> Result<T, Status> {
         match ask().await {
             Err(status) if status.code() == Code::Unauthenticated => {
                 self.barrier(group, false).await?;
@@ -333,8 +374,9 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.turn(group).await;
-        self.ask_in(turn, group, ask).await
+        let turn = self.asking.take(group).await;
+        self.tenant(group).bucket.wait(Lane::Background).await;
+        self.ask_in(turn, Some(Lane::Background), group, ask).await
     }
 
     /// Reads on a thread of its own, for as long as the answer has room and the client waits.
@@ -361,18 +403,11 @@ impl<B: Backend> Gate<B> {
         asked.await?
     }
 
-    /// The group's next turn for [`Self::ask_in`].
-    pub async fn turn(&self, group: GroupId) -> OwnedSemaphorePermit {
-        let turn = self.asking.take(group).await;
-        self.tenant(group).wait(Lane::Background).await;
-        turn
-    }
-
-    /// As [`Self::ask`], for who needs something else besides a turn, and has to wait for the turn first. Else one group could
-    /// hold what all share while it waits for its own.
+    /// As [`Self::ask`], for a caller with turns of its own. The thread's time is charged to the lane, whose debt is not waited for.
     pub async fn ask_in<T: Send + 'static>(
         &self,
         turn: OwnedSemaphorePermit,
+        lane: Option<Lane>,
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
@@ -380,7 +415,9 @@ impl<B: Backend> Gate<B> {
         let asked = tokio::task::spawn_blocking(move || {
             let begin = Instant::now();
             let answer = ask(backend.machine());
-            tenant.charge(Lane::Background, Cost::of_time(begin.elapsed()));
+            if let Some(lane) = lane {
+                tenant.bucket.charge(lane, Cost::of_time(begin.elapsed()));
+            }
             drop(turn); // also where the client has gone meanwhile
             answer
         });
@@ -527,3 +564,6 @@ fn mismatched(group: GroupId, response: &Response) -> Status {
     tracing::error!(%group, ?response, "the outcome is not that of the request");
     Status::internal("multiraft: the outcome is not that of the request; it may have taken effect")
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::pending;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 
 use bytes::Bytes;
 use multiraft_engine::block::{Entry, EntryKind};
@@ -27,6 +29,8 @@ use crate::access::Guarded;
 use crate::clients::Port;
 use crate::config::ClientLimits;
 use crate::front::{self, Front};
+use crate::meter::Toll;
+use crate::tenants::{Lane, Tenant};
 
 pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
 
@@ -47,6 +51,8 @@ pub struct GroupOfOne {
     pub lacks_room: Mutex<bool>,
     /// Bytes that a group may have; 0: any.
     pub quota: Mutex<u64>,
+    /// Units a second that a group may have; 0: any.
+    pub rate: Mutex<u32>,
     /// What reads have reported.
     pub damage: Mutex<Vec<(GroupId, String)>>,
     /// One entry after the other.
@@ -68,6 +74,7 @@ impl GroupOfOne {
             late: Mutex::default(),
             lacks_room: Mutex::default(),
             quota: Mutex::default(),
+            rate: Mutex::default(),
             damage: Mutex::default(),
             log: Mutex::default(),
             routes: Routes {
@@ -168,7 +175,7 @@ impl Backend for GroupOfOne {
     }
 
     fn group_rate(&self, _: GroupId) -> u32 {
-        0
+        *self.rate.lock().unwrap()
     }
 
     fn group_quota(&self, _: GroupId) -> u64 {
@@ -207,6 +214,12 @@ impl Backend for GroupOfOne {
     }
 }
 
+/// Whether the next request of a lane would wait.
+pub fn is_in_debt(tenant: &Tenant, lane: Lane) -> bool {
+    let mut cx = Context::from_waker(Waker::noop());
+    pin!(tenant.bucket.wait(lane)).poll(&mut cx).is_pending()
+}
+
 /// Serves services as a node does; gives the address.
 pub async fn serve(services: tonic::service::Routes) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -226,7 +239,12 @@ pub async fn serve(services: tonic::service::Routes) -> String {
 /// Serves what comes to this port.
 pub fn serve_front(listener: TcpListener, front: Front<KvServer<KvService<GroupOfOne>>>) {
     tokio::spawn(front::serve(
-        Port::new(listener, None, 1000),
+        Port::new(
+            listener,
+            None,
+            1000,
+            Toll::of_api(Arc::clone(&front.tenants)),
+        ),
         front,
         ClientLimits::default(),
         pending(),

@@ -22,7 +22,8 @@ use super::answers::counted;
 use super::backend::Backend;
 use super::gate::Gate;
 use super::status::refused;
-use keep_alive::keep_alive;
+use crate::tenants::Cost;
+use keep_alive::{keep_alive, paid};
 
 mod keep_alive;
 
@@ -80,16 +81,28 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Reply<Self::LeaseKeepAliveStream>, Status> {
         let (group, from) = self.gate.sender(&request)?;
-        let (gate, from) = (self.gate.clone(), Arc::new(from));
+        let sender = Arc::new((self.gate.clone(), from));
+        let payer = Arc::clone(&sender);
+        let requests = paid(request.into_inner(), move || {
+            let payer = Arc::clone(&payer);
+            async move {
+                let (gate, from) = &*payer;
+                gate.pay_for_keep_alives(group, from, Cost::of_units(1))
+                    .await;
+            }
+        });
         let renew = move |id| {
-            let (gate, from) = (gate.clone(), Arc::clone(&from));
+            let sender = Arc::clone(&sender);
             let request = command::Request::LeaseRenew(LeaseKeepAliveRequest { id });
-            async move { gate.propose(group, &from, request).await }
+            async move {
+                let (gate, from) = &*sender;
+                gate.propose(group, from, request).await
+            }
         };
         let (answers, stream) = mpsc::channel(MOST_ANSWERS);
         let gate = self.gate.clone();
         let room = move |bytes| gate.tenants().room_in_stream(group, bytes);
-        tokio::spawn(keep_alive(request.into_inner(), answers, room, renew));
+        tokio::spawn(keep_alive(requests, answers, room, renew));
         Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
     }
 

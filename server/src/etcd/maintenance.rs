@@ -193,9 +193,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let paced = self.admin.copy_out(group, index)?.then(move |part| {
             let tenant = Arc::clone(&tenant);
             async move {
-                tenant.wait(Lane::Background).await;
+                tenant.bucket.wait(Lane::Background).await;
                 part.inspect(|part| {
-                    tenant.charge(Lane::Background, Cost::of_answer(part.blob.len()));
+                    tenant
+                        .bucket
+                        .charge(Lane::Background, Cost::of_answer(part.blob.len()));
                 })
             }
         });

@@ -107,7 +107,7 @@ async fn serve<Q, T, F>(
     method: impl FnOnce(Request<Q>) -> F,
 ) -> Result<Response, Status>
 where
-    Q: Message + Default + 'static,
+    Q: prost::Name + Default + 'static,
     T: Message + 'static,
     F: Future<Output = Result<Source<T>, Status>>,
 {

@@ -24,23 +24,42 @@ async fn a_padded_request_is_refused_and_a_few_unknown_fields_are_not() {
     }
 }
 
+#[derive(Debug, Clone, Copy)]
+enum Flood {
+    Frames,
+    MalformedCalls,
+    Connections,
+    /// Connections to the port for metrics.
+    Scrapes,
+}
+
 /// Goes on until its task is dropped.
-async fn flood(port: u16, are_frames: bool) {
-    let stream = connect_from(1, port).await;
-    if are_frames {
-        let (mut answers, mut frames) = stream.into_split();
-        let sent = async {
-            let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-            frames.write_all(preface).await.unwrap();
-            let pings = b"\0\0\x08\x06\0\0\0\0\0opaque!!".repeat(100);
-            while frames.write_all(&pings).await.is_ok() {}
-        };
-        tokio::join!(sent, async { drop(copy(&mut answers, &mut sink()).await) });
-    } else {
-        let mut client = Deaf::on(stream).await;
-        loop {
-            client.fill("KV/Put", &[0xff; 2000], 0).await;
+async fn flood(port: u16, kind: Flood) {
+    match kind {
+        Flood::Frames => {
+            let (mut answers, mut frames) = connect_from(1, port).await.into_split();
+            let sent = async {
+                let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+                frames.write_all(preface).await.unwrap();
+                let pings = b"\0\0\x08\x06\0\0\0\0\0opaque!!".repeat(100);
+                while frames.write_all(&pings).await.is_ok() {}
+            };
+            tokio::join!(sent, async { drop(copy(&mut answers, &mut sink()).await) });
         }
+        Flood::MalformedCalls => {
+            let mut client = Deaf::on(connect_from(1, port).await).await;
+            loop {
+                client.fill("KV/Put", &[0xff; 2000], 0).await;
+            }
+        }
+        Flood::Connections | Flood::Scrapes => loop {
+            let mut stream = connect_from(1, port).await;
+            stream
+                .write_all(b"GET /nothing HTTP/1.0\r\n\r\n")
+                .await
+                .unwrap();
+            copy(&mut stream, &mut sink()).await.unwrap();
+        },
     }
 }
 
@@ -54,8 +73,13 @@ async fn quiet(channel: &Channel) {
 
 /// The floods come from the address of the sound client.
 #[tokio::test(flavor = "multi_thread")]
-async fn floods_of_frames_and_of_malformed_calls_are_slowed_beside_quiet_groups() {
-    for are_frames in [true, false] {
+async fn floods_that_reach_no_group_are_slowed_beside_quiet_groups() {
+    for kind in [
+        Flood::Frames,
+        Flood::MalformedCalls,
+        Flood::Connections,
+        Flood::Scrapes,
+    ] {
         let cluster = Cluster::start(1);
         cluster.bootstrap_on(&[1], 1..=5).await;
         let (node, begin) = (&cluster.nodes[0], Instant::now());
@@ -65,11 +89,16 @@ async fn floods_of_frames_and_of_malformed_calls_are_slowed_beside_quiet_groups(
         }
         assert!(!node.log().contains("is slowed"), "{}", node.log());
         let mut floods = JoinSet::new();
+        let port = if matches!(kind, Flood::Scrapes) {
+            node.metrics_port
+        } else {
+            node.api_port
+        };
         for _ in 0..4 {
-            floods.spawn(flood(node.api_port, are_frames));
+            floods.spawn(flood(port, kind));
         }
         while !node.log().contains("an address is slowed") {
-            assert!(begin.elapsed() < 2 * PATIENCE, "frames: {are_frames}");
+            assert!(begin.elapsed() < 2 * PATIENCE, "{kind:?}");
             quiet(&channel).await;
         }
         quiet(&channel).await;

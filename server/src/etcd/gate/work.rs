@@ -51,7 +51,7 @@ impl<B: Backend> Gate<B> {
         }
         let check = || {
             let (from, request) = (from.clone(), request.clone());
-            self.ask(group, move |machine| {
+            self.identify(group, move |machine| {
                 machine.check_request(group, &from, &request)
             })
         };

@@ -1,79 +1,123 @@
 //! The renewals that one client asks for: many are under way at a time, and answered in their order.
 //!
 //! etcd's client asks again each half second until it is answered, for each of its leases. So requests are read as they
-//! come, and a lease that waits for its answer shares one renewal among its requests; each of them is answered.
-//! Only the renewal is paid for. So a stream that repeats a lease much faster is not read until that lease is answered.
+//! come, and those for a lease whose renewal has not ended share it; each of them is answered. Else each repeat would be
+//! a renewal, and a group that has stalled would never catch up.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use multiraft_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
 
+use crate::etcd::BackendError;
+
 /// Renewals of one client that are proposed at a time.
-const MOST_PROPOSALS: usize = 64;
-/// Leases of one client that wait for their answer. It may ask for more when some were answered.
+pub(super) const MOST_PROPOSALS: usize = 64;
+/// Leases of one client that wait to be proposed. It may ask for more when some were answered.
 const MOST_LEASES: usize = 16 << 10;
 /// What a renewal takes while it is proposed.
 const PROPOSAL_BYTES: usize = 4 << 10;
-/// So many requests for a lease share one renewal, and one more for each [`REPEAT_TIME`] that it takes.
-pub(super) const SHARED_REQUESTS: usize = 16;
-pub(super) const REPEAT_TIME: Duration = Duration::from_millis(250);
+/// So many requests are paid for at a time.
+pub(super) const PAID_TOGETHER: usize = 128;
 
 pub(super) type Answer = Result<LeaseKeepAliveResponse, Status>;
 
 /// `R` is the room that each takes. A stream without room goes on with one lease at a time.
 struct Renewals<R> {
-    /// How often each lease was asked for since it was answered, and when first.
-    asked: BTreeMap<i64, (usize, Instant)>,
-    /// A lease that was asked for too often.
-    repeated: Option<i64>,
+    /// How often each waiting lease was asked for.
+    asked: BTreeMap<i64, usize>,
     waiting: VecDeque<(i64, Option<R>)>,
-    proposed: VecDeque<(i64, JoinHandle<Answer>, Option<R>)>,
+    proposed: VecDeque<Proposed<R>>,
+    /// When the last answer was taken.
+    answered: Instant,
 }
 
-impl<R> Drop for Renewals<R> {
+struct Proposed<R> {
+    id: i64,
+    /// It gives the answer, and the time of it.
+    task: JoinHandle<(Answer, Instant)>,
+    requests: usize,
+    _room: Option<R>,
+}
+
+impl<R> Drop for Proposed<R> {
     fn drop(&mut self) {
-        for (_, task, _) in &self.proposed {
-            task.abort();
-        }
+        self.task.abort();
     }
 }
 
 impl<R> Renewals<R> {
     fn add(&mut self, id: i64, room: Option<R>) {
-        let now = Instant::now();
-        let (times, first) = self.asked.entry(id).or_insert((0, now));
+        let is_open =
+            |proposed: &&mut Proposed<R>| proposed.id == id && !proposed.task.is_finished();
+        if let Some(proposed) = self.proposed.iter_mut().find(is_open) {
+            proposed.requests += 1;
+            return;
+        }
+        let times = self.asked.entry(id).or_default();
         if *times == 0 {
             self.waiting.push_back((id, room));
         }
         *times += 1;
-        let repeats = (now - *first).as_millis() / REPEAT_TIME.as_millis();
-        if *times as u128 >= SHARED_REQUESTS as u128 + repeats {
-            self.repeated = Some(id);
-        }
     }
 
     /// The answer that comes next, and how often it is to be given.
     async fn next(&mut self) -> Option<(Answer, usize)> {
-        let (id, renewed, _) = self.proposed.front_mut()?;
-        let answer = renewed.await.unwrap_or_else(|error| {
-            let text = format!("the lease may have been renewed: {error}");
-            Err(Status::internal(text))
-        });
-        let times = self.asked.remove(id).map_or(0, |(times, _)| times);
-        self.repeated.take_if(|repeated| repeated == id);
-        self.proposed.pop_front();
-        Some((answer, times))
+        let answer = match (&mut self.proposed.front_mut()?.task).await {
+            Ok((answer, at)) => answer
+                .and_then(|renewed| aged(renewed, self.answered.saturating_duration_since(at))),
+            Err(error) => Err(Status::internal(format!(
+                "the lease may have been renewed: {error}"
+            ))),
+        };
+        self.answered = Instant::now();
+        Some((answer, self.proposed.pop_front()?.requests))
     }
+}
+
+/// A client counts a lease's time from the answer, which may have waited behind a slower one. The whole seconds of that wait are taken off.
+fn aged(mut renewed: LeaseKeepAliveResponse, waited: Duration) -> Answer {
+    if renewed.ttl > 0 {
+        renewed.ttl = renewed.ttl.saturating_sub_unsigned(waited.as_secs());
+        if renewed.ttl <= 0 {
+            return Err(BackendError::Timeout.into()); // a later renewal may have kept the lease: the client has to ask again
+        }
+    }
+    Ok(renewed)
+}
+
+/// The same requests, as fast as `pay` allows.
+pub(super) fn paid<T, F>(
+    requests: impl Stream<Item = T>,
+    pay: impl Fn() -> F,
+) -> impl Stream<Item = T>
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut read = 0_usize;
+    requests.then(move |request| {
+        read += 1;
+        // A task of its own: the stream of a client that reads no answers is not polled, and would keep its group's turn.
+        let paying = read
+            .is_multiple_of(PAID_TOGETHER)
+            .then(|| JoinSet::from_iter([pay()]));
+        async move {
+            if let Some(mut paying) = paying {
+                paying.join_next().await;
+            }
+            request
+        }
+    })
 }
 
 /// Renews what is asked for, until that ends and all is answered, or the client is gone.
 pub(super) async fn keep_alive<F, R>(
-    mut requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
+    requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
     answers: mpsc::Sender<Answer>,
     room: impl Fn(usize) -> Option<R>,
     renew: impl Fn(i64) -> F,
@@ -82,39 +126,51 @@ pub(super) async fn keep_alive<F, R>(
 {
     let mut renewals = Renewals {
         asked: BTreeMap::new(),
-        repeated: None,
         waiting: VecDeque::new(),
         proposed: VecDeque::new(),
+        answered: Instant::now(),
     };
-    let mut is_asking = true;
+    let (mut requests, mut is_asking) = (pin!(requests), true);
     loop {
         while renewals.proposed.len() < MOST_PROPOSALS
             && let room = room(PROPOSAL_BYTES)
             && (room.is_some() || renewals.proposed.is_empty())
             && let Some((id, _)) = renewals.waiting.pop_front()
         {
-            let renewed = tokio::spawn(renew(id));
-            renewals.proposed.push_back((id, renewed, room));
+            let renewed = renew(id);
+            renewals.proposed.push_back(Proposed {
+                id,
+                task: tokio::spawn(async { (renewed.await, Instant::now()) }),
+                requests: renewals.asked.remove(&id).unwrap_or_default(),
+                _room: room,
+            });
+        }
+        if !is_asking && renewals.proposed.is_empty() {
+            return;
         }
         let next = room(0);
         let may_ask = is_asking
-            && renewals.repeated.is_none()
-            && (next.is_some() || renewals.asked.is_empty())
-            && renewals.asked.len() < MOST_LEASES;
-        tokio::select! {
+            && (next.is_some() || renewals.proposed.is_empty())
+            && renewals.waiting.len() < MOST_LEASES;
+        let (answer, times) = tokio::select! {
             request = requests.next(), if may_ask => match request {
-                Some(Ok(request)) => renewals.add(request.id, next),
-                Some(Err(_)) => return,
-                None => is_asking = false,
-            },
-            Some((answer, times)) = renewals.next() => {
-                for _ in 0..times {
-                    if answers.send(answer.clone()).await.is_err() || answer.is_err() {
-                        return;
-                    }
+                Some(Ok(request)) => {
+                    renewals.add(request.id, next);
+                    continue;
                 }
+                Some(Err(status)) => (Err(status), 1),
+                None => {
+                    is_asking = false;
+                    continue;
+                }
+            },
+            Some(answered) = renewals.next() => answered,
+            () = answers.closed() => return,
+        };
+        for _ in 0..times {
+            if answers.send(answer.clone()).await.is_err() || answer.is_err() {
+                return;
             }
-            else => return,
         }
     }
 }

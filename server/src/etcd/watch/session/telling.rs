@@ -173,11 +173,12 @@ impl<B: Backend> Session<B> {
             for part in &parts {
                 // A stream of many watchers must not stand in line again for each message.
                 if unpaid >= CHUNK_BYTES {
-                    self.tenant.wait(Lane::Watches).await;
+                    self.tenant.bucket.wait(Lane::Watches).await;
                     unpaid = 0;
                 }
                 unpaid += part.bytes().max(1 << 10);
                 self.tenant
+                    .bucket
                     .charge(Lane::Watches, Cost::of_answer(part.bytes()));
                 self.answer(part.answer(self.response(id, revision)))
                     .await?;
