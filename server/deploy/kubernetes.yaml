@@ -32,7 +32,8 @@ spec:
   # A pod's ordinal is its node id.
   ordinals: {start: 1}
   podManagementPolicy: Parallel
-  # A node is ready before its groups have caught up, so a rolling update waits after each one.
+  # A node is ready once its groups have caught up. This adds time for leadership to return to it; Kubernetes before 1.34
+  # ignores it for parallel pods.
   minReadySeconds: 30
   selector:
     matchLabels: {app.kubernetes.io/name: multiraft}

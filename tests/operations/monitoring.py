@@ -23,6 +23,7 @@ CASES = {
     "DuplicateNode": [("multiraft_transport_duplicate_nodes_total", 3, "0+1")],
     "GroupWithoutLeader": [("multiraft_groups_without_leader", "0 5 0", 1)],
     "ReplicaHalted": [("multiraft_groups_halted", "0 1 1 0", 1)],
+    "ReplicaCorrupt": [("multiraft_groups_corrupt", 0, 1)],
     "DiskFull": [("multiraft_disk_full", 0, 1)],
     "DiskLow": [("multiraft_disk_free_bytes", 16, 14), ("multiraft_disk_bytes", 100, 100)],
     "GroupNearQuota": [("multiraft_groups_near_quota", 0, 1)],

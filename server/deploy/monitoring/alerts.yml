@@ -55,6 +55,12 @@ groups:
         annotations:
           summary: "{{ $value }} replicas wait for their state or for an upgrade."
           runbook: OPERATIONS.md#monitoring
+      - alert: MultiraftReplicaCorrupt
+        expr: multiraft_groups_corrupt > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} replicas differ from the other members and refuse their clients."
+          runbook: OPERATIONS.md#monitoring
       - alert: MultiraftDiskFull
         expr: multiraft_disk_full > 0
         labels: {severity: critical}
