@@ -44,6 +44,11 @@ fn the_files_of_every_version_give_their_recorded_answers() {
 }
 
 #[test]
+fn the_commands_flags_calls_and_routes_of_every_release_are_still_there() {
+    passes("interface");
+}
+
+#[test]
 fn a_rolling_upgrade_and_a_roll_back_lose_no_write() {
     passes("upgrade");
 }

@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
-"""Writes golden/VERSION for a release. The set of a released version never changes."""
+"""Writes golden/VERSION for a release, or golden/NAME with MULTIRAFT_RELEASE=NAME. The set of a released version never changes."""
 
 import json
 import lzma
+import os
 import re
 import shutil
 from pathlib import Path
 
 from etcd import call
 from golden import GROUP, LEASE, READER, ROOT, answers, current_set, new_node
-from support import PROGRAM, main, run, until
+from support import HERE, PROGRAM, main, run, until
 
 # A value for each setting that has no default.
 FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics-port 8081 --otlp-endpoint http://localhost:4317
@@ -57,7 +58,8 @@ def add_user(node, user):
 
 
 def write():
-    assert not current_set().exists(), f"{current_set()} exists: raise the version first"
+    golden = HERE / "golden" / os.environ.get("MULTIRAFT_RELEASE", current_set().name)
+    assert not (golden / "data.tar.xz").exists(), f"{golden} exists: raise the version first"
     out = Path("set")
     out.mkdir()
     write_settings(out)
@@ -88,7 +90,7 @@ def write():
     shutil.rmtree(node.data / "kv")
     shutil.move("flushed", node.data / "kv")
     run("tar", "-cJf", out / "data.tar.xz", "--owner=0", "--group=0", "-C", node.data, ".")
-    shutil.copytree(out, current_set())
+    shutil.copytree(out, golden, dirs_exist_ok=True)
 
 
 if __name__ == "__main__":
