@@ -1,4 +1,4 @@
-# Three nodes, for Kubernetes 1.28 or newer. OPERATIONS.md tells how to make the image and the secret.
+# Three nodes, for Kubernetes 1.28 or newer. docs/operations/install.md tells how to make the image and the secret.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-//! Upgrades, packages, monitoring and OPERATIONS.md. Each test is a program in `tests/operations`.
+//! Upgrades, packages, monitoring and the manual. Each test is a program in `tests/operations`.
 #![allow(
     missing_docs,
     clippy::unwrap_used,
@@ -66,4 +66,9 @@ fn the_manifests_run_three_nodes_from_the_image() {
 #[test]
 fn alerts_and_dashboard_find_their_metrics() {
     passes("monitoring");
+}
+
+#[test]
+fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
+    passes("documents");
 }

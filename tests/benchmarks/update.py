@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the engine beside dragonboat, and rewrites its tables and plots in BENCHMARKS.md.
+"""Measures the engine beside dragonboat, and rewrites its tables and plots in docs/benchmarks/engine.md.
 
 A section of the page lies between `<!-- begin NAME -->` and `<!-- end NAME -->`. Each round runs every case once, with
 multiraft first and then with the peer. A table shows the medians. Build with `cargo build --release` first.
@@ -21,8 +21,6 @@ from collections import defaultdict, namedtuple
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# The plots' directory, relative to the page.
-PLOTS = Path("tests/benchmarks")
 OURS, PEER = "multiraft", "dragonboat"
 LIMIT_SECONDS = 180
 
@@ -329,8 +327,8 @@ def render(page, names, results):
     for name in names:
         body, image = SECTIONS[name](results)
         if image:
-            images[page.parent / PLOTS / f"{name}.svg"] = image
-            body += f"\n\n![Plot: {name}]({PLOTS}/{name}.svg)"
+            images[page.parent / f"{name}.svg"] = image
+            body += f"\n\n![Plot: {name}]({name}.svg)"
         begin, end = f"<!-- begin {name} -->", f"<!-- end {name} -->"
         text, count = re.subn(f"{begin}.*?{end}", f"{begin}\n\n{body}\n\n{end}", text, flags=re.DOTALL)
         if count != 1:
@@ -344,7 +342,7 @@ def parse_options():
     add("--multiraft", default=str(ROOT / "target/release/multiraft"), help="the program to measure")
     add("--peer", default=os.path.join(os.environ.get("PEERS", "."), "dragonboat-bench"), help="the peer, in $PEERS")
     add("--dir", type=Path, default=tempfile.gettempdir(), help="a directory on the disk to measure")
-    add("--page", type=Path, default=ROOT / "BENCHMARKS.md", help="the page to rewrite")
+    add("--page", type=Path, default=ROOT / "docs/benchmarks/engine.md", help="the page to rewrite")
     add("--section", nargs="+", choices=SECTIONS, default=list(SECTIONS), help="the sections to rewrite")
     add("--rounds", type=int, default=5, help="runs of a case with a target")
     add("--other-rounds", type=int, default=1, help="runs of idle groups and of other cases, up to --rounds")

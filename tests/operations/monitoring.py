@@ -101,7 +101,7 @@ def test():
     rules = until("the rules are loaded", lambda: ask("rules")["groups"])[0]["rules"]
     assert {rule["name"] for rule in rules} == {f"Multiraft{alert}" for alert in CASES}
     for rule in rules:
-        assert rule["annotations"]["runbook"].removeprefix("OPERATIONS.md#") in manual(), rule
+        assert rule["annotations"]["runbook"].partition("#")[2] in manual(), rule
         without_threshold = re.fullmatch(r"(.*) (?:<|>|==) [\d.]+", rule["query"], re.S)[1]
         check_query(without_threshold, rule["annotations"]["summary"])
     for alert in ["NodeDown", "PeerUnreachable", "GroupWithoutLeader", "ApiCertificateExpires", "PeerCertificateExpires"]:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs OPERATIONS.md as it is written, on three machines with the package and its unit. Each fault is caused first."""
+"""Runs the runbooks in docs/operations as they are written, on three machines with the package and its unit. Each fault is caused first."""
 
 import json
 import os
@@ -180,7 +180,9 @@ def upgrade(step, *machines):
 def test(*machines):
     os.environ["DPKG_DEB_COMPRESSOR_TYPE"] = "none"
     Path("prelude").write_text(blocks("install")[1])  # the variables and functions of all later commands
-    for section, text in manual().items():
+    sections = {section: text for section, text in manual().items() if blocks(section)}
+    assert len(sections) == 10, f"a section has lost its commands, or is new: {list(sections)}"
+    for section, text in sections.items():
         assert ":8080/#/" in text, f"{section} has no link to the console"
         if section == "install-on-kubernetes":
             continue  # kubernetes.py runs it

@@ -20,6 +20,8 @@ if len(sys.argv) < 3:
 PROGRAM, BASE_PORT = Path(sys.argv[1]).resolve(), int(sys.argv[2])
 PATIENCE_SECONDS = 120
 SKIPPED = 77
+# The pages whose commands are run, in that order.
+RUNBOOKS = ("install", "monitoring", "backup", "recovery", "upgrade")
 
 cleanup = contextlib.ExitStack()
 
@@ -79,10 +81,15 @@ def metric(address, series):
     return float(found[1]) if found else 0
 
 
+def anchor(heading):
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+
+
 def manual():
-    """The sections of OPERATIONS.md, by their anchors."""
-    parts = re.split(r"^## (.*)\n", (REPOSITORY / "OPERATIONS.md").read_text(), flags=re.M)
-    return {title.lower().replace(" ", "-"): text for title, text in zip(parts[1::2], parts[2::2])}
+    """The sections of the runbooks, by their anchors. A section ends at the next heading of level one or two."""
+    pages = "".join((REPOSITORY / f"docs/operations/{page}.md").read_text(encoding="utf-8") for page in RUNBOOKS)
+    parts = re.split(r"^##? (.*)\n", pages, flags=re.M)
+    return {anchor(title): text for title, text in zip(parts[1::2], parts[2::2])}
 
 
 def blocks(section):

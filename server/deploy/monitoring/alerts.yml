@@ -8,112 +8,112 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The node does not answer."
-          runbook: OPERATIONS.md#a-node-is-lost
+          runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftNodeFailed
         expr: multiraft_engine_fenced > 0
         labels: {severity: critical}
         annotations:
           summary: "The log or the store has failed. Check the disk and restart the node."
-          runbook: OPERATIONS.md#a-node-is-lost
+          runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftStoreStalled
         expr: multiraft_store_stalled > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The store applies nothing. Check the disk."
-          runbook: OPERATIONS.md#a-node-is-lost
+          runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftLogDamaged
         expr: multiraft_log_damaged_batches_total > 0
         labels: {severity: critical}
         annotations:
           summary: "The log has damaged batches."
-          runbook: OPERATIONS.md#a-node-is-lost
+          runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftPeerUnreachable
         expr: multiraft_transport_connected == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The node has no connection with node {{ $labels.peer }}."
-          runbook: OPERATIONS.md#a-node-is-lost
+          runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftDuplicateNode
         expr: increase(multiraft_transport_duplicate_nodes_total[10m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "Two processes claim the id of one peer."
-          runbook: OPERATIONS.md#a-node-is-lost
+          runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftGroupWithoutLeader
         expr: multiraft_groups_without_leader > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} groups have no leader."
-          runbook: OPERATIONS.md#a-group-has-no-quorum
+          runbook: docs/operations/recovery.md#a-group-has-no-quorum
       - alert: MultiraftReplicaHalted
         expr: multiraft_groups_halted > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} replicas wait for their state or for an upgrade."
-          runbook: OPERATIONS.md#monitoring
+          runbook: docs/operations/monitoring.md#monitoring
       - alert: MultiraftReplicaCorrupt
         expr: multiraft_groups_corrupt > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} replicas differ from the other members and refuse their clients."
-          runbook: OPERATIONS.md#monitoring
+          runbook: docs/operations/monitoring.md#monitoring
       - alert: MultiraftDiskFull
         expr: multiraft_disk_full > 0
         labels: {severity: critical}
         annotations:
           summary: "The node refuses writes."
-          runbook: OPERATIONS.md#a-disk-is-full
+          runbook: docs/operations/recovery.md#a-disk-is-full
       - alert: MultiraftDiskLow
         expr: multiraft_disk_free_bytes / multiraft_disk_bytes < 0.15
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Less than 15 % of the disk is free."
-          runbook: OPERATIONS.md#a-disk-is-full
+          runbook: docs/operations/recovery.md#a-disk-is-full
       - alert: MultiraftGroupNearQuota
         expr: multiraft_groups_near_quota > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} groups take four fifths of their quota."
-          runbook: OPERATIONS.md#a-disk-is-full
+          runbook: docs/operations/recovery.md#a-disk-is-full
       - alert: MultiraftApiCertificateExpires
         expr: (multiraft_api_certificate_expiry_seconds - time()) / 86400 < 21
         labels: {severity: warning}
         annotations:
           summary: "The certificate for clients has less than 21 days left."
-          runbook: OPERATIONS.md#a-certificate-has-expired
+          runbook: docs/operations/recovery.md#a-certificate-has-expired
       - alert: MultiraftPeerCertificateExpires
         expr: (multiraft_peer_certificate_expiry_seconds - time()) / 86400 < 21
         labels: {severity: warning}
         annotations:
           summary: "The certificate for peers has less than 21 days left."
-          runbook: OPERATIONS.md#a-certificate-has-expired
+          runbook: docs/operations/recovery.md#a-certificate-has-expired
       - alert: MultiraftApplyBacklog
         expr: multiraft_unapplied_entries > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Entries are committed faster than they are applied."
-          runbook: OPERATIONS.md#sizing
+          runbook: docs/operations/install.md#sizing
       - alert: MultiraftSlowDisk
         expr: histogram_quantile(0.99, rate(multiraft_log_fsync_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "One sync in a hundred takes more than 100 ms."
-          runbook: OPERATIONS.md#sizing
+          runbook: docs/operations/install.md#sizing
       - alert: MultiraftFewFilesLeft
         expr: process_open_fds{job="multiraft"} / process_max_fds > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Four fifths of the file descriptors are in use."
-          runbook: OPERATIONS.md#sizing
+          runbook: docs/operations/install.md#sizing
       - alert: MultiraftCallsFail
         expr: >-
           sum by (job, instance) (rate(grpc_server_handled_total{job="multiraft",grpc_type="unary",
@@ -123,11 +123,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "More than 5 % of the calls fail."
-          runbook: OPERATIONS.md#monitoring
+          runbook: docs/operations/monitoring.md#monitoring
       - alert: MultiraftMixedVersions
         expr: count by (job) (count by (job, version) (multiraft_build_info)) > 1
         for: 2h
         labels: {severity: warning}
         annotations:
           summary: "An upgrade is not finished."
-          runbook: OPERATIONS.md#upgrade
+          runbook: docs/operations/upgrade.md#upgrade
