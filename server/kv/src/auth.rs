@@ -278,7 +278,8 @@ impl Auth {
         }
     }
 
-    /// All rows, for a snapshot.
+    /// All rows, for tests that compare two states.
+    #[cfg(test)]
     pub(crate) fn rows(&self) -> impl Iterator<Item = AuthRow> {
         let users = self.users.values().map(|user| AuthRow::User {
             account: user.account.clone(),

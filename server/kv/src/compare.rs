@@ -1,7 +1,11 @@
-//! Members of a group compare their history, part by part, through the group's log.
+//! Members of a group compare their state through the group's log.
+//!
+//! A comparison of digests takes two entries. Each member takes its fingerprint when it applies the first one, and the
+//! leader sends its own in the second one. A comparison of a part of the history, which earlier versions begin, has the
+//! leader's number in its first entry. Both go on in the same way:
 //!
 //! ```text
-//! leader ─ a part and its number ─▶ log ─▶ each member ─ has the same ─▶ nothing is said
+//! leader ─────── its number ───────▶ log ─▶ each member ─ has the same ─▶ nothing is said
 //!                                               └ has another ─▶ says so in the log, and then all others say theirs
 //! a majority of the voters has another number than a member ─▶ its alarm CORRUPT
 //! no number has a majority, and all have spoken ─▶ that alarm for each of them: nobody knows who is right
@@ -24,6 +28,15 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::kv_command::HistoryCheck;
 
 use super::machine::{AppliedCheck, HashedPart, Part};
+
+/// The compacted revision that marks a comparison of digests. No group has it, so a version without digests finds nothing
+/// to compare and stays silent.
+const OF_DIGESTS: i64 = -1;
+
+/// Whether an entry begins a comparison of digests.
+pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
+    check.begun_by == 0 && check.compacted == OF_DIGESTS
+}
 
 /// What one member knows of the comparisons of its groups.
 #[derive(Debug)]
@@ -55,6 +68,8 @@ struct Comparison {
     said: BTreeMap<u64, u32>,
     /// What this one has, once it was looked for.
     own: Option<u32>,
+    /// The member that began a comparison of digests, and speaks first.
+    opener: Option<u64>,
     /// When the newest entry of it came.
     at: Instant,
     /// Since when members differ in this part.
@@ -108,6 +123,7 @@ impl Comparison {
             is_end: check.is_end,
             said: BTreeMap::new(),
             own: None,
+            opener: None,
             at,
             differs_since,
         }
@@ -182,7 +198,11 @@ impl Comparisons {
             self.groups.insert(group, new);
         }
         let known = self.groups.get_mut(&group)?;
-        known.said.insert(check.member, check.hash);
+        if begins_with_digests(check) {
+            (known.own, known.opener) = (Some(check.hash), Some(check.member));
+        } else {
+            known.said.insert(check.member, check.hash);
+        }
         known.at = now;
         if known.differs() {
             known.differs_since.get_or_insert(now);
@@ -212,6 +232,7 @@ impl Comparisons {
         let said = &comparison.said;
         if !said.contains_key(&self.member) {
             let is_asked = is_alarmed
+                || comparison.opener == Some(self.member)
                 || said.values().any(|hash| *hash != own)
                 || said.keys().any(|member| alarmed.contains(member));
             return if is_asked {
@@ -241,6 +262,26 @@ impl Comparisons {
             hash: hashed.hash,
             is_end: hashed.is_end,
         }
+    }
+
+    /// The check with which the leader begins a comparison of digests.
+    pub fn begin_digests(&self, attendance: Attendance) -> HistoryCheck {
+        let whole = HashedPart {
+            part: Part {
+                first: 0,
+                last: 0,
+                compacted: OF_DIGESTS,
+            },
+            hash: 0,
+            is_end: true,
+        };
+        self.begin(&whole, attendance)
+    }
+
+    /// The groups whose members differed in their newest comparison.
+    pub fn differing(&self) -> impl Iterator<Item = GroupId> {
+        let differing = self.groups.iter().filter(|(_, known)| known.differs());
+        differing.map(|(group, _)| *group)
     }
 
     /// What is to be compared next in a group, in which members have the alarm or not.

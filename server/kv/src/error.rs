@@ -137,6 +137,13 @@ pub enum StoreError {
         /// Where: `revisions`, `settings` or `groups`.
         keyspace: &'static str,
     },
+    /// A group's rows are not those that were written: the disk has lost, kept or changed some. The replica is
+    /// refilled as after [`Self::Damaged`].
+    #[error("key-value store: group {group}: its rows do not match its digest")]
+    Mismatch {
+        /// Whose rows.
+        group: GroupId,
+    },
 }
 
 impl StoreError {
@@ -150,7 +157,7 @@ impl StoreError {
     pub(super) fn is_damage(&self) -> bool {
         use fjall::{Error, LsmError};
         match self {
-            Self::Damaged { .. } => true,
+            Self::Damaged { .. } | Self::Mismatch { .. } => true,
             Self::Directory(_) | Self::Full | Self::Stopped | Self::Ruined(_) => false,
             Self::Storage(Error::Io(error) | Error::Storage(LsmError::Io(error))) => {
                 error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())

@@ -1,6 +1,6 @@
 //! All that a node knows in memory of one group, and how changes get into it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -10,15 +10,16 @@ use multiraft_proto::mvccpb::KeyValue;
 
 use super::auth::Auth;
 use super::change::Change;
+use super::digest::{Digest, Sum};
 use super::error::StoreError;
 use super::keys::{Dropped, Key, Keys};
 use super::lease::Leases;
 use super::recent::Recent;
-use super::rows::{
-    FIRST_REVISION, GroupRow, GroupState, Revision, RowKind, Setting, without_group,
-};
-use super::span::Span;
-use super::store::{Store, View, damaged_row};
+use super::rows::{GroupRow, GroupState, Revision, checksum};
+use super::settings::Settings;
+use super::store::Store;
+
+pub(crate) mod load;
 
 /// Keys that one step of a sweep looks at: readers and the apply stage wait for it.
 const STEP_KEYS: usize = 2_000;
@@ -75,9 +76,9 @@ pub(crate) struct Group {
     pub recent: Recent,
     /// Bytes of changes that the keeper was not told of yet.
     pub new_bytes: usize,
-    /// Rows of `settings` that the store lacks; `None`: to be deleted.
-    pub unstored_settings: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Changes that nobody can read any more, whose rows are to be deleted.
+    /// Leases, name, users and alarms as rows.
+    pub settings: Settings,
+    /// Changes that nobody can read any more. Each stays here until the store has deleted its row.
     pub dropped: Vec<Dropped>,
     /// The last key that the compaction under way has looked at; `None`: it is at its beginning.
     sweep: Option<Box<[u8]>>,
@@ -86,7 +87,11 @@ pub(crate) struct Group {
     /// The last key whose value was let go.
     evicted: Option<Box<[u8]>>,
     cached: OwnCached,
+    compared: Version,
 }
+
+/// Changes whenever the state does: the newest revision, the compacted one, and the sum of the settings.
+type Version = (i64, i64, Sum);
 
 impl Group {
     fn new(id: GroupId, state: GroupState, cached: Arc<Cached>) -> Self {
@@ -102,7 +107,7 @@ impl Group {
             corrupt: BTreeSet::new(),
             recent: Recent::behind(state.revision),
             new_bytes: 0,
-            unstored_settings: BTreeMap::new(),
+            settings: Settings::default(),
             dropped: Vec::new(),
             sweep: None,
             swept: 0,
@@ -111,57 +116,13 @@ impl Group {
                 all: cached,
                 bytes: 0,
             },
+            compared: (state.revision, state.compacted, Sum::default()),
         }
     }
 
     /// A group that nothing was applied to.
     pub fn begin(id: GroupId, cached: &Arc<Cached>) -> Box<Self> {
         Box::new(Self::new(id, GroupState::EMPTY, Arc::clone(cached)))
-    }
-
-    /// Builds it from its rows, if they mean something.
-    pub fn load(id: GroupId, view: &View, cached: &Arc<Cached>) -> Result<Loaded, StoreError> {
-        let state = match view.group(id)? {
-            Some(GroupRow::Present(state)) => state,
-            None => GroupState::EMPTY,
-            Some(row) => return Ok(Loaded::Absent(row)),
-        };
-        let mut group = Self::new(id, state, Arc::clone(cached));
-        let mut last = FIRST_REVISION;
-        for head in view.heads(id) {
-            let (revision, head) = head?;
-            let newest = state.revision;
-            if revision.main > newest || head.kv.mod_revision != revision.main {
-                return Err(damaged_row(id, RowKind::Revision));
-            }
-            let key = |_: Option<&Key>| Key::new(revision, &head.kv, head.bytes);
-            group.keys.record(&head.kv.key, key);
-            last = revision.main;
-        }
-        // 1. The database syncs its journal; 2. changes come, and the group's row with them; 3. it writes that row into a
-        // table; 4. the power fails, and takes the changes, which were in the journal alone.
-        if !state.fits(last) {
-            return Err(damaged_row(id, RowKind::Revision));
-        }
-        for row in view.rows(id, RowKind::Setting) {
-            let (key, value) = row?;
-            let setting = Setting::decode(without_group(&key), &value);
-            match setting.ok_or_else(|| damaged_row(id, RowKind::Setting))? {
-                Setting::Lease {
-                    id,
-                    ttl,
-                    renewed_by,
-                } => group.leases.grant(id, ttl, renewed_by),
-                Setting::Name(name) => group.name = name,
-                Setting::Auth(row) => group.auth.load(row),
-                Setting::Corrupt(member) => drop(group.corrupt.insert(member)),
-            }
-        }
-        group.auth.refresh(|_| true);
-        for (name, key) in group.keys.range(Span::From(b"")) {
-            group.leases.attach(key.lease, name);
-        }
-        Ok(Loaded::Present(Box::new(group)))
     }
 
     /// Changes a key, or brings it into being: `write` tells what it is then, of what it is now, if it is there. `revision`
@@ -178,7 +139,7 @@ impl Group {
             let kv = write(key.filter(|key| key.is_live()));
             let previous = key.map_or_else(Revision::default, |key| key.previous(compacted));
             let change = made.insert(Change::new(revision, previous, &kv));
-            let mut key = Key::new(revision, &kv, change.row().len());
+            let mut key = Key::new(revision, &kv, change.row().len(), checksum(change.row()));
             key.change = Some(Arc::clone(change)).filter(|change| !change.is_deletion());
             key
         });
@@ -252,21 +213,43 @@ impl Group {
         unstored.next().map_or(newest, |change| change.revision)
     }
 
-    /// All that it has beside its keys, as rows.
-    pub fn settings(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        let ids = self.leases.iter().map(|(id, _)| id);
-        let leases = ids.filter_map(|id| Some((id, self.leases.setting(id)?)));
-        let mut rows: BTreeMap<_, _> = leases
-            .map(|(id, lease)| (Setting::lease_key(id), lease.encode()))
-            .collect();
-        if !self.name.is_empty() {
-            let name = Setting::Name(self.name.clone());
-            rows.insert(Setting::NAME_KEY.to_vec(), name.encode());
+    #[cfg(test)]
+    pub fn settings(&self) -> super::settings::Rows {
+        self.settings.rows().clone()
+    }
+
+    /// The digest of the rows that the store has once it has all that is new.
+    pub fn digest(&self) -> Digest {
+        Digest {
+            changes: self.keys.sum(),
+            settings: self.settings.sum(),
         }
-        rows.extend(self.auth.rows().map(|row| (row.key(), row.encode())));
-        let corrupt = self.corrupt.iter();
-        rows.extend(corrupt.map(|&id| (Setting::corrupt_key(id), Setting::Corrupt(id).encode())));
-        rows
+    }
+
+    /// The number that is equal on all members after the same entry, however far each has swept. During a sweep this
+    /// looks at each key that the sweep has not passed.
+    pub fn fingerprint(&self) -> u32 {
+        let mut digest = self.digest();
+        if self.is_unswept() {
+            let (start, compacted) = (self.sweep.as_deref(), self.state.compacted);
+            digest.changes = self.keys.sum_when_compacted(start, compacted);
+        }
+        digest.fingerprint(self.state)
+    }
+
+    /// Whether the state has changed since it was loaded or last compared with the other members.
+    pub fn is_uncompared(&self) -> bool {
+        self.compared != self.version()
+    }
+
+    /// The members compare the state as it is now.
+    pub fn mark_compared(&mut self) {
+        self.compared = self.version();
+    }
+
+    fn version(&self) -> Version {
+        let state = self.state;
+        (state.revision, state.compacted, self.settings.sum())
     }
 
     /// What counts for its quota: its history, leases, users and roles.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use multiraft_proto::mvccpb::KeyValue;
 
 use super::change::Change;
+use super::digest::Sum;
 use super::rows::Revision;
 use super::span::Span;
 
@@ -28,27 +29,40 @@ pub(crate) struct Key {
     pub change: Option<Arc<Change>>,
     /// Bytes of its newest change in the store.
     bytes: u32,
+    /// The checksum of that change.
+    checksum: u32,
     /// The changes before, oldest first.
     past: Vec<Past>,
 }
 
-/// An earlier change of a key, in 16 bytes: a group may have millions of them.
+/// An earlier change of a key, in 20 bytes: a group may have millions of them.
 #[derive(Debug, Clone, Copy)]
+#[repr(C, packed(4))]
 struct Past {
     main: i64,
     sub: u32,
     /// The upper bit: whether it is a deletion. Below it its bytes in the store.
     packed: u32,
+    checksum: u32,
 }
 
 const DELETION: u32 = 1 << 31;
 
 impl Past {
-    fn new(revision: Revision, is_deletion: bool, bytes: u32) -> Self {
+    fn new(revision: Revision, is_deletion: bool, bytes: u32, checksum: u32) -> Self {
         let Revision { main, sub } = revision;
         let bytes = bytes.min(DELETION - 1);
         let packed = if is_deletion { bytes | DELETION } else { bytes };
-        Self { main, sub, packed }
+        Self {
+            main,
+            sub,
+            packed,
+            checksum,
+        }
+    }
+
+    fn term(&self) -> Sum {
+        Sum::of_change(self.revision(), self.checksum)
     }
 
     fn revision(&self) -> Revision {
@@ -83,8 +97,8 @@ impl From<Past> for Dropped {
 }
 
 impl Key {
-    /// After a change that takes so many bytes in the store; the value of `kv` does not matter.
-    pub fn new(revision: Revision, kv: &KeyValue, bytes: usize) -> Self {
+    /// After a change whose row has so many bytes and this checksum; the value of `kv` does not matter.
+    pub fn new(revision: Revision, kv: &KeyValue, bytes: usize, checksum: u32) -> Self {
         Self {
             modified: revision,
             created: kv.create_revision,
@@ -92,6 +106,7 @@ impl Key {
             lease: kv.lease,
             change: None,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            checksum,
             past: Vec::new(),
         }
     }
@@ -130,7 +145,7 @@ impl Key {
     }
 
     fn newest(&self) -> Past {
-        Past::new(self.modified, !self.is_live(), self.bytes)
+        Past::new(self.modified, !self.is_live(), self.bytes, self.checksum)
     }
 
     /// How many of its changes, from the oldest on, nobody needs who reads at `compacted` or later, or is told what has
@@ -171,6 +186,16 @@ impl Key {
             .take_while(move |revision| revision.main <= at)
     }
 
+    /// The digest's terms of the changes that compaction at this revision drops.
+    fn unseen_sum(&self, compacted: i64) -> Sum {
+        let all = self.past.iter().copied().chain([self.newest()]);
+        let mut sum = Sum::default();
+        for change in all.take(self.unseen(compacted)) {
+            sum += change.term();
+        }
+        sum
+    }
+
     /// Drops the changes that nobody sees any more. Gives their bytes, and whether nothing is left of the key.
     fn compact(&mut self, compacted: i64, dropped: &mut Vec<Dropped>) -> (u64, bool) {
         let unseen = self.unseen(compacted);
@@ -197,9 +222,25 @@ pub(crate) struct Keys {
     keys: BTreeMap<Box<[u8]>, Key>,
     /// Of all changes that are kept.
     bytes: u64,
+    /// The digest's sum over the same changes.
+    sum: Sum,
 }
 
 impl Keys {
+    /// The digest's sum over all changes in the index.
+    pub fn sum(&self) -> Sum {
+        self.sum
+    }
+
+    /// The same once [`Self::compact`] has passed all keys after `start`. Looks at each of those keys.
+    pub fn sum_when_compacted(&self, start: Option<&[u8]>, compacted: i64) -> Sum {
+        let mut sum = self.sum;
+        for (_, key) in self.keys.range::<[u8], _>(after(start)) {
+            sum -= key.unseen_sum(compacted);
+        }
+        sum
+    }
+
     /// Bytes that their history takes in the store.
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -238,11 +279,13 @@ impl Keys {
         let Some(key) = self.keys.get_mut(name) else {
             let new = make(None);
             self.bytes += u64::from(new.bytes);
+            self.sum += new.newest().term();
             self.keys.insert(name.into(), new);
             return None;
         };
         let mut new = make(Some(key));
         self.bytes += u64::from(new.bytes);
+        self.sum += new.newest().term();
         new.past = std::mem::take(&mut key.past);
         if new.past.len() == new.past.capacity() {
             new.past.reserve_exact(new.past.len() / 4 + 1); // twice as many would be empty for long
@@ -260,18 +303,15 @@ impl Keys {
         compacted: i64,
         dropped: &mut Vec<Dropped>,
     ) -> Option<Box<[u8]>> {
-        let bounds = (
-            start.map_or(Bound::Unbounded, Bound::Excluded),
-            Bound::Unbounded,
-        );
         let mut forgotten = Vec::new();
         let (mut last, mut bytes) = (None, 0);
         for (at, (name, key)) in self
             .keys
-            .range_mut::<[u8], _>(bounds)
+            .range_mut::<[u8], _>(after(start))
             .take(count)
             .enumerate()
         {
+            self.sum -= key.unseen_sum(compacted);
             let (dropped_bytes, is_forgotten) = key.compact(compacted, dropped);
             bytes += dropped_bytes;
             if is_forgotten {
@@ -295,14 +335,10 @@ impl Keys {
         start: Option<&[u8]>,
         count: usize,
     ) -> (Option<Box<[u8]>>, Vec<Arc<Change>>) {
-        let bounds = (
-            start.map_or(Bound::Unbounded, Bound::Excluded),
-            Bound::Unbounded,
-        );
         let (mut last, mut taken) = (None, Vec::new());
         for (at, (name, key)) in self
             .keys
-            .range_mut::<[u8], _>(bounds)
+            .range_mut::<[u8], _>(after(start))
             .take(count)
             .enumerate()
         {
@@ -313,6 +349,12 @@ impl Keys {
         }
         (last, taken)
     }
+}
+
+/// The keys after `start`, or all keys.
+fn after(start: Option<&[u8]>) -> (Bound<&[u8]>, Bound<&[u8]>) {
+    let start = start.map_or(Bound::Unbounded, Bound::Excluded);
+    (start, Bound::Unbounded)
 }
 
 #[cfg(test)]

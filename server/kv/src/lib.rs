@@ -9,7 +9,7 @@
 //!
 //! Files in reading order: [`error`] what is refused; [`check`] what is checked before a proposal;
 //! [`command`] the payload of a log entry; `rows` bytes on disk; [`change`] one change of a key; `keys` the index;
-//! `recent` the newest changes; `lease` leases; [`auth`] users and what they may do; [`name`] what a group can be called;
+//! `recent` the newest changes; `settings` the other rows; `digest` the sums over both; `lease` leases; [`auth`] users and what they may do; [`name`] what a group can be called;
 //! `group` all of it for one group; `txn` how requests change it; `read` ranges; [`machine`] the groups of a node:
 //! `machine/apply` entries in, `machine/look` reads, `machine/reach` what is too much for one entry, `machine/access` who asks, `machine/history` what watchers are told,
 //! `machine/corruption` and [`compare`] whether members have the same,
@@ -23,6 +23,7 @@
 //!   from `applied + 1` after any crash is right.
 //! - An error belongs to its group: a damaged row, a failed assertion, a command of a newer version stop that
 //!   replica, and the others are applied. Only a store that fails as a whole ends the node's service.
+//! - A group is served only if its rows match its digest.
 //! - A read sees a group between two entries: never half of one, nor of a snapshot.
 
 #![forbid(unsafe_code)]
@@ -35,6 +36,7 @@ pub mod check;
 pub mod command;
 pub mod compare;
 mod contain;
+mod digest;
 pub mod disk_space;
 mod engine;
 pub mod error;
@@ -49,6 +51,7 @@ mod ranges;
 mod read;
 mod recent;
 mod rows;
+mod settings;
 mod snapshot;
 mod span;
 mod store;

@@ -20,9 +20,10 @@ use tokio::sync::{broadcast, watch};
 
 use super::auth::TokenKey;
 use super::error::{KvError, Refusal, StoreError};
+use super::group::load::check_settings;
 use super::group::{Cached, Group};
 use super::rows::GroupRow;
-use super::store::Store;
+use super::store::{Store, give_up_if_damaged};
 pub use consult::Consultation;
 pub use corruption::AppliedCheck;
 use corruption::MOST_CHECKS;
@@ -163,6 +164,10 @@ struct Slot {
     member: u64,
     /// Whether it is in memory, and that member's data known to be wrong.
     is_corrupt: AtomicBool,
+    /// Whether it is in memory, and has changed since it was last compared with the other members.
+    is_uncompared: AtomicBool,
+    /// Whether it is in memory, and any member has the alarm CORRUPT.
+    has_alarm: AtomicBool,
 }
 
 enum Memory {
@@ -176,9 +181,20 @@ enum Memory {
 impl KvMachine {
     /// Opens the store in `dir` (for a node: `<data_dir>/kv`), or creates it, also in the place of one whose files
     /// cannot be used. Finishes removals that a crash cut short; a group whose snapshot was being taken over waits
-    /// for another try. So does one whose old rows cannot be deleted, for they cannot be read.
+    /// for another try. A store in which the old rows of such a group cannot be read is replaced too: the group could
+    /// never be refilled there.
     pub fn open(dir: &Path, config: KvConfig) -> Result<Arc<Self>, KvError> {
-        let store = Store::open_or_replace(dir, config.cache_bytes / 8)?;
+        match Self::open_as_it_is(dir, config) {
+            Err(KvError::Store(error)) => {
+                give_up_if_damaged(dir, error)?;
+                Self::open_as_it_is(dir, config)
+            }
+            opened => opened,
+        }
+    }
+
+    fn open_as_it_is(dir: &Path, config: KvConfig) -> Result<Arc<Self>, KvError> {
+        let store = Arc::new(Store::open(dir, config.cache_bytes / 8)?);
         let view = store.view();
         let groups = view.groups()?;
         let Found { leased, names } = match Found::look(&view) {
@@ -204,12 +220,7 @@ impl KvMachine {
         });
         for (group, row) in groups {
             let Some(row) = row else { continue };
-            match inner.finish(group, row) {
-                Err(error) if error.is_damage() => {
-                    tracing::error!(%group, %error, "the group has no state here: its old rows cannot be deleted");
-                }
-                finished => finished?,
-            }
+            inner.finish(group, row)?;
         }
         let keeper = inner.spawn_keeper().map_err(StoreError::from)?;
         let machine = Self {
@@ -246,8 +257,12 @@ impl KvMachine {
         {
             return Ok(group.state.applied);
         }
-        match self.inner.store.view().group(group)? {
-            Some(GroupRow::Present(state)) => Ok(state.applied),
+        let view = self.inner.store.view();
+        match view.group(group)? {
+            Some(GroupRow::Present(state)) => {
+                check_settings(group, &view, state)?;
+                Ok(state.applied)
+            }
             None | Some(GroupRow::Restoring | GroupRow::Emptied) => Ok(Index::ZERO),
             Some(GroupRow::Removing) => Err(KvError::BeingRemoved(group)),
         }
@@ -285,6 +300,10 @@ impl Slot {
         };
         let is_loaded = matches!(memory, Memory::Loaded(_));
         let has_values = matches!(memory, Memory::Loaded(group) if group.has_values());
+        let is_uncompared = matches!(memory, Memory::Loaded(group) if group.is_uncompared());
+        let has_alarm = matches!(memory, Memory::Loaded(group) if !group.corrupt.is_empty());
+        self.has_alarm.store(has_alarm, Ordering::Relaxed);
+        self.is_uncompared.store(is_uncompared, Ordering::Relaxed);
         self.has_values.store(has_values, Ordering::Relaxed);
         self.is_loaded.store(is_loaded, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
@@ -313,6 +332,8 @@ impl Inner {
                 token_key: Mutex::default(),
                 member: self.member,
                 is_corrupt: AtomicBool::new(false),
+                is_uncompared: AtomicBool::new(false),
+                has_alarm: AtomicBool::new(false),
             })
         };
         Arc::clone(slots.entry(group).or_insert_with(new))

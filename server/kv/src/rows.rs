@@ -9,6 +9,8 @@
 //!                                                  or kind u8 = 3: a long change without its value (`head`)
 //! values     as in revisions                       the value of a long change
 //! settings   group u32, kind u8, name              what the kind says: 1 leases, 2 to 4 users and roles (`auth/rows.rs`)
+//! digests    group u32                             the row of `groups`, sum of changes u64, sum of settings u64
+//!                                                  or the row of `groups` alone: not computed yet
 //! ```
 //! A group's history is one row for each change, in the order of the changes. Each row points to the change before of
 //! the same key, zero at the first. A deletion is a tombstone of kind 2. Where each key stands is not stored: the
@@ -24,6 +26,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use prost::Message;
 
 use super::auth::AuthRow;
+use super::digest::{Digest, Sum};
 use super::name::check_name;
 
 pub(crate) mod head;
@@ -141,6 +144,38 @@ impl GroupRow {
             _ => None,
         }
     }
+}
+
+/// Encodes a row of `digests`. It repeats the group's state, so that neither row is taken without the other.
+pub(crate) fn encode_digest(state: GroupState, digest: Option<Digest>) -> Vec<u8> {
+    let mut bytes = GroupRow::Present(state).encode();
+    if let Some(Digest { changes, settings }) = digest {
+        bytes.put_u64_le(changes.0);
+        bytes.put_u64_le(settings.0);
+    }
+    bytes
+}
+
+/// Decodes a row of `digests`: the state that it is of, and the digest if it was computed.
+pub(crate) fn decode_digest(bytes: &[u8]) -> Option<(GroupState, Option<Digest>)> {
+    let (row, sums) = bytes.split_at_checked(GROUP_ROW_BYTES)?;
+    let GroupRow::Present(state) = GroupRow::decode(row)? else {
+        return None;
+    };
+    let digest = match sums.len() {
+        0 => None,
+        16 => Some(Digest {
+            changes: Sum(u64_at(sums, 0)?),
+            settings: Sum(u64_at(sums, 8)?),
+        }),
+        _ => return None,
+    };
+    Some((state, digest))
+}
+
+/// The checksum of a whole row of `revisions`, value included.
+pub(crate) fn checksum(change: &[u8]) -> u32 {
+    crc32fast::hash(change)
 }
 
 /// Encodes a row of `revisions`: a change, and the way to the one before.

@@ -16,11 +16,10 @@
 //!   no end.
 //! - Neither side holds more than a few rows at once; no length is believed before the bytes came.
 //!
-//! The checksum guards the whole way from one machine to the other. Of the rows it is checked that
-//! each decodes and fits the group's revision, but not that each points to one that is there: the
-//! writer's store was of one piece.
+//! The writer checks its rows against the group's digest before it writes the end. The checksum guards the way from
+//! there to the reader, which sums the rows again. The installed group is checked against that sum.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::sync::Arc;
 
@@ -28,11 +27,14 @@ use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
 use multiraft_engine::types::{GroupId, Index, Term};
 
 use super::change::Change;
+use super::digest::{Digest, Sum};
 use super::error::StoreError;
 use super::group::Group;
 use super::rows::{
-    GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, revision_key, revision_of, without_group,
+    GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, checksum, revision_key, revision_of,
+    without_group,
 };
+use super::settings::Rows;
 use super::store::{View, damaged_row};
 
 const MAGIC: [u8; 8] = *b"MRKVSNAP";
@@ -58,7 +60,11 @@ pub(crate) struct GroupView {
     end: Revision,
     /// What the store lacked then.
     unstored: Vec<Arc<Change>>,
-    settings: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Changes that compaction has dropped. The view, or `unstored`, may still have them.
+    dropped: Vec<Revision>,
+    /// The digest's sum over all other changes.
+    sum: Sum,
+    settings: Rows,
 }
 
 impl GroupView {
@@ -70,7 +76,9 @@ impl GroupView {
             state: group.state,
             end: group.first_unstored(),
             unstored: group.recent.unstored().cloned().collect(),
-            settings: group.settings(),
+            dropped: group.dropped.iter().map(|change| change.revision).collect(),
+            sum: group.keys.sum(),
+            settings: group.settings.rows().clone(),
         }
     }
 
@@ -80,30 +88,45 @@ impl GroupView {
     }
 
     /// The rows of `settings`, without the group.
-    pub fn settings(&self) -> &BTreeMap<Vec<u8>, Vec<u8>> {
+    pub fn settings(&self) -> &Rows {
         &self.settings
     }
 
     /// Gives the rows of `revisions`, keys without the group: first those in the store, then what is in memory alone.
+    /// Fails at the end if they do not match the group's digest.
     pub fn each_change(
         &self,
         mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
+        let dropped: BTreeSet<&Revision> = self.dropped.iter().collect();
+        let mut sum = Sum::default();
+        let mut take = |revision: Revision, key: &[u8], row: &[u8]| {
+            if dropped.contains(&revision) {
+                return Ok(());
+            }
+            sum += Sum::of_change(revision, checksum(row));
+            take(key, row)
+        };
+        let damaged = || unreadable(damaged_row(self.group, RowKind::Revision));
         for row in self.view.rows(self.group, RowKind::Revision) {
             let (row_key, value) = row.map_err(unreadable)?;
             let key = without_group(&row_key);
-            if revision_of(key) >= Some(self.end) {
+            let revision = revision_of(key).ok_or_else(damaged)?;
+            if revision >= self.end {
                 break;
             }
             // Damage here must not travel to the peers.
             if !RowKind::Revision.is_sound(key, &value, self.state.revision) {
-                return Err(unreadable(damaged_row(self.group, RowKind::Revision)));
+                return Err(damaged());
             }
-            take(key, &value)?;
+            take(revision, key, &value)?;
         }
         for change in &self.unstored {
             let row_key = revision_key(self.group, change.revision);
-            take(without_group(&row_key), change.row())?;
+            take(change.revision, without_group(&row_key), change.row())?;
+        }
+        if sum != self.sum {
+            return Err(unreadable(StoreError::Mismatch { group: self.group }));
         }
         Ok(())
     }
@@ -210,6 +233,7 @@ pub(crate) struct Reader<'a> {
     counts: [u64; RowKind::ALL.len()],
     /// Rows of kind 1, in the first version.
     old_keys: Option<u64>,
+    digest: Digest,
 }
 
 impl<'a> Reader<'a> {
@@ -241,12 +265,18 @@ impl<'a> Reader<'a> {
             key_before: Vec::new(),
             counts: [0; RowKind::ALL.len()],
             old_keys: (version == 1).then_some(0),
+            digest: Digest::default(),
         })
     }
 
     /// How far the group was.
     pub fn state(&self) -> GroupState {
         self.state
+    }
+
+    /// The digest of the rows read so far.
+    pub fn digest(&self) -> Digest {
+        self.digest
     }
 
     /// The next row; after the last one checks the end and that nothing follows, then `None`.
@@ -272,6 +302,13 @@ impl<'a> Reader<'a> {
         }
         if !kind.is_sound(&self.key, &self.value, self.state.revision) {
             return Err(invalid("a row does not decode"));
+        }
+        match kind {
+            RowKind::Revision => {
+                let revision = revision_of(&self.key).expect("the row is sound");
+                self.digest.changes += Sum::of_change(revision, checksum(&self.value));
+            }
+            RowKind::Setting => self.digest.settings += Sum::of_setting(&self.key, &self.value),
         }
         self.last = Some(kind);
         self.counts[kind as usize] += 1;

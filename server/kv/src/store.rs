@@ -1,10 +1,10 @@
-//! The embedded store: one database a node, four keyspaces that all groups share. It keeps what the groups' memory is
+//! The embedded store: one database a node, five keyspaces that all groups share. It keeps what the groups' memory is
 //! built from.
 //!
 //! Writes are batches, atomic over keyspaces and handed to the operating system without a sync: a
 //! killed process loses nothing, a power failure loses the newest batches whole. [`Store::flush`]
 //! makes all durable. Batches are kept in their order: what a crash leaves is all of them up to one.
-//! Reads go through a [`View`], which no later batch changes. After a write that failed the database is opened
+//! Reads go through a [`View`], which shows whole batches ([`commits`]) and no later one. After a write that failed the database is opened
 //! anew ([`reopen`]); calls say [`StoreError::Stopped`] until then.
 
 use std::fs::{self, File};
@@ -18,17 +18,21 @@ use multiraft_engine::types::GroupId;
 use parking_lot::RwLock;
 
 use super::change::Change;
+use super::digest::Digest;
 use super::error::StoreError;
 use super::keys::Dropped;
 use super::rows::head::{Head, MOST_WHOLE_BYTES, is_head, put_together, take_apart};
 use super::rows::{
-    GroupRow, Revision, RowKind, group_key, group_of, revision_key, revision_of, row_key,
-    without_group,
+    GroupRow, GroupState, Revision, RowKind, decode_digest, encode_digest, group_key, group_of,
+    revision_key, revision_of, row_key, without_group,
 };
 
+pub(crate) use aside::give_up_if_damaged;
 use tables::{GROUPS, REVISIONS, SETTINGS, Tables, VALUES};
 
 mod aside;
+mod commits;
+mod digests;
 mod reopen;
 mod tables;
 
@@ -95,7 +99,9 @@ impl Store {
         let shown = self.tables().ok();
         View {
             store: Arc::clone(self),
-            shown: shown.map(|(generation, tables)| (generation, tables.database.snapshot())),
+            shown: shown.map(|(generation, tables)| {
+                (generation, tables.commits.snapshot(&tables.database))
+            }),
         }
     }
 
@@ -165,6 +171,23 @@ impl View {
         let row = snapshot.get(&tables.groups, group_key(group))?;
         row.map(|bytes| GroupRow::decode(&bytes).ok_or(damaged(group, GROUPS)))
             .transpose()
+    }
+
+    /// The digest that was stored with a group's state; `None`: an earlier version wrote the group, and none was
+    /// computed since.
+    pub fn digest(&self, group: GroupId, state: GroupState) -> Result<Option<Digest>, StoreError> {
+        let (tables, snapshot) = self.look()?;
+        let row = snapshot.get(&tables.digests, group_key(group))?;
+        match row.and_then(|row| decode_digest(&row)) {
+            Some((of, digest)) if of == state => Ok(digest),
+            Some(_) | None => Err(StoreError::Mismatch { group }),
+        }
+    }
+
+    /// Whether any keyspace has a row of the group.
+    pub fn has_rows(&self, group: GroupId) -> bool {
+        let mut places = Place::OF_GROUPS.into_iter().chain([Place::Groups]);
+        places.any(|place| self.row_keys(group, place).next().is_some())
     }
 
     /// All groups that have a row, by id; `None` in place of one that is damaged.
@@ -321,11 +344,12 @@ pub(crate) enum Place {
     /// Of long changes.
     Values,
     Settings,
+    Digests,
 }
 
 impl Place {
     /// Where a group has rows beside its own.
-    pub const OF_GROUPS: [Self; 3] = [Self::Revisions, Self::Values, Self::Settings];
+    pub const OF_GROUPS: [Self; 4] = [Self::Revisions, Self::Values, Self::Settings, Self::Digests];
 }
 
 impl From<RowKind> for Place {
@@ -338,7 +362,15 @@ impl From<RowKind> for Place {
 }
 
 impl Batch<'_> {
-    /// Writes a group's row.
+    /// Writes how far a group is applied, and the digest of its rows once this batch is committed.
+    pub fn put_state(&mut self, group: GroupId, state: GroupState, digest: Digest) {
+        self.put_group(group, GroupRow::Present(state));
+        let row = encode_digest(state, Some(digest));
+        let key = group_key(group).into();
+        self.rows.push((Place::Digests, key, Some(row.into())));
+    }
+
+    /// Writes a group's row alone: a mark.
     pub fn put_group(&mut self, group: GroupId, row: GroupRow) {
         let (key, value) = (group_key(group).into(), row.encode().into());
         self.rows.push((Place::Groups, key, Some(value)));
@@ -354,6 +386,15 @@ impl Batch<'_> {
     pub fn put_change(&mut self, group: GroupId, change: &Change) {
         let key = revision_key(group, change.revision);
         self.put_revision(key.into(), change.row());
+    }
+
+    /// Writes the head of a long change again, in the present format.
+    pub fn put_head(&mut self, group: GroupId, change: &Change) {
+        if let Some((head, _)) = take_apart(change.row()) {
+            let key = revision_key(group, change.revision).into();
+            self.rows
+                .push((Place::Revisions, key, Some((&*head).into())));
+        }
     }
 
     /// Writes a row of `revisions`, and the value of its own if it is long.
@@ -406,6 +447,10 @@ impl Batch<'_> {
         self.rows.push((place, row_key, None));
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
     /// Whether it holds as many whole rows as one batch should.
     pub fn is_full(&self) -> bool {
         self.rows.len() >= FULL_ROWS || self.bytes >= FULL_BYTES
@@ -424,7 +469,7 @@ impl Batch<'_> {
                 None => batch.remove(keyspace, key),
             }
         }
-        Ok(batch.commit()?)
+        Ok(tables.commits.commit(&tables.database, batch)?)
     }
 }
 

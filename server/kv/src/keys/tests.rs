@@ -20,7 +20,7 @@ fn history(changes: &str) -> Keys {
             ..KeyValue::default()
         };
         let revision = Revision { main, sub: 0 };
-        keys.record(&kv.key, |_| Key::new(revision, &kv, 10));
+        keys.record(&kv.key, |_| Key::new(revision, &kv, 10, 0));
     }
     keys
 }
@@ -93,7 +93,7 @@ fn keys_are_compacted_in_steps() {
                 ..KeyValue::default()
             };
             let revision = Revision { main, sub };
-            keys.record(&kv.key, |_| Key::new(revision, &kv, 10));
+            keys.record(&kv.key, |_| Key::new(revision, &kv, 10, 0));
         }
     }
     let mut dropped = Vec::new();

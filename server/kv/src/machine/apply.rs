@@ -129,7 +129,7 @@ impl Inner {
         };
         self.queue.note(id, std::mem::take(&mut group.new_bytes));
         self.sweep_soon(group);
-        if group.unstored_settings.contains_key(&Setting::NAME_KEY[..]) {
+        if group.settings.is_unstored(&Setting::NAME_KEY) {
             self.names.note(id, &group.name);
         }
         let revision = group.state.revision;
@@ -301,7 +301,7 @@ impl Writer<'_> {
             Request::LeaseExpire(request) => self.expire(&request)?,
             Request::Name(request) => self.rename(request)?,
             Request::Auth(request) => Response::Auth(self.change_auth(request)?),
-            Request::Check(check) => Response::Checked(check),
+            Request::Check(check) => Response::Checked(self.fingerprinted(check)),
             Request::Alarm(request) => Response::Alarm(self.change_alarm(&request)),
         })
     }
@@ -322,8 +322,9 @@ impl Writer<'_> {
         let change = request.change;
         let change = change.ok_or(KvError::UnknownCommand { group, index })?;
         self.group.auth.change(change)?;
-        let mut rows = self.group.auth.take_rows();
-        self.group.unstored_settings.append(&mut rows);
+        for (key, value) in self.group.auth.take_rows() {
+            self.group.settings.put(key, value);
+        }
         Ok(self.header())
     }
 
@@ -409,8 +410,7 @@ impl Writer<'_> {
             check_name(&name)?;
             Some(Setting::Name(name.clone()).encode())
         };
-        let unstored = &mut self.group.unstored_settings;
-        unstored.insert(Setting::NAME_KEY.to_vec(), setting);
+        self.group.settings.put(Setting::NAME_KEY.to_vec(), setting);
         self.group.name = name;
         Ok(Response::Named)
     }
@@ -418,7 +418,6 @@ impl Writer<'_> {
     /// The store is to know what became of a lease.
     fn keep_lease(&mut self, id: i64) {
         let setting = self.group.leases.setting(id).map(Setting::encode);
-        let unstored = &mut self.group.unstored_settings;
-        unstored.insert(Setting::lease_key(id), setting);
+        self.group.settings.put(Setting::lease_key(id), setting);
     }
 }

@@ -10,14 +10,15 @@ use multiraft_proto::kv_command::HistoryCheck;
 use tokio::sync::broadcast;
 
 use super::{Inner, KvMachine};
+use crate::compare::begins_with_digests;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
 use crate::rows::Setting;
 use crate::txn::Writer;
 
 /// Checks that wait for this node to compare them. Older ones are forgotten, as when the log is applied again after a
-/// start: there will be others.
-pub(super) const MOST_CHECKS: usize = 256;
+/// start: there will be others. A node with 10,000 busy groups applies 1,000 a second.
+pub(super) const MOST_CHECKS: usize = 4096;
 
 /// What a member has told of its history, as an entry of the log.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -26,7 +27,7 @@ pub struct AppliedCheck {
     pub group: GroupId,
     /// The entry.
     pub index: Index,
-    /// What it says.
+    /// What it says. The entry that begins a comparison of digests has the fingerprint of this member as its hash.
     pub check: HistoryCheck,
 }
 
@@ -46,9 +47,26 @@ impl KvMachine {
             .collect()
     }
 
+    /// The groups in memory that have changed since their last comparison of digests, or in which a member has the alarm
+    /// CORRUPT. Never waits.
+    pub fn uncompared(&self) -> Vec<GroupId> {
+        let slots = self.inner.slots.read();
+        let due = slots.iter().filter(|(_, slot)| {
+            slot.is_uncompared.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
+        });
+        due.map(|(id, _)| *id).collect()
+    }
+
     /// The members with the alarm CORRUPT.
     pub fn corrupt_members(&self, group: GroupId) -> Result<BTreeSet<u64>, KvError> {
         self.inner.look(group, |group| group.corrupt.clone())
+    }
+
+    /// Whether any member has that alarm. Never waits, and does not know of a group that is not in memory.
+    pub fn has_alarm(&self, group: GroupId) -> bool {
+        let slots = self.inner.slots.read();
+        let slot = slots.get(&group);
+        slot.is_some_and(|slot| slot.has_alarm.load(Ordering::Relaxed))
     }
 
     /// Whether this member has that alarm. Never waits, and does not know of a group that is not in memory.
@@ -80,6 +98,15 @@ impl Inner {
 }
 
 impl Writer<'_> {
+    /// The entry that begins a comparison of digests gets this member's fingerprint: each member takes it here.
+    pub(super) fn fingerprinted(&mut self, mut check: HistoryCheck) -> HistoryCheck {
+        if begins_with_digests(&check) {
+            check.hash = self.group.fingerprint();
+            self.group.mark_compared();
+        }
+        check
+    }
+
     /// Only CORRUPT is kept: NOSPACE is what a node finds on its disk.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
         let (member_id, corrupt) = (request.member_id, &mut self.group.corrupt);
@@ -92,8 +119,9 @@ impl Writer<'_> {
         if is_changed {
             let is_corrupt = corrupt.contains(&member_id);
             let setting = is_corrupt.then(|| Setting::Corrupt(member_id).encode());
-            let unstored = &mut self.group.unstored_settings;
-            unstored.insert(Setting::corrupt_key(member_id), setting);
+            self.group
+                .settings
+                .put(Setting::corrupt_key(member_id), setting);
         }
         let changed = AlarmMember {
             member_id,

@@ -57,7 +57,11 @@ impl KvMachine {
     fn told_now(&self, id: GroupId, recent: impl Fn(&Group) -> Option<Told>) -> Option<Told> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         match &*slot.memory.try_read()? {
-            Memory::Loaded(group) => recent(group),
+            Memory::Loaded(group) => self
+                .inner
+                .check_sound(group)
+                .ok()
+                .and_then(|()| recent(group)),
             Memory::Unknown | Memory::Broken => None,
         }
     }
@@ -82,8 +86,9 @@ impl KvMachine {
         let store = &self.inner.store;
         // The view comes first: what it lacks is in memory then.
         let (told, view, end) = self.inner.look(id, |group| {
-            (recent(group), store.view(), group.first_unstored())
-        })?;
+            self.inner.check_sound(group)?;
+            Ok::<_, KvError>((recent(group), store.view(), group.first_unstored()))
+        })??;
         if let Some(told) = told {
             return Ok(told);
         }

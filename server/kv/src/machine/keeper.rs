@@ -9,7 +9,7 @@
 //! Locks are taken in this order: the keeper's (`storing`), a group's memory, the queue's own. Whoever waits for room
 //! on the disk holds none of them, but for an apply call whose store is opened anew: it waits for that alone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -22,10 +22,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Inner;
 use crate::change::Change;
+use crate::digest::Digest;
 use crate::error::{KvError, StoreError};
 use crate::group::Group;
 use crate::keys::Dropped;
-use crate::rows::{GroupRow, GroupState, Revision};
+use crate::rows::{GroupState, Revision};
 use crate::store::Batch;
 
 /// How long what is new may wait, so that many changes share a batch.
@@ -126,7 +127,8 @@ struct News {
     id: GroupId,
     state: GroupState,
     changes: Vec<Arc<Change>>,
-    settings: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    digest: Digest,
+    settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     dropped: Vec<Dropped>,
 }
 
@@ -138,8 +140,9 @@ impl News {
             id: group.id,
             state: group.state,
             changes: group.recent.unstored().cloned().collect(),
-            settings: std::mem::take(&mut group.unstored_settings),
-            dropped: std::mem::take(&mut group.dropped),
+            digest: group.digest(),
+            settings: group.settings.take_unstored(),
+            dropped: group.dropped.clone(),
         })
     }
 
@@ -156,15 +159,13 @@ impl News {
         for (key, value) in &self.settings {
             batch.put_setting(self.id, key, value.as_deref());
         }
-        batch.put_group(self.id, GroupRow::Present(self.state));
+        batch.put_state(self.id, self.state, self.digest);
     }
 
     /// The store has not taken it: it is new again.
     fn give_back(self, group: &mut Group) {
-        group.dropped.extend(self.dropped);
-        for (key, value) in self.settings {
-            group.unstored_settings.entry(key).or_insert(value);
-        }
+        let keys = self.settings.into_iter().map(|(key, _)| key);
+        group.settings.mark_unstored(keys);
     }
 }
 
@@ -261,6 +262,7 @@ impl Inner {
                 let id = news.id;
                 if result.is_ok() {
                     self.with_loaded(id, |group| {
+                        group.dropped = group.dropped.split_off(news.dropped.len());
                         group.recent.on_stored(news.changes.len());
                         group.recent.trim(kept_bytes.min(MOST_RECENT_BYTES));
                     });

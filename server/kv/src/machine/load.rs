@@ -188,7 +188,7 @@ impl Inner {
     }
 
     pub(super) fn build(&self, id: GroupId) -> Result<Loaded, StoreError> {
-        let load = || Group::load(id, &self.store.view(), &self.cached);
+        let load = || Group::load(id, &self.store, &self.cached);
         self.store.insist_look(load)
     }
 

@@ -39,7 +39,7 @@ impl KvMachine {
         let _claim = inner.claims.claim(group);
         // Of a group that is new the store may have nothing, and is to get nothing.
         let mut pause = inner.queue.pause();
-        if !matches!(inner.store.view().group(group), Ok(None)) {
+        if inner.store.view().has_rows(group) {
             drop(pause);
             inner.mark(group, GroupRow::Removing)?; // also in place of a row that is damaged
             inner.finish(group, GroupRow::Removing)?;
@@ -77,11 +77,11 @@ impl KvMachine {
         match inner.put_rows(group, &mut reader) {
             Ok(()) => {
                 let mut batch = inner.store.batch();
-                batch.put_group(group, GroupRow::Present(state));
+                batch.put_state(group, state, reader.digest());
                 batch.commit().map_err(fatal)?;
                 inner.store.flush().map_err(fatal)?;
                 inner.slot(group).news.send_replace(state.revision);
-                // Here nobody waits for it; where entries are applied, all groups would.
+                // The load checks the stored rows against the snapshot's. Here nobody waits for it; where entries are applied, all groups would.
                 inner.look(group, |_| ()).map_err(fatal)
             }
             Err(RestoreError::Snapshot(error)) => {

@@ -26,6 +26,7 @@ mod comparing;
 mod concurrent;
 mod crashes;
 mod damage;
+mod digests;
 mod full_disk;
 mod hashes;
 mod histories;

@@ -1,10 +1,13 @@
 //! Long changes are stored in two parts: the head, which says where the key stands, and the value in a keyspace of its
 //! own. So a group comes into memory without a look at its long values, of which it may have gigabytes.
+//!
+//! In place of the value, a head has the checksum of the whole change, 4 bytes. Versions without digests ignore those
+//! bytes, and write heads without them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_proto::mvccpb::KeyValue;
 
-use super::{Revision, decode_change, encode_change, u32_at};
+use super::{Revision, checksum, decode_change, encode_change, u32_at};
 
 /// The longest change that is stored as one row, bytes.
 pub(crate) const MOST_WHOLE_BYTES: usize = 1024;
@@ -18,10 +21,12 @@ const HEADER_BYTES: usize = 5;
 pub(crate) struct Head {
     /// The change before of the same key.
     pub previous: Revision,
-    /// Without its value, if that is long.
+    /// Its value means nothing.
     pub kv: KeyValue,
     /// Of the whole change.
     pub bytes: usize,
+    /// Of the whole change; `None` in the head of an earlier version.
+    pub checksum: Option<u32>,
 }
 
 impl Head {
@@ -32,10 +37,16 @@ impl Head {
             None => (row.len(), row.clone()),
         };
         let (previous, kv) = decode_change(&rest)?;
+        let checksum = if is_head(row) {
+            u32_at(&kv.value, 0)
+        } else {
+            Some(checksum(row))
+        };
         Some(Self {
             previous,
             kv,
             bytes,
+            checksum,
         })
     }
 }
@@ -47,7 +58,8 @@ pub(crate) fn take_apart(change: &[u8]) -> Option<(Bytes, Bytes)> {
     }
     let whole_bytes = u32::try_from(change.len()).ok()?;
     let (previous, mut kv) = decode_change(&Bytes::copy_from_slice(change))?;
-    let value = std::mem::take(&mut kv.value);
+    let sum = Bytes::copy_from_slice(&checksum(change).to_le_bytes());
+    let value = std::mem::replace(&mut kv.value, sum);
     let rest = encode_change(previous, &kv);
     let mut head = BytesMut::with_capacity(HEADER_BYTES + rest.len());
     head.put_u8(KIND_HEAD);
@@ -66,9 +78,10 @@ pub(crate) fn put_together(head: &[u8], value: Bytes) -> Option<Bytes> {
     let whole_bytes = head_bytes(head)?;
     let rest = Bytes::copy_from_slice(head.get(HEADER_BYTES..)?);
     let (previous, mut kv) = decode_change(&rest)?;
-    kv.value = value;
+    let sum = u32_at(&std::mem::replace(&mut kv.value, value), 0);
     let change = encode_change(previous, &kv);
-    (change.len() == whole_bytes).then_some(change)
+    let is_intact = change.len() == whole_bytes && sum.is_none_or(|sum| sum == checksum(&change));
+    is_intact.then_some(change)
 }
 
 fn head_bytes(row: &[u8]) -> Option<usize> {
@@ -103,6 +116,7 @@ mod tests {
             assert!(is_head(&head) && head.len() < 64 && value == kv.value);
             let known = Head::decode(&head).unwrap();
             assert_eq!((known.previous, known.bytes), (previous, whole.len()));
+            assert_eq!(known.checksum, Some(checksum(&whole)));
             assert_eq!((known.kv.lease, known.kv.version), (5, 2));
             assert_eq!(put_together(&head, value), Some(whole));
         }
@@ -123,6 +137,7 @@ mod tests {
         let (previous, kv) = change(5000, 2);
         let (head, value) = take_apart(&encode_change(previous, &kv)).unwrap();
         assert_eq!(put_together(&head, value.slice(1..)), None);
+        assert_eq!(put_together(&head, vec![2; 5000].into()), None);
         assert_eq!(put_together(&head[..4], value.clone()), None);
         assert_eq!(put_together(&head[..20], value), None);
         assert_eq!(Head::decode(&head.slice(..4)), None);

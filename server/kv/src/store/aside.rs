@@ -8,43 +8,27 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use super::Store;
 use crate::error::StoreError;
 
-impl Store {
-    /// As [`Store::open`], with an empty store in the place of one whose files cannot be used.
-    pub fn open_or_replace(dir: &Path, cache_bytes: u64) -> Result<Arc<Self>, StoreError> {
-        match Self::open_whole(dir, cache_bytes) {
-            Err(error @ StoreError::Storage(fjall::Error::InvalidVersion(_)))
-                if has_version(dir) =>
-            {
-                let advice = format!(
-                    "{error}: another version of multiraft has written the store: start that one"
-                );
-                Err(io::Error::other(advice).into())
-            }
-            Err(error) if error.is_damage() => {
-                let to = move_aside(dir)?;
-                tracing::error!(
-                    %error,
-                    moved_to = %to.display(),
-                    "the key-value store is damaged and was moved aside: this node fills a new one from its \
-                     snapshots, its log and its peers; delete the old one when all groups are back"
-                );
-                Ok(Arc::new(Self::open(dir, cache_bytes)?))
-            }
-            opened => opened,
-        }
+/// Moves a store aside that could not be opened because of damage. Any other error is returned.
+pub(crate) fn give_up_if_damaged(dir: &Path, error: StoreError) -> Result<(), StoreError> {
+    if matches!(error, StoreError::Storage(fjall::Error::InvalidVersion(_))) && has_version(dir) {
+        let advice =
+            format!("{error}: another version of multiraft has written the store: start that one");
+        return Err(io::Error::other(advice).into());
     }
-
-    /// Without the list of groups nothing can be done with a store.
-    fn open_whole(dir: &Path, cache_bytes: u64) -> Result<Arc<Self>, StoreError> {
-        let store = Arc::new(Self::open(dir, cache_bytes)?);
-        store.view().groups()?;
-        Ok(store)
+    if !error.is_damage() {
+        return Err(error);
     }
+    let to = move_aside(dir)?;
+    tracing::error!(
+        %error,
+        moved_to = %to.display(),
+        "the key-value store is damaged and was moved aside: this node fills a new one from its \
+         snapshots, its log and its peers; delete the old one when all groups are back"
+    );
+    Ok(())
 }
 
 /// The database does not tell a version that it does not know from a damaged mark.

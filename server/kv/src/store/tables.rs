@@ -14,15 +14,15 @@ use std::time::Duration;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use rustix::process::{Resource, getrlimit, nice};
 
-use super::Place;
+use super::commits::Commits;
+use super::{Place, digests};
 use crate::error::StoreError;
 
 pub(super) const GROUPS: &str = "groups";
 pub(super) const REVISIONS: &str = "revisions";
 pub(super) const VALUES: &str = "values";
 pub(super) const SETTINGS: &str = "settings";
-/// Where each key stood, in directories of the first version.
-const KEYS: &str = "keys";
+pub(super) const DIGESTS: &str = "digests";
 
 /// One thread writes memtables, the others merge tables: one a keyspace. With fewer, the first one spins while the
 /// others merge.
@@ -49,6 +49,8 @@ pub(super) struct Tables {
     pub revisions: Keyspace,
     pub values: Keyspace,
     pub settings: Keyspace,
+    pub digests: Keyspace,
+    pub commits: Commits,
     pub database: Database,
     /// A merge has failed here, of which the database knows nothing.
     has_failed: AtomicBool,
@@ -95,17 +97,19 @@ impl Tables {
             .max_cached_files(Some(most_files()))
             .open()?;
         let keyspace = |name| database.keyspace(name, KeyspaceCreateOptions::default);
-        if threads > 0 && database.keyspace_exists(KEYS) {
-            database.delete_keyspace(keyspace(KEYS)?)?;
-        }
-        Ok(Self {
+        digests::delete_old_index(&database)?;
+        let tables = Self {
             groups: keyspace(GROUPS)?,
             revisions: keyspace(REVISIONS)?,
             values: keyspace(VALUES)?,
             settings: keyspace(SETTINGS)?,
+            digests: keyspace(DIGESTS)?,
             database,
             has_failed: AtomicBool::new(false),
-        })
+            commits: Commits::default(),
+        };
+        digests::reset_if_stale(&tables)?;
+        Ok(tables)
     }
 
     /// Does in this thread what the background would do, and so learns why it failed, which the database does not
@@ -132,16 +136,18 @@ impl Tables {
             Place::Revisions => &self.revisions,
             Place::Values => &self.values,
             Place::Settings => &self.settings,
+            Place::Digests => &self.digests,
         }
     }
 
     /// Each keyspace with the size of its memtable; the last one vouches for the others, and is to be written last. The database would keep the size with which a keyspace was
     /// made, in old directories 64 MiB.
-    pub(super) fn keyspaces(&self) -> [(&Keyspace, u64); 4] {
+    pub(super) fn keyspaces(&self) -> [(&Keyspace, u64); 5] {
         [
             (&self.values, VALUES_BYTES),
             (&self.revisions, REVISIONS_BYTES),
             (&self.settings, SETTINGS_BYTES),
+            (&self.digests, GROUPS_BYTES),
             (&self.groups, GROUPS_BYTES),
         ]
     }

@@ -39,7 +39,10 @@ impl Store {
     /// Whether the rows of the first version are still there.
     pub(crate) fn has_old_keys(&self) -> bool {
         let (_, tables) = self.tables().unwrap();
-        tables.database.keyspace_exists("keys")
+        let keys = tables
+            .database
+            .keyspace("keys", KeyspaceCreateOptions::default);
+        !keys.unwrap().is_empty().unwrap()
     }
 
     /// The background has died, which nobody has noticed yet, and has left tables that span all groups: so many

@@ -208,7 +208,7 @@ fn a_failed_assertion_takes_back_what_the_call_did_to_its_group_alone() {
         ..GroupState::EMPTY
     };
     let mut batch = bench.machine.inner.store.batch();
-    batch.put_group(GROUP, GroupRow::Present(state));
+    batch.put_state(GROUP, state, crate::digest::Digest::default());
     batch.commit().unwrap();
     let noop = bench.entry(EntryKind::Noop, Bytes::new());
     let fails = bench.request_entry(Request::Put(put("k", "1")));

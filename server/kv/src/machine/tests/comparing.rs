@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
-use multiraft_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use multiraft_proto::etcdserverpb::{AlarmRequest, AlarmType, LeaseGrantRequest};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::broadcast::Receiver;
@@ -11,8 +11,9 @@ use tokio::sync::broadcast::Receiver;
 use super::restore::{restore, state_of};
 use super::*;
 use crate::compare::{Attendance, Comparisons, Decision, Due};
-use crate::rows::{encode_change, revision_key};
-use crate::snapshot::tests::Source;
+use crate::rows::{decode_change, encode_change, revision_key};
+use crate::snapshot::tests::{Memory, Source};
+use crate::snapshot::{Reader, Writer};
 
 /// Few enough for parts of some changes each.
 const PART_BYTES: usize = 1_000;
@@ -61,19 +62,25 @@ impl Member {
         Some(self.comparisons.decide(GROUP, voters, &alarmed))
     }
 
-    /// The disk has another value in a change than was written.
+    /// The member has another value in a change than was written, and a digest that fits it.
     fn damage(&self, main: i64) {
-        self.machine.flush().unwrap();
-        let revision = Revision { main, sub: 0 };
-        let store = &self.machine.inner.store;
-        let change = store.view().expect_change(GROUP, revision).unwrap();
-        let mut kv = change.kv.clone();
-        kv.value = "rotten".into();
-        let row = encode_change(change.previous, &kv);
-        let mut batch = store.batch();
-        let key = revision_key(GROUP, revision);
-        batch.put_row(GROUP, RowKind::Revision, &key[4..], &row);
-        batch.commit().unwrap();
+        let state = state_of(&self.machine, GROUP);
+        let mut source = Source::new(&state);
+        let mut reader = Reader::open(&mut source).unwrap();
+        let (mut out, state) = (Memory::default(), reader.state());
+        let mut writer = Writer::begin(&mut out, state).unwrap();
+        let rotten = revision_key(GROUP, Revision { main, sub: 0 });
+        while let Some(row) = reader.next().unwrap() {
+            let mut value = Bytes::copy_from_slice(row.value);
+            if row.key == &rotten[4..] {
+                let (previous, mut kv) = decode_change(&value).unwrap();
+                kv.value = "rotten".into();
+                value = encode_change(previous, &kv);
+            }
+            writer.put(row.kind, row.key, &value).unwrap();
+        }
+        writer.end().unwrap();
+        restore(&self.machine, GROUP, state.applied, Source::new(&out.0)).unwrap();
     }
 }
 
@@ -140,13 +147,27 @@ impl Replicas {
         restore(&member.machine, GROUP, self.log.last(), Source::new(&state)).unwrap();
     }
 
-    /// A member leads and compares one part, if there is any left.
-    fn compare_next(&mut self, leader: usize) -> bool {
-        let connected = u32::try_from(self.members.len()).unwrap();
-        let attendance = Attendance {
+    fn attendance(&self) -> Attendance {
+        Attendance {
             voters: self.voters,
-            connected,
-        };
+            connected: u32::try_from(self.members.len()).unwrap(),
+        }
+    }
+
+    /// A member leads and compares digests, if the group is due. Gives the number of entries that it took.
+    fn compare_digests(&mut self, leader: usize) -> usize {
+        let (member, before) = (&self.members[leader], self.log.log.len());
+        if member.machine.uncompared() == [GROUP] {
+            let check = member.comparisons.begin_digests(self.attendance());
+            self.propose(Request::Check(check));
+            self.settle();
+        }
+        self.log.log.len() - before
+    }
+
+    /// A member leads and compares one part of the history, if there is any left.
+    fn compare_next(&mut self, leader: usize) -> bool {
+        let attendance = self.attendance();
         let member = &self.members[leader];
         let has_alarm = !self.alarms().is_empty();
         let (Due::Again(first) | Due::Next(first)) = member.comparisons.due(GROUP, has_alarm)
@@ -226,6 +247,74 @@ fn equal_members_are_never_suspected() {
         }
     }
     assert!(parts > 100 && passes > 5, "{parts} parts, {passes} passes");
+}
+
+#[test]
+fn equal_digests_raise_no_alarm_and_an_idle_group_gets_no_entry() {
+    let mut group = Replicas::new(3);
+    let mut random = StdRng::seed_from_u64(11);
+    for step in 0..200 {
+        let key = ["a", "b", "c"][random.random_range(0..3)];
+        group.propose(Request::Put(put(key, "value")));
+        let revision = group.members[0].machine.revision(GROUP).unwrap();
+        group.propose(match random.random_range(0..4) {
+            0 => Request::DeleteRange(delete("a", "c")),
+            1 => Request::LeaseGrant(LeaseGrantRequest { id: step, ttl: 60 }),
+            _ => Request::Compact(CompactionRequest {
+                revision: revision - random.random_range(0..3),
+                physical: false,
+            }),
+        });
+        let at = random.random_range(0..3);
+        match random.random_range(0..10) {
+            0 => group.replace(at),
+            1..4 => compaction::settle(&group.members[at].machine),
+            _ => {}
+        }
+        let leader = (at + 1) % 3;
+        assert_eq!(group.compare_digests(leader), 2, "step {step}");
+        assert_eq!(group.compare_digests(at), 0, "step {step}");
+    }
+}
+
+#[test]
+fn a_member_with_another_digest_serves_no_read_watch_or_export_until_it_joins_anew() {
+    for (leader, rotten) in [(0, 2), (1, 1)] {
+        let mut group = Replicas::new(3);
+        group.propose(Request::Put(put("a", "overwritten")));
+        group.members[rotten].damage(2);
+        group.propose(Request::Put(put("a", "new")));
+        group.compare_digests(leader);
+        assert_eq!(group.alarms(), [group.members[rotten].id]);
+        for (at, member) in group.members.iter().enumerate() {
+            let machine = &member.machine;
+            let served = [
+                !group.is_refused(at),
+                machine.changes(GROUP, 2, 1000).is_ok(),
+                machine.changes_now(GROUP, 4).is_some() || machine.changes(GROUP, 4, 1).is_ok(),
+                machine.backup(GROUP, Index::ZERO, &|| true).is_ok(),
+            ];
+            assert_eq!(served, [at != rotten; 4]);
+        }
+        group.replace(rotten);
+        group.compare_digests(leader);
+        assert_eq!(group.alarms(), [0_u64; 0]);
+    }
+}
+
+/// A version without digests takes the entry for a comparison of history.
+#[test]
+fn a_comparison_of_digests_names_no_part_of_the_history() {
+    let mut group = Replicas::new(1);
+    group.propose(Request::Put(put("a", "1")));
+    let member = &group.members[0];
+    let check = member.comparisons.begin_digests(group.attendance());
+    let part = Part {
+        first: check.first,
+        last: check.last,
+        compacted: check.compacted,
+    };
+    assert_eq!(member.machine.hash_of(GROUP, part).unwrap(), None);
 }
 
 #[test]

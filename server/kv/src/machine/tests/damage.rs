@@ -68,7 +68,7 @@ fn many_keys() -> Vec<u8> {
 }
 
 #[test]
-fn rows_that_cannot_be_deleted_keep_no_other_group_from_starting() {
+fn a_store_whose_rows_cannot_be_deleted_is_replaced_at_the_next_start() {
     let (dir, state) = damaged();
     let machine = open(dir.path());
     let restored = restore(&machine, GROUP, Index(1), Source::new(&state));
@@ -76,17 +76,16 @@ fn rows_that_cannot_be_deleted_keep_no_other_group_from_starting() {
         matches!(restored, Err(RestoreError::Group(_))),
         "{restored:?}"
     );
+    assert!(machine.range(GROUP, &range("key", "")).is_err());
+    let of_neighbour = machine.range(NEIGHBOUR, &range("neighbour", ""));
+    assert_eq!(of_neighbour.unwrap().count, 1, "other groups go on");
     drop(machine);
     let machine = open(dir.path());
-    assert_eq!(machine.applied(GROUP).unwrap(), Index::ZERO);
-    assert!(machine.range(GROUP, &range("key", "")).is_err());
-    assert_eq!(
-        machine
-            .range(NEIGHBOUR, &range("neighbour", ""))
-            .unwrap()
-            .count,
-        1
-    );
+    assert_eq!(machine.groups().unwrap(), []);
+    assert!(dir.path().with_extension("damaged-1").is_dir());
+    fs::remove_dir_all(dir.path().with_extension("damaged-1")).unwrap();
+    restore(&machine, GROUP, Index(1), Source::new(&state)).unwrap();
+    assert_eq!(machine.range(GROUP, &range("key", "")).unwrap().count, 1);
 }
 
 #[test]

@@ -1,0 +1,89 @@
+//! The digest of a group's state: two sums, each with one term for each row.
+//!
+//! A sum does not depend on the order of its terms or on the store's layout, and a write adds one term. The index of
+//! keys and the settings keep the sums current. They are checked wherever state moves:
+//!
+//! | Step | Checked against |
+//! |---|---|
+//! | A group is loaded, also after a snapshot was installed | the sums stored in the same batch as its last rows |
+//! | A snapshot or an export is written | the sums in memory; the stream's checksum covers the way from there |
+//! | A comparison entry is applied | [`Digest::fingerprint`] of the other members |
+//!
+//! The terms are part of the stored format, and members of different versions compare them: they never change.
+
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::rows::{GroupState, Revision};
+
+/// See the module's documentation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Digest {
+    /// The changes of keys.
+    pub changes: Sum,
+    /// Leases, users, roles, the name and alarms.
+    pub settings: Sum,
+}
+
+impl Digest {
+    /// The number that members compare. `changes` must count only the changes that compaction keeps.
+    pub fn fingerprint(self, state: GroupState) -> u32 {
+        let parts = [
+            self.changes.0.to_le_bytes(),
+            self.settings.0.to_le_bytes(),
+            state.revision.to_le_bytes(),
+            state.compacted.to_le_bytes(),
+        ];
+        crc32fast::hash(parts.as_flattened())
+    }
+}
+
+/// A sum of row hashes, modulo 2^64.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Sum(pub u64);
+
+impl Sum {
+    /// The term of a change whose row has this [`checksum`](crate::rows::checksum).
+    pub fn of_change(revision: Revision, checksum: u32) -> Self {
+        let rest = u64::from(revision.sub) << 32 | u64::from(checksum);
+        let parts = [revision.main.to_le_bytes(), rest.to_le_bytes()];
+        Self(xxh3_64(parts.as_flattened()))
+    }
+
+    /// The term of a row of `settings`; `key` is without the group.
+    pub fn of_setting(key: &[u8], value: &[u8]) -> Self {
+        Self(xxh3_64_with_seed(value, xxh3_64(key)))
+    }
+}
+
+impl std::ops::AddAssign for Sum {
+    fn add_assign(&mut self, term: Self) {
+        self.0 = self.0.wrapping_add(term.0);
+    }
+}
+
+impl std::ops::SubAssign for Sum {
+    fn sub_assign(&mut self, term: Self) {
+        self.0 = self.0.wrapping_sub(term.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rows::checksum;
+
+    /// Another result would make each stored group look damaged, and each upgraded member diverged.
+    #[test]
+    fn the_terms_are_a_fixed_format() {
+        let digest = Digest {
+            changes: Sum::of_change(Revision { main: 7, sub: 3 }, checksum(b"row")),
+            settings: Sum::of_setting(b"key", b"value"),
+        };
+        let found = (digest.changes.0, digest.settings.0);
+        assert_eq!(
+            found,
+            (5_233_211_330_487_552_385, 12_799_176_785_381_101_966)
+        );
+        assert_eq!(digest.fingerprint(GroupState::EMPTY), 1_749_187_140);
+    }
+}
