@@ -5,6 +5,8 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "commands/endpoints.rs"]
+mod endpoints;
 mod support;
 
 use std::io::{Read, Write};

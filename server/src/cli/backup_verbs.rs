@@ -15,9 +15,9 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request};
+use tonic::{Code, Request, Status};
 
-use super::client::Client;
+use super::client::{Client, Failover};
 use super::create_verb::{name_group, new_id};
 use super::follow::{Follower, Leases, Target};
 use super::member_verbs::join_as;
@@ -86,9 +86,7 @@ fn check_absent(args: &ExportArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
-    check_absent(&args)?;
-    let client = Client::connect_any(&args.connection).await?.for_work();
-    let backup = export_to(&client, &args).await?;
+    let backup = export_file(&args).await?;
     let text = format!(
         "wrote group {} to {}: {}",
         args.group,
@@ -98,9 +96,21 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
     print_answer("export", args.connection.json, &backup, &text)
 }
 
-async fn export_to(client: &Client, args: &ExportArgs) -> Result<Backup, Failure> {
+/// Writes the file from the first endpoint that delivers a whole snapshot.
+pub(super) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
+    check_absent(args)?;
+    let mut failover = Failover::new(&args.connection);
+    loop {
+        let (client, group_id) = failover.connect_to_replica(&args.group).await?;
+        match export_from(&client, group_id, args).await {
+            Ok(backup) => return Ok(backup),
+            Err(failure) => failover.skip(failure)?,
+        }
+    }
+}
+
+async fn export_from(client: &Client, group_id: u32, args: &ExportArgs) -> Result<Backup, Failure> {
     let at_target = |source| at_file(&args.file, source);
-    let group_id = client.group_id(&args.group).await?;
     let mut admin = client.admin();
     let request = Request::new(ExportRequest { group_id });
     let mut parts = client.answer("export", admin.export(request)).await?;
@@ -122,10 +132,8 @@ async fn export_to(client: &Client, args: &ExportArgs) -> Result<Backup, Failure
         next = client.next("export", &mut parts).await?;
     }
     if backup.sha256.is_empty() {
-        return Err(Failure::Refused {
-            what: "export",
-            message: "the node ended the copy too early: try again".to_owned(),
-        });
+        let status = Status::unavailable("the node ended the copy too early: try again");
+        return Err(client.failure("export", status));
     }
     let durable = async {
         file.flush().await?;

@@ -1,5 +1,9 @@
 //! A connection to a node's API.
 
+mod dial;
+mod failover;
+mod keys;
+
 use std::future::Future;
 use std::time::Duration;
 
@@ -17,9 +21,14 @@ use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{ConnectionArgs, Failure, KeyArgs, NodeArgs, escape};
+use super::kv_args::is_unspecified;
+use super::{ConnectionArgs, Failure, NodeArgs, escape};
 use crate::etcd::route::{GROUP_METADATA, Named};
 use crate::tls::client_tls;
+
+pub(super) use dial::dial;
+pub(super) use failover::Failover;
+pub(super) use keys::{KeyClient, revision_request};
 
 /// The largest answer taken. A range without a limit can be large; a node's own limits are lower.
 pub const ANSWER_BYTES: usize = 256 << 20;
@@ -104,7 +113,7 @@ impl Client {
         let bearer = bearer.transpose().map_err(|_| Failure::Usage {
             message: "--token must be one word of plain text".to_owned(),
         })?;
-        match target.connect().await {
+        match dial(&target).await {
             Ok(channel) => Ok(Self {
                 channel: InterceptedService::new(channel, Bearer(bearer)),
                 endpoint,
@@ -147,6 +156,14 @@ impl Client {
             }
         }
         Err(last)
+    }
+
+    /// Connects to the first node that has a replica of the group, to have it work. Returns the group's id with it.
+    pub(super) async fn connect_to_replica(
+        args: &ConnectionArgs,
+        group: &Named,
+    ) -> Result<(Self, u32), Failure> {
+        Failover::new(args).connect_to_replica(group).await
     }
 
     /// Connects to the one node that a verb is about, to have it work.
@@ -229,15 +246,6 @@ impl Client {
         LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    /// Connects to the first node that can be reached, to ask for a group's keys.
-    pub(super) async fn connect_for_keys(args: &KeyArgs) -> Result<Self, Failure> {
-        let mut client = Self::connect_any(&args.connection).await?;
-        if let Some(user) = &args.user {
-            client.log_in(&args.group, user.clone()).await?;
-        }
-        Ok(client)
-    }
-
     /// A request that also tells the node how long we wait.
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -248,8 +256,10 @@ impl Client {
     /// A request to one group's key-value store.
     pub(super) fn group_request<T>(&self, group: &Named, message: T) -> Request<T> {
         let mut request = self.request(message);
-        let group = group.to_string().parse().expect("a name is plain text");
-        request.metadata_mut().insert(GROUP_METADATA, group);
+        if !is_unspecified(group) {
+            let group = group.to_string().parse().expect("a name is plain text");
+            request.metadata_mut().insert(GROUP_METADATA, group);
+        }
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
         }
@@ -285,19 +295,23 @@ impl Client {
 
     /// The id of a group that may be given by name; the node is asked.
     pub(super) async fn group_id(&self, group: &Named) -> Result<u32, Failure> {
-        let name = match group {
-            Named::Id(group) => return Ok(group.0),
-            Named::Name(name) => name,
-        };
+        match group {
+            Named::Id(group) => Ok(group.0),
+            Named::Name(_) => self.replica_id(group).await,
+        }
+    }
+
+    /// The id of a group, if the node has a replica of it.
+    async fn replica_id(&self, group: &Named) -> Result<u32, Failure> {
         let answer = self.status(std::slice::from_ref(group)).await?;
-        let group = answer.groups.first().map(|group| group.group_id);
-        group.ok_or_else(|| Failure::Refused {
+        let id = answer.groups.first().map(|group| group.group_id);
+        id.ok_or_else(|| Failure::Refused {
             what: "status",
-            message: format!("{} does not say which group {name} is", self.endpoint),
+            message: format!("{} does not say which group {group} is", self.endpoint),
         })
     }
 
-    /// The same, also of a group that the node has left: whoever repeats `leave` means that one.
+    /// The id of a group, also of one that the node has left: whoever repeats `leave` means that one.
     pub(super) async fn group_id_or_left(&self, group: &Named) -> Result<u32, Failure> {
         let found = self.group_id(group).await;
         if let Err(Failure::Status { status, .. }) = &found

@@ -12,7 +12,7 @@ use super::values::parse_duration;
 pub struct ConnectionArgs {
     /// The API address of a node. Several may be given, separated by commas: `group create`, `rename` and `list`,
     /// `node decommission` and both `status` talk to each of them, verbs about one node need --node to choose
-    /// among them, and all other verbs talk to the first that can be reached.
+    /// among them, and all other verbs talk to the first that can serve them.
     #[arg(
         long,
         env = "MULTIRAFT_ENDPOINT",

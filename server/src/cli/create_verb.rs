@@ -333,7 +333,13 @@ pub(super) async fn rename(args: RenameArgs) -> Result<(), Failure> {
     let Asked {
         clients, statuses, ..
     } = all_statuses(&args.connection).await?;
-    let (client, status) = (&clients[0], &statuses[0]);
+    let is_meant = |replica: &GroupStatus| match &args.group {
+        Named::Id(group) => replica.group_id == group.0,
+        Named::Name(name) => replica.name == *name,
+    };
+    let has_replica = |status: &StatusResponse| status.groups.iter().any(is_meant);
+    let at = statuses.iter().position(has_replica).unwrap_or(0);
+    let (client, status) = (&clients[at], &statuses[at]);
     let known: Vec<_> = statuses.iter().collect();
     let group_id = client.group_id(&args.group).await;
     if let Some(other) = find_called(&args.name, &known, &args.connection).await? {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 
+use super::kv_args::is_unspecified;
 use super::output::escape;
 use crate::config::ConfigError;
 use crate::etcd::BackendError;
@@ -40,7 +41,7 @@ pub enum Failure {
         endpoint: String,
         timeout: Duration,
     },
-    #[error("get (NOT_FOUND): there is no key {key} in group {group}")]
+    #[error("get (NOT_FOUND): there is no key {key} in {}", group_text(group))]
     NoSuchKey { key: String, group: Named },
     /// The node sent what has no JSON form, such as a time before the year 1.
     #[error("{what} (DATA_LOSS): the answer has no JSON form: {source}")]
@@ -127,6 +128,12 @@ impl Failure {
             {
                 Some("a write may have taken effect, or may do so later: read before you repeat it")
             }
+            // The node's message has the advice already.
+            Self::Status { status, .. }
+                if status.code() == Code::NotFound && status.message().contains("`multiraft ") =>
+            {
+                None
+            }
             Self::Status { status, .. } => {
                 Some(advice_for(status.code())).filter(|advice| !advice.is_empty())
             }
@@ -145,6 +152,14 @@ impl Failure {
             | Self::File { .. }
             | Self::Node { .. } => None,
         }
+    }
+}
+
+fn group_text(group: &Named) -> String {
+    if is_unspecified(group) {
+        "the group".to_owned()
+    } else {
+        format!("group {group}")
     }
 }
 

@@ -7,7 +7,6 @@ use multiraft_proto::etcdserverpb::{Compare, RequestOp};
 
 use super::ConnectionArgs;
 use super::values::{parse_group, parse_user};
-use crate::config::DEFAULT_GROUP;
 use crate::etcd::route::Named;
 
 /// The verbs about a group's keys.
@@ -30,9 +29,10 @@ pub enum KvCommand {
 /// What all these verbs share.
 #[derive(Debug, Clone, Args)]
 pub struct KeyArgs {
-    /// The group whose keys are meant: its name or its id.
-    #[arg(long, env = "MULTIRAFT_GROUP", value_name = "GROUP", default_value_t = Named::from(DEFAULT_GROUP),
-        value_parser = parse_group)]
+    /// The group whose keys are meant: its name or its id. Without it the node chooses as for any client: by the
+    /// client certificate, by the endpoint's host name as in orders.localhost, or else its default group.
+    #[arg(long, env = "MULTIRAFT_GROUP", value_name = "GROUP", default_value = NO_GROUP,
+        hide_default_value = true, value_parser = parse_optional_group)]
     pub group: Named,
     /// The user who asks, if the group has authentication enabled.
     #[arg(
@@ -46,6 +46,21 @@ pub struct KeyArgs {
     /// How to reach the node.
     #[command(flatten)]
     pub connection: ConnectionArgs,
+}
+
+/// The default of `--group`. No argument or variable can contain it, so an empty `--group "$NAME"` stays an error.
+const NO_GROUP: &str = "\0";
+
+fn parse_optional_group(text: &str) -> Result<Named, String> {
+    match text {
+        NO_GROUP => Ok(Named::Name(String::new())),
+        text => parse_group(text),
+    }
+}
+
+/// Whether [`KeyArgs::group`] leaves the choice to the node. The empty name, which no group has, stands for that.
+pub(super) fn is_unspecified(group: &Named) -> bool {
+    matches!(group, Named::Name(name) if name.is_empty())
 }
 
 /// The arguments of `multiraft kv put`.

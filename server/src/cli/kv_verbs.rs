@@ -13,7 +13,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use multiraft_proto::mvccpb::event::EventType;
 use tokio_stream::StreamExt;
 
-use super::client::Client;
+use super::client::{KeyClient, revision_request};
 use super::output::{print_answer, print_value};
 use super::{
     DelArgs, Failure, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, escape, json_line,
@@ -87,14 +87,16 @@ pub(super) async fn put(args: PutArgs) -> Result<(), Failure> {
         Some(value) => bytes_of(value),
         None => read_value()?,
     };
-    let client = Client::connect_for_keys(&args.keys).await?;
+    let mut keys = KeyClient::connect(&args.keys).await?;
     let request = PutRequest {
         key,
         value,
         ..PutRequest::default()
     };
-    let request = client.group_request(&args.keys.group, request);
-    let answer = client.answer("put", client.kv().put(request)).await?;
+    let answer = keys.write("put", request, |mut kv, request| async move {
+        kv.put(request).await
+    });
+    let answer = answer.await?;
     if args.keys.connection.json {
         return print_line(&json_line("put", &answer)?);
     }
@@ -144,23 +146,21 @@ async fn read(
     keys: &KeyArgs,
     request: RangeRequest,
 ) -> Result<RangeResponse, Failure> {
-    let client = Client::connect_for_keys(keys).await?;
-    let request = client.group_request(&keys.group, request);
-    client.answer(what, client.kv().range(request)).await
+    KeyClient::connect(keys).await?.read(what, request).await
 }
 
 pub(super) async fn del(args: DelArgs) -> Result<(), Failure> {
     let (key, range_end) = del_range(bytes_of(args.key), args.end.map(bytes_of), args.prefix);
-    let client = Client::connect_for_keys(&args.keys).await?;
+    let mut keys = KeyClient::connect(&args.keys).await?;
     let request = DeleteRangeRequest {
         key,
         range_end,
         prev_kv: false,
     };
-    let request = client.group_request(&args.keys.group, request);
-    let answer = client
-        .answer("del", client.kv().delete_range(request))
-        .await?;
+    let answer = keys.write("del", request, |mut kv, request| async move {
+        kv.delete_range(request).await
+    });
+    let answer = answer.await?;
     if args.keys.connection.json {
         return print_line(&json_line("del", &answer)?);
     }
@@ -203,7 +203,7 @@ fn print_lines(lines: impl Iterator<Item = String>) -> Result<(), Failure> {
 /// Prints changes until the node ends the stream, or the history that is asked for is gone.
 pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     let (key, range_end) = range_of(args.key, args.end, args.prefix);
-    let client = Client::connect_for_keys(&args.keys).await?;
+    let mut keys = KeyClient::connect(&args.keys).await?;
     let create = WatchCreateRequest {
         key,
         range_end,
@@ -215,7 +215,8 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     };
     // The node ends a watch when its client has nothing more to say.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    let mut request = client.group_request(&args.keys.group, requests);
+    keys.find_serving("watch").await?;
+    let (client, mut request) = (&keys.client, keys.request(requests));
     request.metadata_mut().remove("grpc-timeout"); // it lasts
     let mut watch = client.watch();
     let mut changes = client.answer("watch", watch.watch(request)).await?;
@@ -251,27 +252,21 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
 
 /// Forgets history; without a revision, all that is no longer so.
 pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
-    let client = Client::connect_for_keys(&args.keys).await?;
+    let mut keys = KeyClient::connect(&args.keys).await?;
     let revision = if let Some(revision) = args.revision {
         revision
     } else {
-        let request = RangeRequest {
-            key: Bytes::from_static(NO_LIMIT),
-            count_only: true,
-            ..RangeRequest::default()
-        };
-        let request = client.group_request(&args.keys.group, request);
-        let answer = client.answer("compact", client.kv().range(request)).await?;
+        let answer = keys.read("compact", revision_request()).await?;
         answer.header.map_or(0, |header| header.revision)
     };
     let request = CompactionRequest {
         revision,
         physical: false,
     };
-    let request = client.group_request(&args.keys.group, request);
-    let answer = client
-        .answer("compact", client.kv().compact(request))
-        .await?;
+    let answer = keys.write("compact", request, |mut kv, request| async move {
+        kv.compact(request).await
+    });
+    let answer = answer.await?;
     let text = format!("the history begins with revision {revision}");
     print_answer("compact", args.keys.connection.json, &answer, &text)
 }

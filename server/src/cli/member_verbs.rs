@@ -1,7 +1,5 @@
 //! The verbs that change who belongs to a group.
 
-use std::collections::BTreeMap;
-
 use multiraft_proto::admin::{
     DemoteMemberRequest, PromoteMemberRequest, RemoveMemberRequest, StatusResponse,
 };
@@ -10,15 +8,17 @@ use tonic::Code;
 
 use super::client::Client;
 use super::new_member::NewMember;
-use super::output::{print_answer, print_line};
+use super::output::print_answer;
 use super::status_table::members_text;
-use super::upkeep_verbs::groups;
-use super::{AddArgs, ConnectionArgs, DecommissionArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
+use super::{AddArgs, ConnectionArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
 use crate::etcd::route::Named;
 
+mod decommission;
+
+pub(super) use decommission::decommission;
+
 pub(super) async fn promote(args: MemberArgs) -> Result<(), Failure> {
-    let client = Client::connect_any(&args.connection).await?.for_work();
-    let group_id = client.group_id(&args.group).await?;
+    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(PromoteMemberRequest {
         group_id,
@@ -32,8 +32,7 @@ pub(super) async fn promote(args: MemberArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn demote(args: MemberArgs) -> Result<(), Failure> {
-    let client = Client::connect_any(&args.connection).await?.for_work();
-    let group_id = client.group_id(&args.group).await?;
+    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(DemoteMemberRequest {
         group_id,
@@ -47,8 +46,7 @@ pub(super) async fn demote(args: MemberArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn remove(args: MemberArgs) -> Result<(), Failure> {
-    let client = Client::connect_any(&args.connection).await?.for_work();
-    let group_id = client.group_id(&args.group).await?;
+    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(RemoveMemberRequest {
         group_id,
@@ -66,8 +64,7 @@ fn members_are(group: &Named, members: &[MemberConfig]) -> String {
 }
 
 pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
-    let client = Client::connect_any(&args.connection).await?.for_work();
-    let group_id = client.group_id(&args.group).await?;
+    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
     let new = join_as(&args, &client, group_id).await?;
     let text = format!("node {} is in group {}", new.node_id, args.group);
     print_answer("add", args.connection.json, &JoinResponse {}, &text)
@@ -136,83 +133,6 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
 
 pub(super) async fn status_of(client: &Client, group: u32) -> Result<StatusResponse, Failure> {
     client.status(&[Named::from(group)]).await
-}
-
-/// Removes a node from all its groups. Fails if one may have been left out: the node's data may be deleted next.
-pub(super) async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
-    let asked = all_statuses(&args.connection).await?;
-    let (mut removed, mut left) = (0, 0);
-    let mut told = Ok(()); // all groups are looked at, also when nobody reads the output
-    for (group_id, at) in whom_to_ask(args.node, &asked.statuses) {
-        let client = &asked.clients[at];
-        let mut admin = client.admin();
-        let request = client.request(RemoveMemberRequest {
-            group_id,
-            node_id: args.node,
-        });
-        let answer = client.answer("decommission", admin.remove_member(request));
-        match answer.await {
-            Ok(answer) => {
-                removed += 1;
-                let text = members_are(&Named::from(group_id), &answer.members);
-                told = told.and(print_answer(
-                    "decommission",
-                    args.connection.json,
-                    &answer,
-                    &text,
-                ));
-            }
-            Err(failure) => {
-                left += 1;
-                failure.report();
-            }
-        }
-    }
-    if !args.connection.json {
-        let node = args.node;
-        let text = format!("node {node} was taken out of {}", groups(removed));
-        told = told.and(print_line(&text));
-    }
-    check_complete(args.node, left, &asked.silent)?;
-    told
-}
-
-/// The groups that a node is in, each with the position of a member to ask: not the node itself if there is another.
-fn whom_to_ask(node: u32, statuses: &[StatusResponse]) -> BTreeMap<u32, usize> {
-    let mut members = BTreeMap::new();
-    for (at, status) in statuses.iter().enumerate() {
-        let has_node = |all: &[MemberConfig]| all.iter().any(|member| member.node_id == node);
-        for group in status.groups.iter().filter(|g| has_node(&g.members)) {
-            if status.node_id == node {
-                members.entry(group.group_id).or_insert(at);
-            } else {
-                members.insert(group.group_id, at);
-            }
-        }
-    }
-    members
-}
-
-/// Fails if a node is still in groups, or if there may be more that nobody has told of.
-fn check_complete(node: u32, left: usize, silent: &[String]) -> Result<(), Failure> {
-    let mut reasons = Vec::new();
-    if left > 0 {
-        reasons.push(format!("node {node} is still in {}", groups(left)));
-    }
-    if !silent.is_empty() {
-        reasons.push(format!(
-            "no answer from {}: node {node} may still be in groups that only nodes there know. Start them, and leave \
-             out the endpoint of node {node} itself if it is down",
-            silent.join(", ")
-        ));
-    }
-    if reasons.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::Incomplete {
-        what: "decommission",
-        left: reasons.join("; "),
-    })
 }
 
 /// What came of asking the nodes at all endpoints.

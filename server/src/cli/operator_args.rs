@@ -147,17 +147,18 @@ pub struct AddArgs {
 /// The arguments of `multiraft node decommission`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Takes a node out of every group of which one of the endpoints is a member, whether the \
-    node runs or not. What cannot be done without losing data is left, named, and makes the exit code 1: \
-    add other members to those groups, then repeat it. An endpoint that does not answer makes it 1 too, for \
-    groups may have been left out: if the node itself is down, do not name its endpoint.\n\nExample:\n  \
+    after_help = "Takes a node out of every group, whether the node runs or not. The command asks the endpoints, their \
+    peers, and the peers of those. What cannot be done without losing data is left, named, and makes the exit code 1: \
+    add other members to those groups, then repeat it. An endpoint or a peer that does not answer makes it 1 too, for \
+    groups may have been left out: if the node itself is down, do not name its endpoint. A --token is sent to the \
+    endpoints only, so list all running nodes then.\n\nExample:\n  \
     multiraft node decommission 3 --endpoint a:8080,b:8080,c:8080"
 )]
 pub struct DecommissionArgs {
     /// The node.
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub node: u32,
-    /// How to reach the nodes that have groups in common with it.
+    /// How to reach nodes of the cluster.
     #[command(flatten)]
     pub connection: ConnectionArgs,
 }

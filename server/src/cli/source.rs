@@ -27,6 +27,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use super::Failure;
 use super::backup_verbs::Parts;
+use super::client::dial;
 use super::values::parse_user;
 use crate::tls::client_tls;
 
@@ -163,7 +164,7 @@ impl Source {
     async fn connect_next(&self) -> Result<Link, Failure> {
         let turn = self.turn.now();
         let (member, name) = &self.members[turn % self.members.len()];
-        match member.connect().await {
+        match dial(member).await {
             Ok(channel) => {
                 let link = Link {
                     channel,

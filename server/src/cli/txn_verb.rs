@@ -8,7 +8,7 @@ use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
 };
 
-use super::client::Client;
+use super::client::KeyClient;
 use super::kv_verbs::key_and_value;
 use super::output::{json_line, print_line};
 use super::{Failure, TxnArgs};
@@ -91,14 +91,16 @@ pub(super) fn parse_request(text: &str) -> Result<RequestOp, String> {
 }
 
 pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
-    let client = Client::connect_for_keys(&args.keys).await?;
+    let mut keys = KeyClient::connect(&args.keys).await?;
     let request = TxnRequest {
         compare: args.compares,
         success: args.success,
         failure: args.failure,
     };
-    let request = client.group_request(&args.keys.group, request);
-    let answer = client.answer("txn", client.kv().txn(request)).await?;
+    let answer = keys.write("txn", request, |mut kv, request| async move {
+        kv.txn(request).await
+    });
+    let answer = answer.await?;
     if args.keys.connection.json {
         return print_line(&json_line("txn", &answer)?);
     }

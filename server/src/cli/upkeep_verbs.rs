@@ -9,8 +9,7 @@ use super::output::print_answer;
 use super::{DrainArgs, Failure, ReplicaArgs, TransferArgs};
 
 pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
-    let client = Client::connect_any(&args.connection).await?.for_work();
-    let group_id = client.group_id(&args.group).await?;
+    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(TransferLeadershipRequest {
         group_id,

@@ -31,8 +31,7 @@ pub(in crate::cli) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             ),
         });
     }
-    let client = Client::connect_any(&args.connection).await?.for_work();
-    let group_id = client.group_id(&args.group).await?;
+    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
     let last = last_member(client, group_id, &args.connection).await?;
     for node_id in others(&last.status, group_id) {
         remove("delete", &last.client, group_id, node_id).await?;

@@ -1,0 +1,54 @@
+//! TCP connections to endpoints, including names below `localhost` that the system's resolver does not know.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::task::{Context, Poll};
+
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpStream, lookup_host};
+use tonic::codegen::{BoxFuture, Service};
+use tonic::transport::{Channel, Endpoint, Error, Uri};
+
+/// Connects to an endpoint. The host name stays the request's authority and the TLS server name.
+pub(in crate::cli) async fn dial(endpoint: &Endpoint) -> Result<Channel, Error> {
+    if endpoint.uri().host().is_some_and(is_below_localhost) {
+        endpoint.connect_with_connector(Localhost).await
+    } else {
+        endpoint.connect().await
+    }
+}
+
+fn is_below_localhost(host: &str) -> bool {
+    let parts = host.trim_end_matches('.').rsplit_once('.');
+    parts.is_some_and(|(_, domain)| domain.eq_ignore_ascii_case("localhost"))
+}
+
+/// A connector that falls back to the loopback addresses (RFC 6761 §6.3). A hosts file entry takes precedence.
+struct Localhost;
+
+impl Service<Uri> for Localhost {
+    type Response = TokioIo<TcpStream>;
+    type Error = io::Error;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        Box::pin(async move {
+            let is_tls = uri.scheme_str() == Some("https");
+            let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+            let resolved = lookup_host((uri.host().unwrap_or_default(), port)).await;
+            // The error of the last address is reported, and every machine has the IPv4 loopback address.
+            let loopback = [Ipv6Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into()];
+            let addresses: Vec<_> = match resolved {
+                Ok(addresses) => addresses.collect(),
+                Err(_) => loopback.map(|ip| SocketAddr::new(ip, port)).into(),
+            };
+            let stream = TcpStream::connect(addresses.as_slice()).await?;
+            stream.set_nodelay(true)?;
+            Ok(TokioIo::new(stream))
+        })
+    }
+}
