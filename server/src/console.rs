@@ -9,6 +9,7 @@
 mod diagnosis;
 mod history;
 mod http;
+mod identity;
 pub(crate) mod merge;
 mod report;
 
@@ -23,8 +24,8 @@ use multiraft_proto::admin::group_status::Role as ReplicaRole;
 use multiraft_proto::console::console_server::Console;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::{
-    GroupRequest, GroupResponse, Inquiry, Node, OverviewRequest, OverviewResponse, Replica, Report,
-    UpkeepRequest, UpkeepResponse,
+    GroupRequest, GroupResponse, IdentitiesRequest, Inquiry, Node, OverviewRequest,
+    OverviewResponse, Replica, Report, UpkeepRequest, UpkeepResponse,
 };
 use multiraft_transport::inquiry::INQUIRY_TIME;
 use prost::Message;
@@ -33,6 +34,7 @@ use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::http::router;
+use self::identity::Conflict;
 use self::report::Reporter;
 use crate::access::Role;
 use crate::api::admin::AdminService;
@@ -41,6 +43,8 @@ use crate::etcd::route::Named;
 
 /// How long an overview is shown again.
 const FRESH: Duration = Duration::from_secs(1);
+/// How long conflicts are shown again. Finding them takes the membership and the name of every replica.
+const CONFLICTS_FRESH: Duration = Duration::from_secs(5);
 /// How long a node may take for a report.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Nodes that are asked, whatever their peers tell.
@@ -60,6 +64,8 @@ struct Seen {
     /// The last one of each node, also of a node that is silent now.
     reports: BTreeMap<u32, Report>,
     overview: Arc<OverviewResponse>,
+    conflicts_at: Option<Instant>,
+    conflicts: Vec<Conflict>,
 }
 
 impl ConsoleService {
@@ -187,14 +193,34 @@ impl ConsoleService {
             let reports = self.gather(&seen.reports).await;
             let mut overview = merge::overview(self.reporter.node().about.node.get(), &reports);
             self.explain_worst(&mut overview).await;
-            let overview = Arc::new(overview);
-            *seen = Seen {
-                at: Some(Instant::now()),
-                reports,
-                overview,
-            };
+            if seen
+                .conflicts_at
+                .is_none_or(|at| at.elapsed() >= CONFLICTS_FRESH)
+            {
+                seen.conflicts = self.conflicts(&overview.nodes).await;
+                seen.conflicts_at = Some(Instant::now());
+            }
+            merge::add_conflicts(&mut overview, &seen.conflicts);
+            (seen.at, seen.reports, seen.overview) =
+                (Some(Instant::now()), reports, overview.into());
         }
         Arc::clone(&seen.overview)
+    }
+
+    /// The conflicts among the nodes that answer. A node of an older version does not know the question.
+    async fn conflicts(&self, nodes: &[Node]) -> Vec<Conflict> {
+        let live = nodes.iter().filter(|node| node.silence.is_empty());
+        let asking = live.map(|node| {
+            let id = node.node_id;
+            let asked = self.ask(
+                id,
+                &node.raft_address,
+                About::Identities(IdentitiesRequest {}),
+            );
+            async move { Some((id, asked.await.ok()?.identities?)) }
+        });
+        let reports = asking.collect::<JoinSet<_>>().join_all().await;
+        identity::conflicts(&reports.into_iter().flatten().collect())
     }
 
     /// The worst group is shown with its cause at once.
@@ -298,10 +324,13 @@ impl Console for ConsoleService {
             replica.watches.clear();
             replica.leases.clear();
         }
-        Ok(Response::new(GroupResponse {
-            problems: diagnosis::of_group(&replicas, nodes),
-            replicas,
-        }))
+        let mut problems = diagnosis::of_group(&replicas, nodes);
+        let conflicts = &self.seen.lock().await.conflicts;
+        let own = conflicts
+            .iter()
+            .filter(|conflict| conflict.groups().contains(&id));
+        diagnosis::add_conflicts(&mut problems, own, nodes);
+        Ok(Response::new(GroupResponse { replicas, problems }))
     }
 
     async fn upkeep(

@@ -7,6 +7,8 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "console/conflicts.rs"]
+mod conflicts;
 mod support;
 
 use std::io::{Read, Write};

@@ -1,5 +1,6 @@
 //! What is wrong, why, and which command mends it.
 
+mod conflict;
 mod group;
 
 use std::cmp::Reverse;
@@ -8,6 +9,7 @@ use bytesize::ByteSize;
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::console::{Health, Node, Problem, Remedy};
 
+pub(super) use self::conflict::add_conflicts;
 pub(super) use self::group::of_group;
 use crate::etcd::route::host_of;
 
@@ -93,10 +95,14 @@ fn title(id: u32, name: &str, health: Health) -> String {
         Health::Degraded => "is missing a member",
         Health::Healthy => "is well",
     };
+    format!("{} {state}", label(id, name))
+}
+
+fn label(id: u32, name: &str) -> String {
     if name.is_empty() {
-        format!("Group {id} {state}")
+        format!("Group {id}")
     } else {
-        format!("Group {name} (id {id}) {state}")
+        format!("Group {name} (id {id})")
     }
 }
 

@@ -1,7 +1,7 @@
 //! The reports of all nodes become one overview. A peer's report may say anything.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::console::{
     Activity, GroupLoad, GroupMap, Health, Node, OverviewResponse, Report,
@@ -9,6 +9,7 @@ use multiraft_proto::console::{
 
 use super::diagnosis;
 use super::history::SAMPLES;
+use super::identity::Conflict;
 
 pub(super) const MOST_BUSIEST: usize = 8;
 pub(super) const MOST_EVENTS: usize = 60;
@@ -76,6 +77,20 @@ pub(super) fn overview(node_id: u32, reports: &BTreeMap<u32, Report>) -> Overvie
         )),
         nodes,
     }
+}
+
+/// Lists the conflicts, and shows their groups as damaged.
+pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Conflict]) {
+    if conflicts.is_empty() {
+        return;
+    }
+    diagnosis::add_conflicts(&mut overview.problems, conflicts.iter(), &overview.nodes);
+    let affected: BTreeSet<_> = conflicts.iter().flat_map(Conflict::groups).collect();
+    let mut groups: Vec<_> = overview.groups.iter().flat_map(unpack).collect();
+    for (_, health) in groups.iter_mut().filter(|(id, _)| affected.contains(id)) {
+        *health = Health::Damaged.max(*health);
+    }
+    overview.groups = Some(pack(&groups));
 }
 
 /// A group has a leader if any replica knows one. A replica that knows none is cut off then, like one on a node that is down.

@@ -11,13 +11,15 @@ use multiraft_proto::admin::admin_server::Admin;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::upkeep_request::Action;
 use multiraft_proto::console::{
-    Activity, Event, GroupLoad, Health, LeaseLoad, Node, Replica, Report, SlowRequest, Transfer,
+    Activity, Event, GroupLoad, Health, Identities, LeaseLoad, Node, Replica, Report, SlowRequest,
+    Transfer,
 };
 use tokio::sync::Mutex;
 use tonic::{Request, Status};
 
 use super::diagnosis::LAG_ENTRIES;
 use super::history::History;
+use super::identity;
 use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, pack};
 use crate::api::admin::{AdminService, NodeParts};
 use crate::cli::describe;
@@ -39,6 +41,7 @@ pub(super) struct Reporter {
     admin: Arc<AdminService>,
     pub history: History,
     report: Cached<Report>,
+    identities: Cached<Identities>,
     log: Cached<Arc<LogSpace>>,
 }
 
@@ -60,6 +63,7 @@ impl Reporter {
             admin,
             history: History::default(),
             report: Cached::default(),
+            identities: Cached::default(),
             log: Cached::default(),
         }
     }
@@ -85,6 +89,14 @@ impl Reporter {
                     ..Report::default()
                 })
             }
+            Some(About::Identities(_)) => Ok(Report {
+                identities: Some(
+                    self.identities
+                        .get(FRESH, identity::report(self.node()))
+                        .await,
+                ),
+                ..Report::default()
+            }),
             None => Err(Status::unimplemented(
                 "its version does not know the question",
             )),

@@ -1,0 +1,269 @@
+//! Conflicts that no single node can see: members that disagree about a group's identity, and groups that share a name.
+//!
+//! A group has no identifier beyond its id, so a second founding under that id is recognised by its membership.
+//! Each rule compares replicas only as far as they have applied the log. A lagging replica is therefore no conflict.
+
+use std::collections::BTreeMap;
+
+use multiraft_engine::raft::RoleName;
+use multiraft_proto::console::{Identities, ReplicaIdentity, Roster};
+
+use crate::api::admin::NodeParts;
+
+/// What the operator has to resolve.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Conflict {
+    /// The replicas on these two nodes do not have one history.
+    Histories {
+        group: u32,
+        name: String,
+        nodes: [u32; 2],
+    },
+    /// Several groups have this name. The last of them has replicas on these nodes.
+    Name {
+        name: String,
+        groups: Vec<u32>,
+        nodes: Vec<u32>,
+    },
+}
+
+impl Conflict {
+    pub fn groups(&self) -> &[u32] {
+        match self {
+            Self::Histories { group, .. } => std::slice::from_ref(group),
+            Self::Name { groups, .. } => groups,
+        }
+    }
+}
+
+/// The replicas of this node. One that is joining or has failed knows no membership from its own log.
+pub(super) async fn report(node: &NodeParts) -> Identities {
+    let mut rosters = BTreeMap::<Vec<(u32, u64)>, Vec<ReplicaIdentity>>::new();
+    for status in node.host.status(&[]).await {
+        if status.is_joining || status.failure.is_some() {
+            continue;
+        }
+        let membership = &status.membership;
+        let incarnation = |member| membership.incarnations.get(member).copied().unwrap_or(0);
+        let members = membership
+            .members
+            .keys()
+            .map(|member| (member.get(), incarnation(member)));
+        rosters
+            .entry(members.collect())
+            .or_default()
+            .push(ReplicaIdentity {
+                group_id: status.group.0,
+                name: node.host.machine().name(status.group).unwrap_or_default(),
+                membership_index: membership.index.0,
+                applied_index: status.applied.0,
+                is_leader: status.role == RoleName::Leader,
+            });
+    }
+    let rosters = rosters.into_iter().map(|(members, replicas)| Roster {
+        members: members.into_iter().collect(),
+        replicas,
+    });
+    Identities {
+        incarnation: node.about.incarnation,
+        rosters: rosters.collect(),
+    }
+}
+
+/// One replica, with what its node says of itself.
+struct Replica<'a> {
+    node: u32,
+    incarnation: u64,
+    roster: &'a Roster,
+    identity: &'a ReplicaIdentity,
+}
+
+impl Replica<'_> {
+    /// Whether this replica has applied the entry that gave the other one its membership.
+    fn has_applied(&self, other: &Self) -> bool {
+        self.identity.applied_index >= other.identity.membership_index
+    }
+
+    /// Whether the other node runs this group with a data directory that this replica's log never admitted.
+    fn disowns(&self, other: &Self) -> bool {
+        let admitted = self.roster.members.get(&other.node).copied().unwrap_or(0);
+        self.has_applied(other) && admitted != 0 && admitted != other.incarnation
+    }
+
+    fn contradicts(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.roster.members, &other.roster.members);
+        let logs_differ = self.has_applied(other) && other.has_applied(self) && ours != theirs;
+        let both_lead = self.identity.is_leader && other.identity.is_leader;
+        let lead_apart = both_lead && !ours.keys().any(|member| theirs.contains_key(member));
+        logs_differ || lead_apart || self.disowns(other) || other.disowns(self)
+    }
+}
+
+/// The conflicts among the reports of these nodes.
+pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
+    let mut groups = BTreeMap::<u32, Vec<Replica>>::new();
+    for (&node, report) in reports {
+        for roster in &report.rosters {
+            for identity in &roster.replicas {
+                let replicas = groups.entry(identity.group_id).or_default();
+                // A peer's report may repeat a group, and the comparison is quadratic.
+                if replicas.last().is_none_or(|last| last.node != node) {
+                    replicas.push(Replica {
+                        node,
+                        incarnation: report.incarnation,
+                        roster,
+                        identity,
+                    });
+                }
+            }
+        }
+    }
+    let (mut found, mut names) = (Vec::new(), BTreeMap::<&str, Vec<u32>>::new());
+    for (&group, replicas) in &groups {
+        let name = newest_name(replicas);
+        if !name.is_empty() {
+            names.entry(name).or_default().push(group);
+        }
+        let nodes = replicas.iter().enumerate().find_map(|(at, one)| {
+            let other = replicas[at + 1..]
+                .iter()
+                .find(|other| one.contradicts(other))?;
+            Some([one.node, other.node])
+        });
+        found.extend(nodes.map(|nodes| Conflict::Histories {
+            group,
+            name: name.to_owned(),
+            nodes,
+        }));
+    }
+    for (name, same) in names {
+        if let [_, .., last] = same[..] {
+            let nodes = groups[&last].iter().map(|replica| replica.node).collect();
+            found.push(Conflict::Name {
+                name: name.to_owned(),
+                groups: same,
+                nodes,
+            });
+        }
+    }
+    found
+}
+
+/// A lagging replica may have a former name, and a witness has none.
+fn newest_name<'a>(replicas: &[Replica<'a>]) -> &'a str {
+    let identities = replicas.iter().map(|replica| replica.identity);
+    let named = identities.filter(|identity| !identity.name.is_empty());
+    named
+        .max_by_key(|identity| identity.applied_index)
+        .map_or("", |identity| &identity.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Members with their incarnations, the index of that membership, the applied index, and whether the replica leads.
+    type View<'a> = (&'a [(u32, u64)], u64, u64, bool);
+
+    fn report(incarnation: u64, replicas: &[(u32, &str, View)]) -> Identities {
+        let roster =
+            |&(group_id, name, (members, membership_index, applied_index, is_leader)): &(
+                u32,
+                &str,
+                View,
+            )| Roster {
+                members: members.iter().copied().collect(),
+                replicas: vec![ReplicaIdentity {
+                    group_id,
+                    name: name.to_owned(),
+                    membership_index,
+                    applied_index,
+                    is_leader,
+                }],
+            };
+        Identities {
+            incarnation,
+            rosters: replicas.iter().map(roster).collect(),
+        }
+    }
+
+    #[test]
+    fn replicas_conflict_only_where_one_log_cannot_explain_both() {
+        let (now, before) = (
+            &[(1, 10), (2, 20), (3, 30)][..],
+            &[(1, 10), (2, 21), (3, 30)][..],
+        );
+        let cases: [(&str, View, View, bool); 8] = [
+            ("equal", (now, 2, 9, true), (now, 2, 5, false), false),
+            (
+                "not admitted yet",
+                (now, 2, 9, true),
+                (&[(1, 0), (2, 0), (3, 0)], 0, 1, false),
+                false,
+            ),
+            (
+                "lags behind a rejoin",
+                (before, 2, 9, false),
+                (now, 12, 20, true),
+                false,
+            ),
+            (
+                "lags behind a move",
+                (&[(1, 10), (3, 30)], 2, 9, false),
+                (&[(2, 20)], 12, 20, true),
+                false,
+            ),
+            (
+                "a deposed leader",
+                (now, 2, 9, true),
+                (&[(2, 20), (3, 30)], 12, 20, true),
+                false,
+            ),
+            (
+                "wiped and founded again",
+                (before, 2, 9, true),
+                (&[(1, 0), (2, 0), (3, 0)], 0, 0, false),
+                true,
+            ),
+            (
+                "another life of a third node",
+                (now, 2, 9, false),
+                (&[(1, 10), (2, 20), (3, 31)], 3, 4, true),
+                true,
+            ),
+            (
+                "founded apart",
+                (&[(1, 10)], 2, 3, true),
+                (&[(2, 20)], 12, 20, true),
+                true,
+            ),
+        ];
+        for (case, one, two, is_conflict) in cases {
+            let reports = [
+                (1, report(10, &[(7, "", one)])),
+                (2, report(20, &[(7, "", two)])),
+            ];
+            assert_eq!(
+                conflicts(&reports.into()).len(),
+                usize::from(is_conflict),
+                "{case}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_former_name_on_a_lagging_replica_is_no_conflict() {
+        let at = |applied| (&[(1, 10), (2, 20)][..], 2, applied, false);
+        let found = |name| {
+            let one = report(10, &[(7, name, at(9)), (8, "orders", at(9))]);
+            conflicts(&[(1, one), (2, report(20, &[(7, "orders", at(5))]))].into())
+        };
+        assert_eq!(found("old-orders"), []);
+        let shared = Conflict::Name {
+            name: "orders".to_owned(),
+            groups: vec![7, 8],
+            nodes: vec![1],
+        };
+        assert_eq!(found("orders"), [shared]);
+    }
+}

@@ -1,0 +1,97 @@
+//! Groups that were founded twice, or share a name.
+
+use multiraft_proto::admin::NameGroupRequest;
+use multiraft_proto::admin::admin_client::AdminClient;
+use multiraft_proto::console::GroupRequest;
+use multiraft_proto::console::console_client::ConsoleClient;
+use multiraft_proto::node::GroupConfig;
+
+use crate::support::cli::{add, done};
+use crate::support::load::LOOK;
+use crate::support::{Cluster, PATIENCE, Process, bootstrap, group_status, overview, put};
+use crate::top_shows;
+
+async fn titles_of_group(node: &Process, group: &str) -> Vec<String> {
+    let group = group.to_owned();
+    let response = ConsoleClient::new(node.channel().await)
+        .group(GroupRequest { group })
+        .await;
+    let problems = response.unwrap().into_inner().problems;
+    problems.into_iter().map(|problem| problem.title).collect()
+}
+
+#[tokio::test]
+async fn groups_founded_apart_are_reported_until_they_are_resolved() {
+    let cluster = Cluster::start(2);
+    let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
+    cluster.bootstrap(1).await;
+    for (node, named) in [(one, 8), (two, 9)] {
+        cluster
+            .bootstrap_on(&[node.id], [7, named].into_iter())
+            .await;
+        let request = NameGroupRequest {
+            group_id: named,
+            name: "orders".to_owned(),
+            ..NameGroupRequest::default()
+        };
+        let mut admin = AdminClient::new(node.channel().await);
+        admin.name_group(request).await.unwrap();
+    }
+    let twice = "Group 7 has members that disagree about its identity";
+    let shared = "Groups 8 and 9 have the same name, orders";
+    top_shows(one, &[twice, shared, "on nodes 1 and 2", "D 3 damaged"]).await;
+    assert!(titles_of_group(one, "7").await.contains(&twice.to_owned()));
+    assert_eq!(titles_of_group(one, "9").await, [shared]);
+
+    let problems = overview(one).await.problems;
+    let advice = &problems
+        .iter()
+        .find(|problem| problem.title == shared)
+        .unwrap()
+        .remedies[0];
+    let rename = format!(
+        "multiraft group rename 9 NEW-NAME --endpoint 127.0.0.1:{}",
+        two.api_port
+    );
+    assert_eq!(advice.command, rename);
+    done(&[two], &["group", "rename", "9", "bills"]);
+    done(
+        &[one, two],
+        &["group", "leave", "7", "--node=2", "--delete-group"],
+    );
+    add(&[one], 7, two, "member");
+    top_shows(one, &["All is well"]).await;
+}
+
+#[tokio::test]
+async fn a_wiped_node_that_was_bootstrapped_again_is_reported() {
+    let mut cluster = Cluster::start(3);
+    cluster.bootstrap(1).await;
+    done(&[&cluster.nodes[0]], &["group", "transfer", "1", "--to=3"]);
+    put(cluster.nodes[0].channel().await, 1, "k", "v")
+        .await
+        .unwrap();
+    let began = std::time::Instant::now();
+    while group_status(&cluster.nodes[0], 1)
+        .await
+        .unwrap()
+        .membership_index
+        == 0
+    {
+        assert!(began.elapsed() < PATIENCE, "nobody is admitted");
+        tokio::time::sleep(LOOK).await;
+    }
+    cluster.nodes[2].kill();
+    std::fs::remove_dir_all(&cluster.nodes[2].data_dir).unwrap();
+    cluster.nodes[2].start();
+    let group = GroupConfig {
+        group_id: 1,
+        members: cluster.members(),
+    };
+    bootstrap(&cluster.nodes[2], group).await.unwrap();
+    top_shows(
+        &cluster.nodes[0],
+        &["Group 1 has members that disagree", "on nodes 1 and 3"],
+    )
+    .await;
+}
