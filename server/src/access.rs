@@ -15,7 +15,7 @@ use tonic::Status;
 
 pub(crate) use self::guard::{Guard, audit_refusal, guard};
 pub(crate) use self::visitor::Visitor;
-use crate::config::Config;
+use crate::config::{Config, decode_text};
 use crate::etcd::certificate::{ClientCertificate, ClientNames};
 
 const NODE: &str = "atomix.multiraft.v1.Node";
@@ -130,7 +130,9 @@ fn read_tokens(path: &Path) -> Result<BTreeMap<[u8; 32], ClientCertificate>, Cer
         path: path.to_owned(),
     };
     let mut tokens = BTreeMap::new();
-    for (line, number) in String::from_utf8_lossy(&file.read()?).lines().zip(1..) {
+    let bytes = file.read()?;
+    let text = decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    for (line, number) in text.lines().zip(1..) {
         let is_good = match line.split_whitespace().collect::<Vec<_>>()[..] {
             [] => true,
             [first, ..] if first.starts_with('#') => true,

@@ -26,6 +26,7 @@ mod operator_args;
 mod output;
 mod recover_verb;
 mod source;
+pub(crate) mod spelling;
 mod status_table;
 mod status_verbs;
 mod tls_args;
@@ -83,6 +84,7 @@ pub use watch_verb::WatchArgs;
     name = "multiraft",
     version,
     about,
+    mut_subcommands = spelling::with_usual_spellings,
     long_about = "A storage node for thousands of Raft groups over one shared log. Each group is a \
         replicated key-value store that every etcd v3 client can use.",
     after_help = "Examples:\n  \

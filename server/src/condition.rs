@@ -8,6 +8,8 @@
 //! stopping ── from the signal on: load balancers look for another node while this one hands over
 //! ```
 
+pub(crate) mod readiness;
+
 use std::sync::Arc;
 use std::time::Duration;
 

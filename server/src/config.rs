@@ -17,6 +17,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::{Compression, DEFAULT_SPARES, Identity, Options};
 use multiraft_transport::{CertificateFiles, SnapshotLimits};
 
+pub(crate) use self::file::decode_text;
 pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
 pub use self::settings::{Given, Settings};
 use crate::access::{Role, Roles};
@@ -41,6 +42,9 @@ pub const OPERATOR: &str = "multiraft-operator";
 /// Heartbeat periods that must fit into an election timeout: one lost heartbeat must not start an
 /// election (Raft §5.6).
 pub const HEARTBEATS_PER_ELECTION: u32 = 3;
+
+/// The interval at which the replicas of a group are compared, unless told otherwise.
+pub const CORRUPT_CHECK_TIME: Duration = Duration::from_secs(20);
 
 /// The least that a node must be able to hold: some of the largest requests.
 pub const MIN_QUEUE_BYTES: u64 = 16 << 20;
@@ -100,7 +104,7 @@ pub struct Config {
     pub queue_bytes: u64,
     /// What each group may take.
     pub quotas: Quotas,
-    /// How often the members of a group that changes compare what they have; default zero, never.
+    /// The interval at which the replicas of a group are compared, if it was written to; default [`CORRUPT_CHECK_TIME`], zero: never.
     pub corrupt_check_time: Duration,
     /// How much history is kept where no client compacts it; default all.
     pub retention: Option<Retention>,
@@ -150,13 +154,13 @@ pub enum ConfigError {
     #[error("--group-domain {0:?} is no domain: it has to be one like groups.example.com")]
     Domain(String),
     /// The file is no JSON.
-    #[error("{}: not valid JSON: {source} (a TOML file must be named *.toml)", path.display())]
+    #[error("{}: not valid JSON: {source}", path.display())]
     Json {
         path: PathBuf,
         source: serde_json::Error,
     },
     /// The file is no TOML.
-    #[error("{}: not valid TOML: {source}", path.display())]
+    #[error("{}: not valid TOML (the file must be TOML or JSON): {source}", path.display())]
     Toml {
         path: PathBuf,
         source: Box<toml::de::Error>,
@@ -233,6 +237,14 @@ pub enum ConfigError {
          others shall use"
     )]
     NoAdvertisedPort { port: &'static str },
+    #[error(
+        "--{flag} is an {scheme}:// URL, but that port {problem}; write HOST:PORT, or the other scheme"
+    )]
+    Scheme {
+        flag: &'static str,
+        scheme: &'static str,
+        problem: &'static str,
+    },
     #[error("{flag} is empty: give a value, or leave it out")]
     Empty { flag: &'static str },
     #[error("{first} and {second} are both port {port}: give each a port of its own")]
@@ -295,7 +307,7 @@ impl Config {
             election_timeout: Duration::from_secs(1),
             queue_bytes: 256 << 20,
             quotas: Quotas::default(),
-            corrupt_check_time: Duration::ZERO,
+            corrupt_check_time: CORRUPT_CHECK_TIME,
             retention: None,
             snapshot_entry_threshold: 100_000,
             snapshot_bytes: 64 << 20,

@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout};
 use crate::api::admin::NodeParts;
 use crate::clients::Port;
 use crate::condition::condition;
+use crate::condition::readiness::Readiness;
 use crate::config::is_near_quota;
 use crate::etcd::Backend;
 use crate::meter::Toll;
@@ -43,6 +44,7 @@ pub struct Metrics {
     /// What is counted as it happens.
     pub(crate) registry: Registry,
     pub(crate) node: NodeParts,
+    pub(crate) readiness: Arc<Readiness>,
     /// The figures of the groups, and when they were counted.
     pub(crate) counted: Mutex<Option<(Instant, Registry)>>,
 }
@@ -74,10 +76,13 @@ impl Metrics {
         }
     }
 
-    /// A node is alive unless it needs a restart, and ready while it takes writes. No single group decides that.
+    /// A node is alive unless it needs a restart, and ready while it takes writes, once it has caught up after its start.
     async fn answer(&self, path: &str) -> Response {
         match (path, condition(&self.node.host, &self.node.log)) {
             ("/metrics", _) => self.page().await,
+            ("/readyz", NodeCondition::Serving) if !self.readiness.has_caught_up() => {
+                (StatusCode::SERVICE_UNAVAILABLE, "CATCHING_UP").into_response()
+            }
             (
                 "/healthz",
                 NodeCondition::Serving | NodeCondition::DiskFull | NodeCondition::Stuck,
@@ -112,6 +117,11 @@ impl Metrics {
             "groups_halted",
             "Replicas that serve nothing until they have their state again",
             &|s| s.is_halted.into(),
+        );
+        sum(
+            "groups_corrupt",
+            "Replicas with the CORRUPT alarm: their data differs from that of the other members",
+            &|s| self.node.host.machine().is_corrupt(s.group).into(),
         );
         sum(
             "groups_near_quota",

@@ -1,6 +1,7 @@
 //! One running node: log, state, transport, host and services, wired together.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use crate::access::{Access, Guarded};
 use crate::api::admin::{About, AdminService, NodeParts};
 use crate::backend::HostBackend;
 use crate::clients::{Port, files_for_clients};
-use crate::condition;
+use crate::condition::{self, readiness::Readiness};
 use crate::config::{Config, PeerIdentity};
 use crate::console::ConsoleService;
 use crate::etcd::{Backend, Gate, auto_compaction, corruption};
@@ -63,9 +64,9 @@ pub enum NodeError {
          data directory"
     )]
     NoLog { group: GroupId },
-    #[error("{0}; choose another port with --raft-port, or end the process that has it")]
+    #[error("{0}; {advice}", advice = raft_advice(.0))]
     RaftPort(multiraft_transport::Error),
-    #[error("cannot listen on {address} for {what}: {source}; choose another port with {flag}")]
+    #[error("cannot listen on {address} for {what}: {source}; {}", listen_advice(.source, "--api-host", .flag))]
     Port {
         address: String,
         what: &'static str,
@@ -102,6 +103,26 @@ pub enum NodeError {
     Task(#[from] tokio::task::JoinError),
 }
 
+/// What to change when a port cannot be opened.
+fn listen_advice(error: &std::io::Error, host_flag: &str, port_flag: &str) -> String {
+    match error.kind() {
+        ErrorKind::AddrInUse => {
+            format!("choose another port with {port_flag}, or end the process that has it")
+        }
+        ErrorKind::PermissionDenied => format!("choose a port from 1024 on with {port_flag}"),
+        _ => format!("{host_flag} must be an address or a name of this machine"),
+    }
+}
+
+fn raft_advice(error: &multiraft_transport::Error) -> String {
+    match error {
+        multiraft_transport::Error::Bind { source, .. } => {
+            listen_advice(source, "--raft-host", "--raft-port")
+        }
+        _ => "check --raft-host and --raft-port".to_owned(),
+    }
+}
+
 /// A node that serves.
 pub struct Node {
     parts: NodeParts,
@@ -133,8 +154,7 @@ impl Node {
         let collector = config
             .otlp_endpoint
             .as_deref()
-            .map(otlp::connect)
-            .transpose()?;
+            .and_then(otlp::connect_or_warn);
         let clients = client_address(config, &api);
         let transport = bind_transport(config, &log, &snapshots, clients.clone()).await?;
         let about = about(config, &log, &clients, transport.local_addr());
@@ -168,7 +188,9 @@ impl Node {
         };
         set_limits(&parts, config);
         let requests = Arc::<Requests>::default();
+        let readiness = Arc::<Readiness>::default();
         let page = Arc::new(Metrics {
+            readiness: readiness.clone(),
             registry: registry(&parts, &snapshots, &requests),
             node: parts.clone(),
             counted: None.into(),
@@ -184,6 +206,7 @@ impl Node {
         let console = ConsoleService::new(admin.clone());
         let mut watching = watch(&parts, config, &health, collector);
         watching.spawn(console.clone().run());
+        watching.spawn(readiness.catch_up(parts.host.clone()));
         let figures = Figures {
             metrics: page,
             requests,
@@ -471,11 +494,17 @@ async fn listen(
     TcpListener::bind((host, port))
         .await
         .map_err(|source| NodeError::Port {
-            address: format!("{host}:{port}"),
+            address: host_and_port(host, port),
             what,
             flag,
             source,
         })
+}
+
+/// With brackets around an IPv6 address.
+fn host_and_port(host: &str, port: u16) -> String {
+    let host = host.to_owned();
+    PeerAddress { host, port }.to_string()
 }
 
 fn about(config: &Config, log: &LogDb, clients: &PeerAddress, raft: SocketAddr) -> About {
@@ -486,7 +515,7 @@ fn about(config: &Config, log: &LogDb, clients: &PeerAddress, raft: SocketAddr) 
         cluster_id: config.cluster_id,
         incarnation: log.incarnation(),
         api_address: match clients.host.as_str() {
-            "" => format!("{}:{}", config.api_host, clients.port),
+            "" => host_and_port(&config.api_host, clients.port),
             _ => clients.to_string(),
         },
         raft_address: raft_address.map_or(raft.to_string(), |address| address.to_string()),

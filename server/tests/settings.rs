@@ -5,6 +5,10 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "settings/spelling.rs"]
+mod spelling;
+#[path = "settings/starting.rs"]
+mod starting;
 mod support;
 
 use std::os::unix::fs::PermissionsExt;

@@ -15,10 +15,75 @@ impl LoggingArgs {
     }
 
     fn filter(&self, audit: LevelFilter) -> Result<EnvFilter, String> {
+        let refusal = |error: String| format!("--log-level {}: {error}", self.log_level);
+        let given = directives(&self.log_level).map_err(refusal)?;
         // The store's own log is for its developers; a level given for it comes later and wins.
-        let level = format!("fjall=warn,lsm_tree=warn,audit={audit},{}", self.log_level);
-        EnvFilter::try_new(level)
-            .map_err(|error| format!("--log-level {}: {error}", self.log_level))
+        EnvFilter::try_new(format!("fjall=warn,lsm_tree=warn,audit={audit},{given}"))
+            .map_err(|error| refusal(error.to_string()))
+    }
+}
+
+/// The beginnings of the targets that log: this program's and its libraries'.
+const TARGETS: [&str; 11] = [
+    "multiraft",
+    "audit",
+    "fjall",
+    "lsm_tree",
+    "axum",
+    "h2",
+    "hyper",
+    "rustls",
+    "tokio",
+    "tonic",
+    "tower",
+];
+
+/// A level, also by the names that etcd and syslog use.
+fn level(name: &str) -> Option<LevelFilter> {
+    match &*name.trim().to_ascii_lowercase() {
+        "" => None,
+        "notice" | "information" | "informational" => Some(LevelFilter::INFO),
+        "warning" => Some(LevelFilter::WARN),
+        "err" | "crit" | "critical" | "fatal" | "panic" | "dpanic" => Some(LevelFilter::ERROR),
+        "none" => Some(LevelFilter::OFF),
+        other => other.parse().ok(),
+    }
+}
+
+/// The value of `--log-level` in the syntax of [`EnvFilter`].
+///
+/// That filter takes any unknown word for a target and logs nothing else, so a misspelt level would turn the log off.
+fn directives(text: &str) -> Result<String, String> {
+    let no_level =
+        |word: &str| format!("`{word}` is no level: write error, warn, info, debug, trace or off");
+    let is_known = |target: &str| TARGETS.iter().any(|known| target.starts_with(known));
+    let (mut all, mut has_effect) = (Vec::new(), false);
+    for word in text
+        .split(',')
+        .map(str::trim)
+        .filter(|word| !word.is_empty())
+    {
+        let (directive, is_effective) = match (level(word), word.split_once('=')) {
+            (Some(level), _) => (level.to_string(), true),
+            _ if word.contains('[') => (word.to_owned(), true), // a filter on spans
+            (None, None) if is_known(word) => (word.replace('-', "_"), true),
+            (None, None) => return Err(no_level(word)),
+            (None, Some((target, name))) => {
+                let level = match name {
+                    "" => LevelFilter::TRACE,
+                    _ => level(name).ok_or_else(|| no_level(name))?,
+                };
+                let target = target.trim().replace('-', "_");
+                (format!("{target}={level}"), is_known(&target))
+            }
+        };
+        all.push(directive);
+        has_effect |= is_effective;
+    }
+    match all[..] {
+        [] => Ok(LevelFilter::INFO.to_string()),
+        _ if has_effect => Ok(all.join(",")),
+        _ => Err("no part of the program has that name, so nothing would be logged: add a level, as in info,multiraft_engine=debug".to_owned()),
     }
 }
 

@@ -10,7 +10,9 @@ use multiraft_logdb::{Compression, DEFAULT_SPARES};
 
 use super::limit_args::LimitArgs;
 use super::tls_args::{PeerArgs, TlsArgs};
-use super::values::{parse_duration, parse_host, parse_period, parse_url};
+use super::values::{
+    parse_duration, parse_election_timeout, parse_host, parse_listen_host, parse_period, parse_url,
+};
 use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
 use crate::etcd::auto_compaction::Retention;
 
@@ -31,20 +33,22 @@ pub struct ServeArgs {
     /// This node's id, from 1. No two nodes of a cluster share one.
     #[arg(long, env = "MULTIRAFT_NODE", value_name = "ID")]
     pub node: u32,
-    /// A configuration file with a field for any of these flags: JSON, or TOML if its name ends in .toml.
+    /// A configuration file with a field for any of these flags: TOML or JSON.
     /// `multiraft config print` writes one, and marks what SIGHUP reloads.
     #[arg(long, env = "MULTIRAFT_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The address that the API listens on. The default lets only this machine in. Any other, such as 0.0.0.0 for all
     /// addresses of this machine, needs --trusted-ca-file or --insecure-clients.
-    #[arg(long, env = "MULTIRAFT_API_HOST", value_name = "HOST", default_value = HOST)]
+    #[arg(long, env = "MULTIRAFT_API_HOST", value_name = "HOST", default_value = HOST,
+        value_parser = parse_listen_host)]
     pub api_host: String,
     /// The port that the API listens on.
     #[arg(long, env = "MULTIRAFT_API_PORT", value_name = "PORT", default_value_t = API_PORT)]
     pub api_port: u16,
     /// The address that peers connect to for Raft. The default lets only this machine in. Any other, such as 0.0.0.0 for all
     /// addresses of this machine, needs --peer-cert-file or --insecure-peers.
-    #[arg(long, env = "MULTIRAFT_RAFT_HOST", value_name = "HOST", default_value = HOST)]
+    #[arg(long, env = "MULTIRAFT_RAFT_HOST", value_name = "HOST", default_value = HOST,
+        value_parser = parse_listen_host)]
     pub raft_host: String,
     /// The port that peers connect to for Raft.
     #[arg(long, env = "MULTIRAFT_RAFT_PORT", value_name = "PORT", default_value_t = RAFT_PORT)]
@@ -89,7 +93,8 @@ pub struct ServeArgs {
     #[arg(long, env = "MULTIRAFT_HEARTBEAT_PERIOD", value_name = "TIME", value_parser = parse_duration, default_value = "100ms")]
     pub heartbeat_period: Duration,
     /// The time without word from a leader after which a follower starts an election; at least three heartbeat periods.
-    #[arg(long, env = "MULTIRAFT_ELECTION_TIMEOUT", value_name = "TIME", value_parser = parse_duration, default_value = "1s")]
+    /// A number without a unit is milliseconds, as in etcd.
+    #[arg(long, env = "MULTIRAFT_ELECTION_TIMEOUT", value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s")]
     pub election_timeout: Duration,
     /// Keep a trace of where the time went for requests that take so long; 0: for none. The console shows them.
     #[arg(long, env = "MULTIRAFT_SLOW_REQUEST", value_name = "TIME", value_parser = parse_period, default_value = "100ms")]
@@ -97,14 +102,14 @@ pub struct ServeArgs {
     /// Send those traces to this collector of OpenTelemetry, by OTLP over gRPC, as in `http://localhost:4317`.
     #[arg(long, env = "MULTIRAFT_OTLP_ENDPOINT", value_name = "URL", value_parser = parse_url)]
     pub otlp_endpoint: Option<String>,
-    /// Have the members of each group that changes compare what they have so often, as in 12h; 0: never. It is done in
-    /// small parts, one a second. Of a group whose members differ `etcdctl alarm list` tells.
+    /// The interval at which the replicas of a group are compared, if the group was written to; 0s or off: never. A replica
+    /// that differs from the majority gets the CORRUPT alarm and refuses its clients.
     #[arg(
         long,
         env = "MULTIRAFT_CORRUPT_CHECK_TIME",
         value_name = "TIME",
         value_parser = parse_period,
-        default_value = "0"
+        default_value = "20s"
     )]
     pub corrupt_check_time: Duration,
     /// How long history is kept.
@@ -133,7 +138,7 @@ pub struct ServeArgs {
 /// How long history is kept, by etcd's flags.
 #[derive(Debug, Clone, Args)]
 pub struct HistoryArgs {
-    /// Keep no more history of each group than this: a time such as 30m, or a number of hours; with
+    /// Keep no more history of each group than this: a time such as 1h30m, or a number of hours; with
     /// --auto-compaction-mode=revision a number of revisions. 0: all of it, until a client compacts it, as Kubernetes does.
     #[arg(
         long,
@@ -165,14 +170,18 @@ pub enum CompactionMode {
 impl HistoryArgs {
     /// `Ok(None)`: all history is kept. An error says what to write instead.
     pub fn retention(&self) -> Result<Option<Retention>, String> {
-        let text = &self.auto_compaction_retention;
+        let text = self.auto_compaction_retention.trim();
         let number = text.parse::<u32>();
         Ok(match (self.auto_compaction_mode, number) {
             (_, Ok(0)) => None,
             (CompactionMode::Periodic, Ok(hours)) => {
                 Some(Retention::Time(Duration::from_secs(60 * 60) * hours))
             }
-            (CompactionMode::Periodic, Err(_)) => Some(Retention::Time(parse_duration(text)?)),
+            (CompactionMode::Periodic, Err(_)) => {
+                let time = parse_period(text)?;
+                (!time.is_zero()).then_some(Retention::Time(time))
+            }
+            (CompactionMode::Revision, Err(_)) if parse_period(text) == Ok(Duration::ZERO) => None,
             (CompactionMode::Revision, Ok(kept)) => Some(Retention::Revisions(kept.into())),
             (CompactionMode::Revision, Err(_)) => {
                 return Err(
@@ -303,6 +312,7 @@ pub struct LoggingArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
     /// A readable line for each message.
+    #[value(alias = "console")]
     Text,
     /// A JSON object for each message.
     Json,

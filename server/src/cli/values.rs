@@ -10,35 +10,64 @@ use tonic::Status;
 
 use crate::etcd::route::Named;
 
-/// How often something is done: a span of time, or 0 for never.
+/// Seconds in each unit of time: Go's units, and days.
+const UNITS: [(&str, f64); 9] = [
+    ("ns", 1e-9),
+    ("us", 1e-6),
+    ("\u{b5}s", 1e-6),
+    ("\u{3bc}s", 1e-6),
+    ("ms", 1e-3),
+    ("s", 1.0),
+    ("m", 60.0),
+    ("h", 3600.0),
+    ("d", 86_400.0),
+];
+
+/// An interval that can be turned off: a duration, or `0`, `0s` or `off` for zero.
 pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
-    if text == "0" {
+    let text = text.trim();
+    if text == "0" || text.eq_ignore_ascii_case("off") {
         return Ok(Duration::ZERO);
     }
-    parse_duration(text)
+    let mut rest = text.strip_prefix('+').unwrap_or(text);
+    let mut seconds = 0.0;
+    loop {
+        let (number, tail) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
+        let (unit, tail) = split_while(tail, char::is_alphabetic);
+        let number: f64 = number
+            .parse()
+            .map_err(|_| "write a positive number and a unit, as in 5s or 1h30m")?;
+        let (_, factor) = (UNITS.iter().find(|(name, _)| *name == unit))
+            .ok_or("the unit must be ns, us, ms, s, m, h or d, as in 5s or 1h30m")?;
+        seconds += number * factor;
+        rest = tail;
+        if rest.is_empty() {
+            return Ok(Duration::from_secs_f64(seconds.min(u32::MAX.into()))); // no clock overflows
+        }
+    }
 }
 
-/// A span of time such as `500ms`, `0.5s`, `2m` or `1h`; more than zero.
+/// The leading characters that match, and the rest without its leading spaces.
+fn split_while(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
+    let (head, rest) = text.split_at(text.find(|c| !matches(c)).unwrap_or(text.len()));
+    (head, rest.trim_start())
+}
+
+/// A duration in Go's syntax, such as `500ms`, `0.5s` or `1h30m`; more than zero.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit() && c != '.')
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: f64 = number
-        .parse()
-        .map_err(|_| "write a number and a unit, as in 5s".to_owned())?;
-    let seconds = match unit {
-        "ms" => number / 1000.0,
-        "s" => number,
-        "m" => number * 60.0,
-        "h" => number * 3600.0,
-        _ => return Err("the unit must be ms, s, m or h, as in 5s".to_owned()),
-    };
-    let duration = Duration::from_secs_f64(seconds.min(u32::MAX.into())); // no clock overflows
+    let duration = parse_period(text)?;
     if duration.is_zero() {
         return Err("must be more than zero".to_owned());
     }
     Ok(duration)
+}
+
+/// A duration, or a number of milliseconds as in etcd's flag.
+pub(super) fn parse_election_timeout(text: &str) -> Result<Duration, String> {
+    match text.trim().parse::<u32>() {
+        Ok(millis) => parse_duration(&format!("{millis}ms")),
+        Err(_) => parse_duration(text),
+    }
 }
 
 /// A group's name or id.
@@ -51,13 +80,14 @@ pub(super) fn parse_group(text: &str) -> Result<Named, String> {
 pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(text: &str) -> Result<(Named, T), String> {
     let (group, value) = text.split_once('=').ok_or("write GROUP=VALUE")?;
     Ok((
-        parse_group(group)?,
-        T::from_str(value).map_err(|error| error.to_string())?,
+        parse_group(group.trim())?,
+        T::from_str(value.trim()).map_err(|error| error.to_string())?,
     ))
 }
 
 /// A URL of HTTP.
 pub(super) fn parse_url(text: &str) -> Result<String, &'static str> {
+    let text = text.trim();
     let is_url = text
         .parse::<hyper::Uri>()
         .is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")));
@@ -78,33 +108,66 @@ pub(super) fn parse_member(text: &str) -> Result<MemberConfig, String> {
     let (id, rest) = text
         .split_once('=')
         .ok_or("write ID=HOST:PORT or ID=HOST:PORT:ROLE, as in 1=10.0.0.1:5000")?;
-    let node_id = id.parse().ok().filter(|id| *id > 0);
+    let node_id = id.trim().parse().ok().filter(|id| *id > 0);
     let node_id: u32 = node_id.ok_or_else(|| format!("`{id}` is no node id: use 1 or more"))?;
-    let (address, role) = split_role(rest)?;
+    let (address, role) = split_role(without_scheme(rest)?)?;
     let (host, port) = address.rsplit_once(':').ok_or("the port is missing")?;
     let port: u16 = port.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
         format!("`{port}` is neither a port from 1 to 65535, nor one of member, observer, witness")
     })?;
     Ok(MemberConfig {
         node_id,
-        host: without_brackets(host)?,
+        host: checked_host(host)?,
         port: port.into(),
         role: role.into(),
     })
 }
 
-/// A host with or without a port, such as `node1.example:5000`, `10.0.0.1` or `[::1]:5000`.
+/// A host with or without a port, such as `node1.example:5000`, `10.0.0.1`, `[::1]:5000` or `https://node1.example:5000`.
 pub(crate) fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
+    let address = without_scheme(text)?;
     // An address of version 6 has colons of its own.
-    let (host, port) = match text.rsplit_once(':') {
+    let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
-        _ => (text, None),
+        _ => (address, None),
     };
+    let host = checked_host(host)?;
+    if port.is_none() && text.contains("://") {
+        return Err("a URL needs its port, as in http://node1.example:8080".to_owned());
+    }
     let port = port.map(|port| {
         let number = port.parse().ok().filter(|port: &u16| *port > 0);
         number.ok_or_else(|| format!("`{port}` is no port from 1 to 65535"))
     });
-    Ok((without_brackets(host)?, port.transpose()?))
+    Ok((host, port.transpose()?))
+}
+
+/// A host to listen on. Its port is a setting of its own.
+pub(super) fn parse_listen_host(text: &str) -> Result<String, String> {
+    match parse_host(text)? {
+        (host, None) => Ok(host),
+        (host, Some(port)) => Err(format!(
+            "write the host alone, `{host}`, and give {port} with --api-port or --raft-port"
+        )),
+    }
+}
+
+/// The `HOST:PORT` of one HTTP URL. Text that is no URL is only trimmed.
+fn without_scheme(text: &str) -> Result<&str, String> {
+    let text = text.trim();
+    if text.contains(',') {
+        return Err("give one address, not a list".to_owned());
+    }
+    let Some((scheme, rest)) = text.split_once("://") else {
+        return Ok(text);
+    };
+    let address = rest.trim_end_matches('/');
+    match &*scheme.to_ascii_lowercase() {
+        "http" | "https" if address.contains('/') => Err("the URL must have no path".to_owned()),
+        "http" | "https" => Ok(address),
+        "unix" | "unixs" => Err("Unix sockets are not supported: give a TCP address".to_owned()),
+        _ => Err(format!("the scheme `{scheme}` is neither http nor https")),
+    }
 }
 
 /// The name of a host or an address, for a certificate; `*.example.com` stands for all names right below example.com.
@@ -135,17 +198,24 @@ pub(super) fn parse_file_name(text: &str) -> Result<String, String> {
     }
 }
 
-fn without_brackets(host: &str) -> Result<String, String> {
+/// A host name or an IP address, without the brackets of IPv6.
+fn checked_host(host: &str) -> Result<String, String> {
     let inner = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-    match inner.unwrap_or(host) {
-        "" => Err("the host is missing".to_owned()),
-        host => Ok(host.to_owned()),
+    let host = inner.unwrap_or(host);
+    let without_zone = host.split_once('%').map_or(host, |(address, _)| address);
+    let is_name = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if host.is_empty() {
+        Err("the host is missing".to_owned())
+    } else if without_zone.parse::<IpAddr>().is_ok() || host.chars().all(is_name) {
+        Ok(host.to_owned())
+    } else {
+        Err(format!("`{host}` is neither a host name nor an IP address"))
     }
 }
 
 fn split_role(text: &str) -> Result<(&str, Role), String> {
     let (address, last) = text.rsplit_once(':').ok_or("the port is missing")?;
-    Ok(match last {
+    Ok(match &*last.to_ascii_lowercase() {
         "member" => (address, Role::Member),
         "observer" => (address, Role::Observer),
         "witness" => (address, Role::Witness),

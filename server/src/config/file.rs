@@ -4,10 +4,11 @@
 //! their meaning in proto3: a number that is 0 is not given.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
+use clap::Arg;
 use multiraft_proto::descriptor_pool;
 use multiraft_proto::node::MultiRaftConfig;
 use prost::Name;
@@ -15,13 +16,15 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind};
 use serde_json::{Map, Value};
 
 use super::ConfigError;
+use crate::cli::spelling::accepts;
 
-/// The values of the flags with these names that the file gives.
+/// The values that the file gives for these flags, by their long names.
 pub(super) fn read<'a>(
     path: &Path,
-    flags: &[&'a str],
+    flags: &[&'a Arg],
 ) -> Result<BTreeMap<&'a str, Vec<String>>, ConfigError> {
-    let text = fs::read_to_string(path).map_err(|source| ConfigError::Read {
+    let text = fs::read(path).and_then(|bytes| decode_text(&bytes));
+    let text = text.map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
     })?;
@@ -32,12 +35,18 @@ pub(super) fn read<'a>(
     let mut fields = BTreeMap::new();
     for (field, value) in parse_object(path, &text)? {
         let (path, wanted) = (path.to_owned(), letters(&field));
-        let Some(flag) = flags.iter().find(|flag| letters(flag) == wanted) else {
+        let mut named = flags
+            .iter()
+            .filter_map(|flag| Some((flag.get_long()?, *flag)));
+        let Some((name, flag)) = named.find(|(name, _)| letters(name) == wanted) else {
             return Err(ConfigError::UnknownField { path, field });
         };
         let known = message
             .get_field_by_json_name(&field)
             .or_else(|| message.get_field_by_name(&field));
+        // A duration can be written as for its flag, which allows more than proto3 does.
+        let is_for_flag = word(value.clone()).is_some_and(|word| accepts(flag, &word));
+        let known = known.filter(|known| !(is_for_flag && known.kind().as_message().is_some()));
         let values = match (known, value) {
             (_, Value::Null) => continue,
             (Some(known), value) => match of_message(&path, &known, &field, value)? {
@@ -50,7 +59,7 @@ pub(super) fn read<'a>(
         let Some(values) = values else {
             return Err(ConfigError::Nested { path, field });
         };
-        if fields.insert(*flag, values).is_some() {
+        if fields.insert(name, values).is_some() {
             return Err(ConfigError::DuplicateField { path, field });
         }
     }
@@ -65,20 +74,41 @@ fn word(value: Value) -> Option<String> {
     }
 }
 
-/// `*.toml` is TOML, everything else JSON.
+/// The text of a file as editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one.
+pub(crate) fn decode_text(bytes: &[u8]) -> io::Result<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (units, odd) = bytes.as_chunks();
+        let text = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
+        text.collect::<Option<String>>().filter(|_| odd.is_empty())
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    };
+    let problem = "the text is neither UTF-8 nor UTF-16: save it as UTF-8";
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, problem))
+}
+
+/// A file is JSON if it starts with a brace, which TOML never does, or is named `*.json`. Any other file is TOML.
 fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigError> {
     let path_buf = || path.to_owned();
-    let value = if path
-        .extension()
-        .is_some_and(|extension| extension == "toml")
-    {
+    let is_named = |format| {
+        path.extension()
+            .is_some_and(|end| end.eq_ignore_ascii_case(format))
+    };
+    // An empty file of unknown format may be JSON that was cut off.
+    let is_json = text.trim_start().starts_with('{')
+        || is_named("json")
+        || (text.trim().is_empty() && !is_named("toml"));
+    let value = if is_json {
+        serde_json::from_str(text)
+    } else {
         let table: toml::Table = toml::from_str(text).map_err(|source| ConfigError::Toml {
             path: path_buf(),
             source: Box::new(source),
         })?;
         serde_json::to_value(table)
-    } else {
-        serde_json::from_str(text)
     };
     match value.map_err(|source| ConfigError::Json {
         path: path_buf(),

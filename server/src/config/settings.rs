@@ -10,7 +10,8 @@ use clap::builder::Resettable;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
-use super::{Config, ConfigError, file};
+use super::{Config, ConfigError, PeerIdentity, file};
+use crate::cli::spelling::{parse_switch, with_usual_spellings};
 use crate::cli::{LoggingArgs, ServeArgs};
 
 /// The settings that SIGHUP changes.
@@ -62,8 +63,12 @@ enum Source {
 
 impl Args for Given {
     fn augment_args(command: Command) -> Command {
-        ServeArgs::augment_args(command)
-            .mut_args(|flag| flag.required(false).requires(Resettable::Reset))
+        // The rules between flags are checked in `load`, with the file's values and without the switches that are off.
+        with_usual_spellings(ServeArgs::augment_args(command)).mut_args(|flag| {
+            flag.required(false)
+                .requires(Resettable::Reset)
+                .conflicts_with(Resettable::Reset)
+        })
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -86,43 +91,20 @@ impl Given {
     /// Reads the file as it is now. An error names the first thing that is wrong.
     pub fn load(&self) -> Result<Settings, ConfigError> {
         let table = ServeArgs::augment_args(Command::new("multiraft serve").no_binary_name(true));
+        let table = with_usual_spellings(table);
         let flags: Vec<_> = table
             .get_arguments()
             .filter(|flag| flag.get_id() != "config")
             .collect();
         let path = self.0.get_one::<PathBuf>("config");
-        let names: Vec<_> = flags.iter().filter_map(|flag| flag.get_long()).collect();
         let mut fields = path
-            .map(|path| file::read(path, &names))
+            .map(|path| file::read(path, &flags))
             .transpose()?
             .unwrap_or_default();
         let in_file: Vec<_> = fields.keys().map(ToString::to_string).collect();
         let rows = flags.iter().map(|&flag| {
-            let id = flag.get_id().as_str();
-            let given = self
-                .0
-                .get_raw(id)
-                .into_iter()
-                .flatten()
-                .map(OsStr::to_owned)
-                .collect();
-            let (source, values) = match (
-                self.0.value_source(id),
-                flag.get_long().and_then(|name| fields.remove(name)),
-            ) {
-                (Some(ValueSource::CommandLine), _) => (Source::Flag, given),
-                (Some(ValueSource::EnvVariable), _) => (Source::Environment, given),
-                (_, Some(values)) => (
-                    Source::File,
-                    values.into_iter().map(OsString::from).collect(),
-                ),
-                (_, None) => (Source::Default, given),
-            };
-            Row {
-                flag: flag.clone(),
-                values,
-                source,
-            }
+            let in_file = flag.get_long().and_then(|name| fields.remove(name));
+            self.row(flag, in_file)
         });
         let mut rows: Vec<_> = rows.collect();
         let parsed = table
@@ -142,6 +124,7 @@ impl Given {
                 }))
             })?;
         let config = Config::of(&args)?;
+        check_schemes(&rows, &config)?;
         args.logging.check().map_err(ConfigError::Flags)?;
         if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
             row.values = vec![config.data_dir.clone().into()]; // its default depends on the node
@@ -159,6 +142,72 @@ impl Given {
             rows,
         })
     }
+
+    /// A setting from the first source that has it.
+    fn row(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Row {
+        let id = flag.get_id().as_str();
+        let given = self.0.get_raw(id).into_iter().flatten();
+        let given: Vec<_> = given.map(OsStr::to_owned).collect();
+        // An empty variable leaves a switch unset, as in etcd.
+        let is_unset = is_switch(flag) && given.iter().all(|value| value.is_empty());
+        let (source, values) = match (self.0.value_source(id), in_file) {
+            (Some(ValueSource::CommandLine), _) => (Source::Flag, given),
+            (Some(ValueSource::EnvVariable), _) if !is_unset => (Source::Environment, given),
+            (_, Some(values)) => (Source::File, values.into_iter().map(Into::into).collect()),
+            (_, None) => (Source::Default, given),
+        };
+        Row {
+            flag: flag.clone(),
+            values: values
+                .into_iter()
+                .map(|value| canonical(flag, value))
+                .collect(),
+            source,
+        }
+    }
+}
+
+fn is_switch(flag: &Arg) -> bool {
+    matches!(flag.get_action(), ArgAction::SetTrue)
+}
+
+/// A value as it is printed and compared: `true` or `false` for a switch, no spaces around an item of a list.
+fn canonical(flag: &Arg, value: OsString) -> OsString {
+    match value.to_str() {
+        Some(text) if is_switch(flag) => {
+            parse_switch(text).map_or(value, |on| on.to_string().into())
+        }
+        Some(text) if flag.get_value_delimiter().is_some() => text.trim().into(),
+        Some(_) | None => value,
+    }
+}
+
+/// A node advertises the scheme that its port speaks, so a URL with the other scheme would be misread.
+fn check_schemes(rows: &[Row], config: &Config) -> Result<(), ConfigError> {
+    let has_peer_tls = matches!(config.peers, PeerIdentity::Certificates(_));
+    for (flag, has_tls) in [
+        ("api-advertise", config.tls.is_some()),
+        ("raft-advertise", has_peer_tls),
+    ] {
+        let (scheme, problem) = if has_tls {
+            ("http", "uses TLS")
+        } else {
+            ("https", "has no certificate")
+        };
+        let given = rows
+            .iter()
+            .filter(|row| row.name() == flag)
+            .flat_map(|row| &row.values);
+        let mut urls = given.filter_map(|value| value.to_str()?.trim().split_once("://"));
+        if urls.any(|(given, _)| given.eq_ignore_ascii_case(scheme)) {
+            return Err(ConfigError::Scheme {
+                flag,
+                scheme,
+                problem,
+            });
+        }
+    }
+    Ok(())
 }
 
 impl Row {
@@ -166,13 +215,9 @@ impl Row {
         self.flag.get_long().expect("all settings are flags")
     }
 
-    fn is_switch(&self) -> bool {
-        matches!(self.flag.get_action(), ArgAction::SetTrue)
-    }
-
     /// The same on a command line.
     fn words(&self) -> Vec<OsString> {
-        let word = |value: &OsString| match value.to_str().filter(|_| self.is_switch()) {
+        let word = |value: &OsString| match value.to_str().filter(|_| is_switch(&self.flag)) {
             Some("false") => None,
             Some("true") => Some(format!("--{}", self.name()).into()),
             Some(_) | None => Some(
@@ -197,7 +242,7 @@ impl Row {
         let mut values = self.values.iter().map(|value| {
             let text = value.to_string_lossy();
             match text.parse::<i64>() {
-                _ if self.is_switch() => toml::Value::Boolean(text == "true"),
+                _ if is_switch(&self.flag) => toml::Value::Boolean(text == "true"),
                 Ok(number) if number.to_string() == text => number.into(),
                 Ok(_) | Err(_) => text.as_ref().into(),
             }

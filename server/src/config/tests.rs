@@ -208,7 +208,7 @@ fn errors_of_the_file_name_file_and_field() {
         ("a.toml", "cert-file = 'c'", &["a.toml", "--key-file"]),
         (
             "a.toml",
-            "insecure-clients = 'no'",
+            "insecure-clients = 'maybe'",
             &["a.toml", "--insecure-clients"],
         ),
         ("a.toml", "operator = []", &["--operator is empty"]),

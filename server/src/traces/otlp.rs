@@ -28,6 +28,18 @@ pub fn connect(url: &str) -> Result<Channel, tonic::transport::Error> {
         .connect_lazy())
 }
 
+/// As [`connect`]. A node serves without its traces if that fails, as on a machine without certificate authorities.
+pub(crate) fn connect_or_warn(url: &str) -> Option<Channel> {
+    let warn = |error: &tonic::transport::Error| {
+        let cause = std::error::Error::source(error).map_or(error.to_string(), ToString::to_string);
+        tracing::warn!(
+            cause,
+            "no traces are sent to --otlp-endpoint; https needs the package ca-certificates or SSL_CERT_FILE, and a restart"
+        );
+    };
+    connect(url).inspect_err(warn).ok()
+}
+
 /// Sends until it is dropped.
 pub async fn export(traces: &Traces, node: NodeId, collector: Channel) {
     let mut client = TraceServiceClient::new(collector);

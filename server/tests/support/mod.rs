@@ -11,6 +11,7 @@ pub mod damage;
 pub mod judge;
 pub mod lines;
 pub mod load;
+pub mod pages;
 pub mod ports;
 pub mod proxy;
 pub mod running;

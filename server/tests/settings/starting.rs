@@ -1,0 +1,63 @@
+//! What a node needs in order to start, and when it reports ready.
+
+use crate::support::cli::done;
+use crate::support::pages::{page, until_page};
+use crate::support::running::Running;
+use crate::support::{Cluster, Process, group_status, put};
+
+#[tokio::test]
+async fn a_restarted_node_is_ready_when_its_groups_have_caught_up() {
+    let mut cluster = Cluster::start(3);
+    cluster.bootstrap(1).await;
+    cluster.bootstrap_on(&[3], [2].into_iter()).await;
+    done(&[&cluster.nodes[0]], &["group", "transfer", "1", "--to=1"]);
+    cluster.nodes[2].kill();
+    let channel = cluster.nodes[0].channel().await;
+    for key in 0..20 {
+        put(channel.clone(), 1, &key.to_string(), "v")
+            .await
+            .unwrap();
+    }
+    let commit = group_status(&cluster.nodes[0], 1)
+        .await
+        .unwrap()
+        .commit_index;
+    cluster.nodes[..2].iter().for_each(Process::freeze);
+    cluster.nodes[2].start();
+    let three = &cluster.nodes[2];
+    put(three.channel().await, 2, "its own group", "serves")
+        .await
+        .unwrap();
+    let response = page(three, "/readyz");
+    assert!(
+        response.contains(" 503 ") && response.ends_with("CATCHING_UP"),
+        "{response}"
+    );
+
+    cluster.nodes[..2]
+        .iter()
+        .for_each(|node| node.signal("-CONT"));
+    until_page(three, "/readyz", " 200 ").await;
+    assert!(group_status(three, 1).await.unwrap().applied_index >= commit);
+}
+
+#[tokio::test]
+async fn a_node_without_certificate_authorities_serves_without_traces() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    let [authorities, log] = ["none", "log"].map(|end| node.data_dir.with_extension(end));
+    std::fs::create_dir(&authorities).unwrap();
+    std::fs::write(authorities.join("empty"), "").unwrap();
+    let mut serve = node.command();
+    serve.arg(format!(
+        "--otlp-endpoint=https://127.0.0.1:{}",
+        node.metrics_port
+    ));
+    serve
+        .env("SSL_CERT_DIR", &authorities)
+        .env("SSL_CERT_FILE", authorities.join("empty"));
+    let _node = Running::spawn(serve.stderr(std::fs::File::create(log).unwrap()));
+    until_page(node, "/readyz", " 200 ").await;
+    assert!(node.log().contains("ca-certificates"), "{}", node.log());
+}

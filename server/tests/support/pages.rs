@@ -1,0 +1,26 @@
+//! The pages of a node's metrics port.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use super::Process;
+use super::cli::until;
+
+/// The whole response with its status line, or why there is none.
+pub fn page(node: &Process, path: &str) -> String {
+    let mut response = String::new();
+    let asked = TcpStream::connect(("127.0.0.1", node.metrics_port)).and_then(|mut stream| {
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes())?;
+        stream.read_to_string(&mut response)
+    });
+    asked.map_or_else(|error| error.to_string(), |_| response)
+}
+
+/// Waits until the response contains the text.
+pub async fn until_page(node: &Process, path: &str, text: &str) {
+    until(text, || {
+        let response = page(node, path);
+        (response.contains(text), response)
+    })
+    .await;
+}
