@@ -8,11 +8,15 @@
 //! Each connection takes one of the files that the process may open, and log and store must always find one: 1. a client
 //! opens connections without end; 2. the log cannot begin its next segment; 3. no group can write any more.
 
+pub(crate) mod authority;
+pub(crate) mod frames;
+pub(crate) mod pace;
+
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -29,12 +33,14 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_stream::StreamExt;
 use tonic::transport::server::TcpIncoming;
 
+use self::authority::Escaper;
+use self::pace::{Batches, Pace};
 use crate::etcd::certificate::ClientCertificate;
 use crate::meter::{Balance, Meter, Toll};
 use crate::shares::{Share, Shares};
 use crate::socket::Socket;
 use crate::tenants::Tenants;
-use crate::tls::Certificates;
+use crate::tls::{Certificates, handshake_failure};
 
 /// What a process may open where the system does not say.
 const USUAL_FILES: u64 = 1024;
@@ -79,10 +85,13 @@ pub(crate) struct Connection {
     /// Bytes that were sent since this was last reset.
     pub written: Arc<AtomicU64>,
     chain: Vec<CertificateDer<'static>>,
-    /// What the greeting has read of HTTP.
+    is_http2: bool,
+    /// Bytes that were read from the stream and not passed on yet.
     head: Bytes,
     stream: Box<dyn Io>,
     meter: Option<Meter>,
+    pace: Option<Pace>,
+    escaper: Option<Escaper>,
     /// Its address opens connections faster than its rate allows.
     is_throttled: bool,
 }
@@ -93,13 +102,47 @@ impl Connection {
         if self.is_throttled {
             balance.on_throttled();
         }
-        let preface = self.head.starts_with(PREFACE).then_some(PREFACE.len());
+        let preface = self.is_http2.then_some(PREFACE.len());
         self.meter = Some(Meter::new(
             balance,
             preface,
             holder(self.from.ip()),
             tenants,
         ));
+    }
+
+    /// Passes frames of HTTP/2 on in batches, and escapes legacy authorities. Nothing may have been read yet.
+    pub fn pace(&mut self, batches: Arc<Batches>) {
+        if self.is_http2 {
+            self.pace = Some(Pace::new(batches, PREFACE.len()));
+            self.escaper = Some(Escaper::new(PREFACE.len()));
+            let head = std::mem::take(&mut self.head);
+            self.escape(&head);
+        }
+    }
+
+    /// Moves these bytes through the escaper into `head`, which is empty.
+    fn escape(&mut self, bytes: &[u8]) {
+        if let Some(escaper) = &mut self.escaper {
+            self.head = escaper.feed(bytes);
+        }
+        self.escaper.take_if(|escaper| escaper.is_done());
+    }
+
+    /// Reads from `head`, or else from the stream.
+    fn poll_fill(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        while self.head.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+            if self.escaper.is_none() || buf.filled().len() == before {
+                return Poll::Ready(Ok(()));
+            }
+            self.escape(&buf.filled()[before..]);
+            buf.set_filled(before);
+        }
+        let length = self.head.len().min(buf.remaining());
+        buf.put_slice(&self.head.split_to(length));
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -219,6 +262,17 @@ impl Port {
     }
 }
 
+/// Logs a failed TLS handshake, at most once a second. A client that only connects and closes, as a probe does, is not logged.
+fn log_refusal(from: SocketAddr, error: &io::Error) {
+    static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+    if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref())
+        && let Some(refused) = REFUSALS.pass()
+    {
+        let reason = handshake_failure(error);
+        tracing::warn!(%from, reason, refused, "a client's TLS handshake has failed");
+    }
+}
+
 async fn greet(
     stream: TcpStream,
     from: SocketAddr,
@@ -229,7 +283,8 @@ async fn greet(
     let (mut stream, chain): (Box<dyn Io>, _) = match tls {
         None => (Box::new(socket), Vec::new()),
         Some(acceptor) => {
-            let stream = acceptor.accept(socket).await?;
+            let stream = acceptor.accept(socket).await;
+            let stream = stream.inspect_err(|error| log_refusal(from, error))?;
             let chain = stream
                 .get_ref()
                 .1
@@ -250,9 +305,12 @@ async fn greet(
         certificate: chain.first().map(|own| ClientCertificate::read(own)),
         chain,
         written: Arc::default(),
+        is_http2: head.starts_with(PREFACE),
         head: head.freeze(),
         stream,
         meter: None,
+        pace: None,
+        escaper: None,
         is_throttled,
     })
 }
@@ -266,12 +324,17 @@ impl AsyncRead for Connection {
         if let Some(meter) = &mut self.meter {
             ready!(meter.poll_paid(cx));
         }
+        if let Some(pace) = &self.pace {
+            ready!(pace.poll_ready(cx));
+        }
         let before = buf.filled().len();
-        if self.head.is_empty() {
-            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
-        } else {
-            let length = self.head.len().min(buf.remaining());
-            buf.put_slice(&self.head.split_to(length));
+        ready!(self.poll_fill(cx, buf))?;
+        if let Some(pace) = &mut self.pace {
+            let end = before + pace.admit(&buf.filled()[before..]);
+            if end < buf.filled().len() {
+                self.head = [&buf.filled()[end..], &self.head].concat().into();
+                buf.set_filled(end);
+            }
         }
         if let Some(meter) = &mut self.meter {
             meter.count(&buf.filled()[before..]);

@@ -36,12 +36,13 @@ use tonic::codegen::{BoxFuture, Service};
 
 use crate::access::{Guarded, Visitor, audit_refusal};
 use crate::account::{Account, Budgets, OpenCall, Verdict};
-use crate::clients::Port;
+use crate::clients::pace::{BATCH_FRAMES, Batches};
+use crate::clients::{Port, authority};
 use crate::config::ClientLimits;
 use crate::convert;
 use crate::etcd::BackendError;
 use crate::etcd::backend::ELSEWHERE;
-use crate::etcd::route::keep_authority;
+use crate::etcd::route::{Routes, keep_authority};
 use crate::etcd::streamed::RANGE_STREAM;
 use crate::meter::Outcome;
 use crate::requests::{Call, Requests, code_in};
@@ -83,6 +84,8 @@ pub(crate) struct Front<K> {
     pub failed: Gauge,
     /// `None`: no client is asked who it is.
     pub access: Option<Guarded>,
+    /// Chooses among the endpoints in a legacy authority.
+    pub routes: Option<Routes>,
 }
 
 impl<K> Front<K>
@@ -94,12 +97,8 @@ where
             Future = BoxFuture<Response<Body>, Infallible>,
         > + Clone,
 {
-    fn answer(
-        &self,
-        mut request: Request<Incoming>,
-        (visitor, from): (&Visitor, SocketAddr),
-        open: Arc<OpenCall>,
-    ) -> Answering {
+    fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> Answering {
+        let (visitor, from, open) = (&client.visitor, client.from, client.account.open());
         let known = visitor.identify(&mut request);
         if known.is_err() || !request.uri().path().starts_with(KEYS_PATH) {
             request.extensions_mut().insert(from); // for the audit
@@ -108,6 +107,10 @@ where
             audit_refusal(request.uri().path(), request.extensions());
         }
         keep_authority(&mut request);
+        let known = known.and_then(|()| match &self.routes {
+            Some(routes) => authority::restore(&mut request, routes),
+            None => Ok(()),
+        });
         let path = request.uri().path();
         let is_call = is_grpc(&request);
         let call = is_call.then(|| self.requests.begin(path)).flatten();
@@ -124,11 +127,13 @@ where
         let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_call && path.starts_with(KEYS_PATH) && path != RANGE_STREAM);
+        let keys = keys.filter(|_| !uploads::is_compressed(&request));
         let admitted = known.and_then(|()| Upload::of(request, Arc::clone(&open)));
         let answer: BoxFuture<_, _> = match (admitted, keys) {
             (Ok(request), Some(keys)) => keys.clone().call(request),
             (Ok(request), None) => {
-                let answer = self.others.clone().call(Upload::for_router(request));
+                let request = Upload::for_router(request, &client.batches);
+                let answer = self.others.clone().call(request);
                 Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
             }
             (Err(status), _) => {
@@ -224,6 +229,7 @@ struct Client<K> {
     visitor: Arc<Visitor>,
     from: SocketAddr,
     account: Arc<Account>,
+    batches: Arc<Batches>,
 }
 
 impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
@@ -240,8 +246,7 @@ where
     type Future = Answering;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let client = (&*self.visitor, self.from);
-        self.front.answer(request, client, self.account.open())
+        self.front.answer(request, self)
     }
 }
 
@@ -271,6 +276,7 @@ pub(crate) async fn serve<K>(
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits.concurrent_streams)
+        .max_pending_accept_reset_streams(BATCH_FRAMES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .keep_alive_interval(KEEPALIVE);
     let front = Arc::new(front);
@@ -285,11 +291,14 @@ pub(crate) async fn serve<K>(
             next = port.next() => next,
         };
         let lapse = port.lapse(&mut connection);
+        let batches = Arc::<Batches>::default();
+        connection.pace(Arc::clone(&batches));
         let client = Client {
             front: Arc::clone(&front),
             visitor: Visitor::new(front.access.clone(), connection.certificate.clone()),
             from: connection.from,
             account: budgets.account(holder(connection.from.ip())),
+            batches: Arc::clone(&batches),
         };
         connection.meter(
             Arc::clone(&client.account.balance),
@@ -299,7 +308,7 @@ pub(crate) async fn serve<K>(
         let judged =
             Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
         let (builder, mut stopping) = (builder.clone(), stopping.clone());
-        clients.spawn(async move {
+        let serving = async move {
             let _place = place;
             let served = builder.serve_connection(TokioIo::new(connection), client);
             let mut served = pin!(served);
@@ -322,7 +331,8 @@ pub(crate) async fn serve<K>(
             if let Err(error) = ended {
                 tracing::debug!(error, "a client's connection has failed");
             }
-        });
+        };
+        clients.spawn(async move { batches.drive(serving).await });
     }
     drop(port);
     drop(stopping);
@@ -356,6 +366,7 @@ mod tests {
             requests: Arc::default(),
             tenants: Arc::default(),
             access: None,
+            routes: None,
             failed: failed.clone(),
         };
         serve_front(listener, front);
@@ -384,6 +395,7 @@ mod tests {
             requests: Arc::default(),
             tenants: Arc::default(),
             access: None,
+            routes: None,
             failed: Gauge::default(),
         };
         serve_front(listener, front);

@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::Code;
 
+use crate::clients::frames::{DATA, Scanner};
 use crate::tenants::{Cost, Lane, Tenants};
 
 /// A balance is counted in frames. So many are one request unit.
@@ -39,9 +40,8 @@ const DECODED_BYTES: usize = 8 << 10;
 const CONTROL_BYTES: usize = 256;
 /// Data that is served covers one frame for so many bytes.
 const DATA_BYTES: usize = 4 << 10;
-/// Length, type, flags and stream stand before each frame.
-const FRAME_HEAD_BYTES: usize = 9;
-const DATA_FRAME: u8 = 0;
+/// A thread's time that is one unit, as in [`Cost::of_time`].
+const UNIT_TIME: Duration = Duration::from_micros(100);
 
 fn signed(count: usize) -> i64 {
     i32::try_from(count).unwrap_or(i32::MAX).into()
@@ -120,6 +120,12 @@ impl Balance {
         self.add((messages > 0 || bytes >= DATA_BYTES).into());
     }
 
+    /// A thread has worked so long on a request before it reached a group.
+    pub fn on_work(&self, time: Duration) {
+        let frames = (time * UNIT_FRAMES).as_micros() / UNIT_TIME.as_micros();
+        self.add(-signed(usize::try_from(frames).unwrap_or(usize::MAX)));
+    }
+
     /// So many bytes of an answer leave. A client acknowledges them by frames.
     pub fn on_answer(&self, bytes: usize) {
         self.add(3 + signed(bytes / DATA_BYTES));
@@ -156,40 +162,18 @@ impl Outcome {
 #[derive(Debug)]
 enum Frames {
     Http1,
-    Http2 {
-        head: [u8; FRAME_HEAD_BYTES],
-        /// Bytes of `head` that have arrived.
-        known: usize,
-        /// Bytes before the next head.
-        payload: usize,
-    },
+    Http2(Scanner),
 }
 
 impl Frames {
     fn count(&mut self, mut bytes: &[u8]) -> usize {
-        let Self::Http2 {
-            head,
-            known,
-            payload,
-        } = self
-        else {
+        let Self::Http2(scanner) = self else {
             return bytes.len().div_ceil(CONTROL_BYTES);
         };
-        let mut frames = 0;
-        while !bytes.is_empty() {
-            let skipped = bytes.len().min(*payload);
-            *payload -= skipped;
-            let rest = &bytes[skipped..];
-            let (part, rest) = rest.split_at(rest.len().min(FRAME_HEAD_BYTES - *known));
-            head[*known..][..part.len()].copy_from_slice(part);
-            (*known, bytes) = (*known + part.len(), rest);
-            if *known == FRAME_HEAD_BYTES {
-                let [high, middle, low, kind, ..] = *head;
-                (*known, *payload) = (0, u32::from_be_bytes([0, high, middle, low]) as usize);
-                frames += 1 + usize::from(kind != DATA_FRAME) * *payload / CONTROL_BYTES;
-            }
-        }
-        frames
+        let heads = std::iter::from_fn(|| scanner.next(&mut bytes));
+        heads
+            .map(|head| 1 + usize::from(head.kind != DATA) * head.payload_bytes / CONTROL_BYTES)
+            .sum()
     }
 }
 
@@ -213,11 +197,7 @@ impl Meter {
         from: IpAddr,
         tenants: Arc<Tenants>,
     ) -> Self {
-        let frames = preface.map_or(Frames::Http1, |payload| Frames::Http2 {
-            head: [0; FRAME_HEAD_BYTES],
-            known: 0,
-            payload,
-        });
+        let frames = preface.map_or(Frames::Http1, |bytes| Frames::Http2(Scanner::after(bytes)));
         Self {
             balance,
             frames,

@@ -77,6 +77,7 @@ pub(crate) fn serve(
             .merge(pages)
             .merge(console),
         access: node.gate.backend().access().cloned(),
+        routes: Some(node.gate.backend().routes().clone()),
         requests: figures.requests,
         tenants: Arc::clone(node.gate.tenants()),
         failed,

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use multiraft_transport::certificates::{self as transport, CertificateError, Renewed};
 use multiraft_transport::{CertificateFiles, PemFile};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::{CertificateError as Invalid, Error as TlsError, ServerConfig};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+
+/// The limits of the TLS library, for error messages.
+const SUPPORTED: &str = "supported are RSA with 2048 to 8192 bits, ECDSA with P-256 or P-384, and Ed25519, with SHA-2 signatures";
 
 /// What the API shows its clients: always the newest certificates that its files have.
 #[derive(Clone)]
@@ -73,6 +76,36 @@ impl Certificates {
     pub async fn renew_forever(self) {
         self.0.renew_forever().await;
     }
+}
+
+/// The cause of a failed handshake, with advice for the common ones.
+pub(crate) fn handshake_failure(error: &TlsError) -> String {
+    let advice = match error {
+        TlsError::NoCertificatesPresented => {
+            "the client has no certificate, or none from an authority in --trusted-ca-file with a supported key"
+        }
+        TlsError::InvalidCertificate(Invalid::UnknownIssuer) => {
+            "the issuer of the client's certificate is not in --trusted-ca-file"
+        }
+        TlsError::InvalidCertificate(
+            Invalid::UnsupportedSignatureAlgorithmContext { .. }
+            | Invalid::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+            | Invalid::BadSignature,
+        ) => {
+            return format!(
+                "the client's certificate has an invalid signature or an unsupported algorithm; {SUPPORTED}"
+            );
+        }
+        TlsError::AlertReceived(_) => {
+            "the client has ended the handshake; it may not trust this node's certificate or host name"
+        }
+        TlsError::InvalidMessage(_) => "the client may have connected without TLS",
+        TlsError::PeerIncompatible(_) => {
+            "the node needs TLS 1.2 or 1.3, with ECDHE and AES-GCM or ChaCha20"
+        }
+        _ => return error.to_string(),
+    };
+    format!("{error}: {advice}")
 }
 
 fn server_config(

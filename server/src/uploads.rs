@@ -7,6 +7,7 @@
 //! must not wait for a client.
 
 mod ahead;
+mod gzip;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use tonic::Status;
 
 use self::ahead::Ahead;
 use crate::account::OpenCall;
+use crate::clients::pace::Batches;
 use crate::etcd::BackendError;
 use crate::meter::Outcome;
 
@@ -30,6 +32,8 @@ const SMALL_BYTES: usize = 4 << 10;
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// A flag and a length stand before each message of gRPC.
 pub(crate) const PREFIX_BYTES: usize = 5;
+/// The largest message that a service takes.
+pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
 /// What a header takes in memory beside its bytes.
 const HEADER_BYTES: usize = 128;
 /// An operator's stream, which is not read ahead: it brings gigabytes, and has to wait for the disk.
@@ -47,6 +51,18 @@ const STREAMS: [&str; 5] = [
 /// Whether a client may send more than one message in this call.
 pub(crate) fn is_stream(path: &str) -> bool {
     STREAMS.contains(&path)
+}
+
+/// The error for a message beyond [`MESSAGE_BYTES`], with the code that etcd returns.
+pub(crate) fn too_large() -> Status {
+    Status::resource_exhausted(format!(
+        "multiraft: the request has more than {MESSAGE_BYTES} bytes without compression"
+    ))
+}
+
+/// Whether a request needs [`Upload::for_router`] to decompress it.
+pub(crate) fn is_compressed<B>(request: &Request<B>) -> bool {
+    gzip::is_used(request.headers())
 }
 
 /// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
@@ -135,12 +151,19 @@ impl Upload {
     }
 
     /// The request for any service.
-    pub fn for_router(request: Request<Self>) -> Request<axum::body::Body> {
-        if request.body().is_stream && request.uri().path() != IMPORT {
-            request.map(|upload| axum::body::Body::new(Ahead::new(upload)))
+    pub fn for_router(request: Request<Self>, batches: &Batches) -> Request<axum::body::Body> {
+        let (mut head, upload) = request.into_parts();
+        let call = Arc::clone(&upload.call);
+        let mut body = if upload.is_stream && head.uri.path() != IMPORT {
+            axum::body::Body::new(Ahead::new(upload, batches))
         } else {
-            request.map(axum::body::Body::new)
+            axum::body::Body::new(upload)
+        };
+        if gzip::is_used(&head.headers) {
+            head.headers.remove(gzip::ENCODING);
+            body = gzip::decompressed(body, call);
         }
+        Request::from_parts(head, body)
     }
 
     /// A frame of a stream has so many bytes, and the ends of so many messages.

@@ -7,6 +7,8 @@
 
 #[path = "hostile/multiplied.rs"]
 mod multiplied;
+#[path = "hostile/ordinary.rs"]
+mod ordinary;
 #[path = "hostile/random.rs"]
 mod random;
 #[path = "hostile/streams.rs"]
@@ -32,6 +34,13 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 const MOST_MIB: u64 = 512;
+/// The preface of HTTP/2, and empty settings.
+const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
+    let head = [0, 0, body.len().try_into().unwrap(), kind, flags];
+    [&head[..], &stream.to_be_bytes(), body].concat()
+}
 
 /// A connection from another address than that of the healthy client.
 async fn stranger(port: u16) -> TcpStream {
@@ -296,7 +305,7 @@ async fn bombs_are_refused_before_they_take_memory() {
     let answer = client.send(compressed, 1, b"\x1f\x8b").await.await.unwrap();
     assert_eq!(
         Status::from_header_map(answer.headers()).unwrap().code(),
-        Code::Unimplemented
+        Code::InvalidArgument
     );
     let mut wordy = request("KV/Put");
     wordy
@@ -406,21 +415,9 @@ async fn unread_previous_values_are_bounded_and_silence_no_other_watcher() {
 /// CVE-2023-44487: a stream that is reset at once counts against no limit of streams.
 #[tokio::test]
 async fn a_flood_of_resets_leaves_the_node_small() {
-    let frame = |kind: u8, flags: u8, stream: u32, body: &[u8]| {
-        [
-            &[0, 0, body.len().try_into().unwrap(), kind, flags][..],
-            &stream.to_be_bytes(),
-            body,
-        ]
-        .concat()
-    };
     let cluster = start(&[]).await;
     let node = &cluster.nodes[0];
-    let mut flood = [
-        &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
-        &frame(4, 0, 0, b""),
-    ]
-    .concat();
+    let mut flood = OPENING.to_vec();
     for stream in (1..200_000).step_by(2) {
         flood.extend(frame(
             1,

@@ -209,6 +209,29 @@ fn stranger(files: &Path) -> (PathBuf, PathBuf) {
 }
 
 #[test]
+fn refused_handshakes_are_logged_with_address_and_cause_at_a_limited_rate() {
+    let node = Secure::start();
+    node.operator();
+    let (stranger, began) = (stranger(node.authority.dir.path()), Instant::now());
+    let warnings = || -> Vec<String> {
+        let log = std::fs::read_to_string(node.authority.path("log")).unwrap();
+        let lines = log.lines().filter(|line| line.contains("TLS handshake"));
+        lines.map(str::to_owned).collect()
+    };
+    let mut attempts = 0;
+    while attempts < 50 || warnings().is_empty() {
+        assert!(began.elapsed() < PATIENCE);
+        page(&node, &stranger, "/version").unwrap_err();
+        attempts += 1;
+    }
+    let warnings = warnings();
+    assert!(warnings.len() as u64 <= 1 + began.elapsed().as_secs());
+    for part in ["WARN", "127.0.0.1:", "certificate"] {
+        assert!(warnings[0].contains(part), "{warnings:?}");
+    }
+}
+
+#[test]
 fn certificates_let_in_whom_they_are_for() {
     let node = Secure::start();
     let operator = node.operator();

@@ -230,6 +230,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
         requests: Arc::default(),
         tenants: Arc::default(),
         access: None,
+        routes: None,
         failed: Gauge::default(),
     };
     serve_front(listener, front);

@@ -12,13 +12,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{AbortHandle, abortable};
 use hyper::body::{Body, Frame};
 use parking_lot::Mutex;
-use tokio::task::AbortHandle;
 use tonic::Status;
 
 use super::Upload;
 use crate::account::OpenCall;
+use crate::clients::pace::Batches;
 
 /// What the service gets at a time.
 const PIECE_BYTES: usize = 16 << 10;
@@ -40,11 +42,25 @@ struct Buffer {
     service: Option<Waker>,
 }
 
+/// The reader's side of a buffer. The reader is dropped with its connection, which ends the stream.
+struct Filling(Arc<Mutex<Buffer>>);
+
+impl Drop for Filling {
+    fn drop(&mut self) {
+        let mut buffer = self.0.lock();
+        if buffer.end.is_none() {
+            buffer.take(Some(Err(Status::cancelled("the connection has ended"))));
+        }
+    }
+}
+
 impl Ahead {
-    pub fn new(mut upload: Upload) -> Self {
+    /// The connection's task reads `upload` after each batch of frames.
+    pub fn new(mut upload: Upload, batches: &Batches) -> Self {
         let (buffer, call) = (Arc::<Mutex<Buffer>>::default(), Arc::clone(&upload.call));
-        let filled = Arc::clone(&buffer);
-        let reading = tokio::spawn(poll_fn(move |cx| {
+        let filled = Filling(Arc::clone(&buffer));
+        let (reader, reading) = abortable(poll_fn(move |cx| {
+            let Filling(filled) = &filled;
             loop {
                 upload.unread_bytes = filled.lock().bytes.len();
                 let frame = ready!(Pin::new(&mut upload).poll_frame(cx));
@@ -53,9 +69,10 @@ impl Ahead {
                 }
             }
         }));
+        batches.add_reader(reader.map(drop).boxed());
         Self {
             buffer,
-            reading: reading.abort_handle(),
+            reading,
             _call: call,
         }
     }

@@ -1,0 +1,61 @@
+//! Frame boundaries in the bytes that an HTTP/2 client sends (RFC 9113 §4.1).
+
+/// Length, type, flags and stream precede each frame.
+pub(crate) const HEAD_BYTES: usize = 9;
+pub(crate) const DATA: u8 = 0;
+pub(crate) const HEADERS: u8 = 1;
+pub(crate) const RST_STREAM: u8 = 3;
+
+/// The header of a frame.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Head {
+    pub payload_bytes: usize,
+    pub kind: u8,
+    pub flags: u8,
+}
+
+impl From<[u8; HEAD_BYTES]> for Head {
+    fn from([high, middle, low, kind, flags, ..]: [u8; HEAD_BYTES]) -> Self {
+        Self {
+            payload_bytes: u32::from_be_bytes([0, high, middle, low]) as usize,
+            kind,
+            flags,
+        }
+    }
+}
+
+/// Finds the frame headers in bytes that arrive in arbitrary pieces.
+#[derive(Debug)]
+pub(crate) struct Scanner {
+    head: [u8; HEAD_BYTES],
+    /// Bytes of `head` that have arrived.
+    known: usize,
+    /// Bytes before the next header.
+    payload: usize,
+}
+
+impl Scanner {
+    /// The first frame follows a preface of so many bytes.
+    pub fn after(preface_bytes: usize) -> Self {
+        Self {
+            head: [0; HEAD_BYTES],
+            known: 0,
+            payload: preface_bytes,
+        }
+    }
+
+    /// Advances `bytes` past the next header, or to their end.
+    pub fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
+        let skipped = bytes.len().min(self.payload);
+        self.payload -= skipped;
+        let rest = &bytes[skipped..];
+        let (part, rest) = rest.split_at(rest.len().min(HEAD_BYTES - self.known));
+        self.head[self.known..][..part.len()].copy_from_slice(part);
+        (self.known, *bytes) = (self.known + part.len(), rest);
+        (self.known == HEAD_BYTES).then(|| {
+            let head = Head::from(self.head);
+            (self.known, self.payload) = (0, head.payload_bytes);
+            head
+        })
+    }
+}
