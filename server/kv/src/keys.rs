@@ -219,7 +219,7 @@ impl Key {
 /// All keys of a group, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
-    keys: BTreeMap<Box<[u8]>, Key>,
+    by_name: BTreeMap<Box<[u8]>, Key>,
     /// Of all changes that are kept.
     bytes: u64,
     /// The digest's sum over the same changes.
@@ -235,7 +235,7 @@ impl Keys {
     /// The same once [`Self::compact`] has passed all keys after `start`. Looks at each of those keys.
     pub fn sum_when_compacted(&self, start: Option<&[u8]>, compacted: i64) -> Sum {
         let mut sum = self.sum;
-        for (_, key) in self.keys.range::<[u8], _>(after(start)) {
+        for (_, key) in self.by_name.range::<[u8], _>(after(start)) {
             sum -= key.unseen_sum(compacted);
         }
         sum
@@ -248,25 +248,25 @@ impl Keys {
 
     /// How many there are, deleted ones too.
     pub fn count(&self) -> u64 {
-        self.keys.len() as u64
+        self.by_name.len() as u64
     }
 
     pub fn get(&self, key: &[u8]) -> Option<&Key> {
-        self.keys.get(key)
+        self.by_name.get(key)
     }
 
     /// The key, to note that its newest change is in memory or no longer is.
     pub fn get_mut(&mut self, key: &[u8]) -> Option<&mut Key> {
-        self.keys.get_mut(key)
+        self.by_name.get_mut(key)
     }
 
     /// All keys of a span, deleted ones too.
     pub fn range<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
         let (one, many) = match span {
-            Span::One(name) => (self.keys.get_key_value(name), None),
+            Span::One(name) => (self.by_name.get_key_value(name), None),
             Span::From(_) | Span::Between(..) => (None, span.bounds()),
         };
-        let many = many.map(|bounds| self.keys.range::<[u8], _>(bounds));
+        let many = many.map(|bounds| self.by_name.range::<[u8], _>(bounds));
         let found = one.into_iter().chain(many.into_iter().flatten());
         found.map(|(key, at)| (&**key, at))
     }
@@ -276,11 +276,11 @@ impl Keys {
     ///
     /// The key is looked for once: among ten thousand that costs more than all else that a put does to them.
     pub fn record(&mut self, name: &[u8], make: impl FnOnce(Option<&Key>) -> Key) -> Option<Key> {
-        let Some(key) = self.keys.get_mut(name) else {
+        let Some(key) = self.by_name.get_mut(name) else {
             let new = make(None);
             self.bytes += u64::from(new.bytes);
             self.sum += new.newest().term();
-            self.keys.insert(name.into(), new);
+            self.by_name.insert(name.into(), new);
             return None;
         };
         let mut new = make(Some(key));
@@ -306,7 +306,7 @@ impl Keys {
         let mut forgotten = Vec::new();
         let (mut last, mut bytes) = (None, 0);
         for (at, (name, key)) in self
-            .keys
+            .by_name
             .range_mut::<[u8], _>(after(start))
             .take(count)
             .enumerate()
@@ -322,7 +322,7 @@ impl Keys {
             }
         }
         for name in forgotten {
-            self.keys.remove(&name);
+            self.by_name.remove(&name);
         }
         self.bytes -= bytes;
         last
@@ -337,7 +337,7 @@ impl Keys {
     ) -> (Option<Box<[u8]>>, Vec<Arc<Change>>) {
         let (mut last, mut taken) = (None, Vec::new());
         for (at, (name, key)) in self
-            .keys
+            .by_name
             .range_mut::<[u8], _>(after(start))
             .take(count)
             .enumerate()
