@@ -11,6 +11,7 @@ import tomllib
 import zlib
 from pathlib import Path
 
+import golden_ef8e1ed
 from etcd import call
 from support import HERE, PROGRAM, Node, attempt, main, run, until
 
@@ -55,14 +56,16 @@ def unpack(golden, *without):
     return node
 
 
-def check_data(golden):
-    recorded = json.loads((golden / "answers.json").read_text())
+def check_answers(golden, what, node, answers):
+    found = answers(node)
+    assert found == json.loads((golden / "answers.json").read_text()), f"{golden.name}, {what}: {found}"
+    assert not list(node.data.rglob("*damaged*")), f"{golden.name}, {what}: a file was set aside"
+    node.stop()
 
+
+def check_data(golden, answers):
     def check(what, node):
-        found = answers(node)
-        assert found == recorded, f"{golden.name}, {what}: {found}"
-        assert not list(node.data.rglob("*damaged*")), f"{golden.name}, {what}: a file was set aside"
-        node.stop()
+        check_answers(golden, what, node, answers)
 
     # The last writes are in the log alone. The first ones are not in the log, so store and snapshot must each give them.
     check("the whole directory", unpack(golden).start())
@@ -72,16 +75,26 @@ def check_data(golden):
     log = run(PROGRAM, "log", "dump", node.data)
     assert "key/log" in log and "key/snapshot" not in log, log
 
+
+def check_backup(golden):
+    node = new_node()
     shutil.rmtree(node.data)
     Path("backup.db").write_bytes(lzma.decompress((golden / "backup.db.xz").read_bytes()))
     node.start().ask("group", "import", GROUP, "backup.db")
-    check("the backup", node)
+    check_answers(golden, "the backup", node, answers)
 
 
 def check_settings(file):
     printed = tomllib.loads(run(PROGRAM, "config", "print", "--config", file))
     for name, value in tomllib.loads(file.read_text()).items():
         assert printed[name] == value, f"{file}: {name} is {printed[name]}"
+
+
+def check_first_release():
+    check_data(golden_ef8e1ed.SET, golden_ef8e1ed.answers)
+    printed = tomllib.loads(run(PROGRAM, "config", "print", "--node", 1, "--config", golden_ef8e1ed.SET / "settings.json"))
+    names = "heartbeat-period election-timeout snapshot-entry-threshold compaction-retain-entries data-dir".split()
+    assert [printed[name] for name in names] == ["0.050s", "2s", 7, 8, "d"], printed
 
 
 def newer_log(data):
@@ -129,8 +142,10 @@ def current_set():
 
 def test():
     assert current_set().exists(), "this version has no golden files: run write_golden.py"
-    for golden in sorted((HERE / "golden").iterdir()):
-        check_data(golden)
+    check_first_release()
+    for golden in sorted(set((HERE / "golden").iterdir()) - {golden_ef8e1ed.SET}):
+        check_data(golden, answers)
+        check_backup(golden)
         check_settings(golden / "settings.toml")
         check_settings(golden / "insecure.toml")
     check_refusals(current_set())
