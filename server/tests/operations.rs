@@ -5,6 +5,10 @@
     reason = "a test may stop where it stands"
 )]
 
+// A change that keeps this module from compiling breaks the public API of that release.
+#[rustfmt::skip]
+#[path = "operations/api_09a7341.rs"]
+mod api_09a7341;
 mod support;
 
 use std::process::Command;
