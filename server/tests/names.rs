@@ -5,6 +5,8 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "names/streams.rs"]
+mod streams;
 mod support;
 
 use std::io::{Read, Write};

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use multiraft_engine::host::Timeline;
@@ -47,6 +48,18 @@ pub trait Backend: Send + Sync + 'static {
     /// The same for a client that waits for news: whether what is written to the group comes here.
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_local(group).map(drop)
+    }
+
+    /// The remaining time of a lease by the clock of the group's leader, once that has applied entry `needed`. `None`: this
+    /// node's machine has the only clock.
+    fn lease_remaining(
+        &self,
+        group: GroupId,
+        needed: Index,
+        id: i64,
+    ) -> impl Future<Output = Result<Option<Duration>, BackendError>> + Send {
+        let _ = (group, needed, id);
+        std::future::ready(Ok(None))
     }
 
     /// A read has met damage in the group's state here: the node replaces it.

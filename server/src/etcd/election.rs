@@ -1,6 +1,5 @@
 //! `v3electionpb.Election`: one of many candidates leads, until it resigns or its lease ends.
 
-use multiraft_engine::types::GroupId;
 use multiraft_proto::v3electionpb::election_server::Election;
 use multiraft_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -10,6 +9,7 @@ use prost::Message;
 use tonic::{Request, Response as Reply, Status};
 
 use super::backend::{Backend, BackendError};
+use super::binding::Binding;
 use super::gate::Gate;
 use super::lease::grant_if_none;
 use super::line::{Line, Place};
@@ -32,7 +32,8 @@ impl<B: Backend> ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Source<LeaderResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let group = binding.group;
         self.gate.barrier(group, true).await?;
         let name = request.into_inner().name;
         let line = Line::new(self.gate.clone(), group, from, &name);
@@ -42,7 +43,7 @@ impl<B: Backend> ElectionService<B> {
         let room = room.ok_or(BackendError::Busy)?;
         Ok(produce(move |sink| async move {
             let _room = room;
-            observe(gate, group, line, sink).await
+            binding.guard(observe(gate, &binding, line, sink)).await
         }))
     }
 }
@@ -55,11 +56,12 @@ impl<B: Backend> Election for ElectionService<B> {
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Reply<CampaignResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let group = binding.group;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
         let line = Line::new(self.gate.clone(), group, from, &name);
-        let (place, header) = line.join(lease, value).await?.wait().await?;
+        let (place, header) = binding.guard(line.join(lease, value).await?.wait()).await?;
         let leader = LeaderKey {
             name,
             key: place.key,
@@ -122,15 +124,17 @@ impl<B: Backend> Election for ElectionService<B> {
 /// Tells each leader, and each value that it proclaims, until the client goes.
 async fn observe<B: Backend>(
     gate: Gate<B>,
-    group: GroupId,
+    binding: &Binding<B>,
     line: Line<B>,
     sink: Sink<LeaderResponse>,
 ) -> Result<(), Status> {
+    let group = binding.group;
     let mut news = gate.backend().machine().news(group);
     let mut last = 0;
     loop {
         news.mark_unchanged();
         let (header, first) = line.first().await?;
+        binding.check()?;
         // The key shares its memory with the value.
         let holder = first
             .as_ref()

@@ -20,6 +20,7 @@ use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::answers::counted;
 use super::backend::Backend;
+use super::binding::Binding;
 use super::gate::Gate;
 use super::status::refused;
 use crate::tenants::Cost;
@@ -80,7 +81,8 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Reply<Self::LeaseKeepAliveStream>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (group, binding) = (binding.group, Arc::new(binding));
         let sender = Arc::new((self.gate.clone(), from));
         let payer = Arc::clone(&sender);
         let requests = paid(request.into_inner(), move || {
@@ -91,18 +93,26 @@ impl<B: Backend> Lease for LeaseService<B> {
                     .await;
             }
         });
+        let bound = Arc::clone(&binding);
         let renew = move |id| {
-            let sender = Arc::clone(&sender);
+            let (sender, binding) = (Arc::clone(&sender), Arc::clone(&bound));
             let request = command::Request::LeaseRenew(LeaseKeepAliveRequest { id });
             async move {
                 let (gate, from) = &*sender;
-                gate.propose(group, from, request).await
+                binding.check()?;
+                let renewed = gate.propose(group, from, request).await;
+                binding.check().and(renewed)
             }
         };
         let (answers, stream) = mpsc::channel(MOST_ANSWERS);
         let gate = self.gate.clone();
         let room = move |bytes| gate.tenants().room_in_stream(group, bytes);
-        tokio::spawn(keep_alive(requests, answers, room, renew));
+        tokio::spawn(async move {
+            tokio::select! {
+                () = keep_alive(requests, answers.clone(), room, renew) => {}
+                status = binding.broken() => drop(answers.send(Err(status)).await),
+            }
+        });
         Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -128,7 +138,9 @@ impl<B: Backend> Lease for LeaseService<B> {
             ..LeaseTimeToLiveResponse::default()
         };
         if let Some(lease) = lease {
-            response.ttl = i64::try_from(lease.remaining.as_secs()).unwrap_or(i64::MAX);
+            let remaining = self.gate.backend().lease_remaining(group, needed, id);
+            let remaining = remaining.await?.unwrap_or(lease.remaining);
+            response.ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
             response.granted_ttl = lease.ttl;
             response.keys = lease.keys;
         }

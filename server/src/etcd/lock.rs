@@ -8,6 +8,7 @@ use multiraft_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlock
 use tonic::{Request, Response as Reply, Status};
 
 use super::backend::Backend;
+use super::binding::Binding;
 use super::gate::Gate;
 use super::lease::grant_if_none;
 use super::line::Line;
@@ -28,11 +29,13 @@ impl<B: Backend> LockService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Reply<LockResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
-        let LockRequest { name, lease } = request.into_inner();
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
         let line = Line::new(self.gate.clone(), group, from, &name);
-        let (place, header) = line.join(lease, Bytes::new()).await?.wait().await?;
+        let (place, header) = binding
+            .guard(line.join(lease, Bytes::new()).await?.wait())
+            .await?;
         let key = place.key;
         Ok(Reply::new(LockResponse { header, key }))
     }

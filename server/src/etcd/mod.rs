@@ -9,6 +9,7 @@ pub mod answers;
 pub mod auth;
 pub mod auto_compaction;
 pub mod backend;
+mod binding;
 pub mod certificate;
 pub mod cluster;
 pub mod corruption;

@@ -37,15 +37,26 @@ struct Watched {
 #[derive(Debug, Default)]
 struct Alarm {
     bell: Weak<Notify>,
-    /// The group was out of service at the last look.
-    is_out: bool,
+    /// The next look rings even if the group is in service.
+    is_due: bool,
+    /// The group's name at the last look.
+    name: Option<String>,
+}
+
+impl Alarm {
+    /// Records the group's name. A change makes the alarm due.
+    fn note_name(&mut self, name: Option<String>) {
+        self.is_due |= self.name != name;
+        self.name = name;
+    }
 }
 
 impl Lookout {
-    /// Rings each [`LOOK_PERIOD`] while the group is out of service, and once when it is back.
+    /// Rings each [`LOOK_PERIOD`] while the group is out of service, and once when it is back or its name has changed.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
         let mut watched = this.0.lock();
         let alarm = watched.groups.entry(group).or_default();
+        alarm.note_name(backend.machine().name(group));
         let bell = alarm.bell.upgrade().unwrap_or_default();
         alarm.bell = Arc::downgrade(&bell);
         if !std::mem::replace(&mut watched.is_looking, true) {
@@ -67,7 +78,8 @@ impl Lookout {
                     return false;
                 };
                 let is_out = backend.check_news(group).is_err() || !backend.has_leader(group);
-                if std::mem::replace(&mut alarm.is_out, is_out) || is_out {
+                alarm.note_name(backend.machine().name(group));
+                if std::mem::replace(&mut alarm.is_due, is_out) || is_out {
                     bell.notify_waiters();
                 }
                 true

@@ -26,6 +26,7 @@ use tonic::server::NamedService;
 use tonic::{Request, Status, Streaming};
 
 use super::backend::Backend;
+use super::binding::Binding;
 use super::gate::{Gate, needs_leader};
 use session::Session;
 use told::ToldBody;
@@ -56,12 +57,13 @@ impl<B: Backend> WatchService<B> {
         self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<http::Response<Body>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let group = binding.group;
         self.gate.barrier(group, true).await?;
         let needs_leader = needs_leader(request.metadata());
         let (answers, stream) = mpsc::channel(MOST_WAITING);
         let body = ToldBody::new(stream, self.gate.answers().clone(), group);
-        let session = Session::new(self.gate, group, from, needs_leader, answers);
+        let session = Session::new(self.gate, binding, from, needs_leader, answers);
         tokio::spawn(session.run(request.into_inner()));
         let mut response = http::Response::new(Body::new(body));
         response

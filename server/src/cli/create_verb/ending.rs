@@ -1,7 +1,7 @@
 //! How a whole group ends: by `group delete`, or because not all of its nodes have begun it.
 //!
 //! ```text
-//! the others are removed, one after the other ─▶ the last voter with data leaves ─▶ the group is gone
+//! the name is taken away ─▶ the others are removed, one after the other ─▶ the last voter with data leaves ─▶ the group is gone
 //! ```
 //! The last voter with data cannot be removed, only leave. So all calls go to one such voter from the beginning: by way
 //! of another member, the group would live on with one copy.
@@ -16,7 +16,7 @@ use multiraft_proto::node::member_config::Role as MemberRole;
 use multiraft_proto::node::{GroupConfig, LeaveRequest, LeaveResponse};
 use tonic::Code;
 
-use super::{Target, target};
+use super::{Target, name_group, target};
 use crate::cli::client::Client;
 use crate::cli::member_verbs::status_of;
 use crate::cli::output::{print_answer, print_line};
@@ -33,16 +33,42 @@ pub(in crate::cli) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     }
     let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
     let last = last_member(client, group_id, &args.connection).await?;
+    let name = replica(&last.status, group_id).map_or("", |group| &group.name);
+    // A removed member cannot tell a deletion from a move. The loss of the name ends its clients' streams, which would
+    // otherwise resume in the next group of that name. A full disk refuses this step, and must not prevent the deletion.
+    if !name.is_empty() {
+        name_group(&last.client, group_id, name, "").await.ok();
+    }
+    if let Err(failure) = dissolve(&last, group_id, &args.connection).await {
+        if name.is_empty() || name_group(&last.client, group_id, "", name).await.is_ok() {
+            return Err(failure);
+        }
+        failure.report();
+        return Err(Failure::Incomplete {
+            what: "delete",
+            left: format!(
+                "group {group_id} may have lost its name: `multiraft group rename {group_id} {name}` restores it"
+            ),
+        });
+    }
+    let text = format!("group {} is gone", args.group);
+    print_answer("delete", args.connection.json, &LeaveResponse {}, &text)
+}
+
+/// Removes all other members, then has the last one leave.
+async fn dissolve(
+    last: &Target,
+    group_id: u32,
+    connection: &ConnectionArgs,
+) -> Result<(), Failure> {
     for node_id in others(&last.status, group_id) {
         remove("delete", &last.client, group_id, node_id).await?;
-        if !args.connection.json {
+        if !connection.json {
             // The group is deleted also when nobody reads this.
             print_line(&format!("node {node_id} is out of it")).ok();
         }
     }
-    leave("delete", &last.client, group_id).await?;
-    let text = format!("group {} is gone", args.group);
-    print_answer("delete", args.connection.json, &LeaveResponse {}, &text)
+    leave("delete", &last.client, group_id).await
 }
 
 /// Finds a voter with data to leave last: the node that was asked, one at another endpoint, or one that it knows.

@@ -67,6 +67,28 @@ impl<B: Backend> Gate<B> {
         }
     }
 
+    /// The group name in a request or in its client's certificate. `None`: the group is chosen by id or by default.
+    pub(in crate::etcd) fn chosen_name<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<Option<String>, Status> {
+        let mut choices = self.in_certificate(request.extensions())?;
+        let routes = self.backend.routes();
+        choices.extend(routes.named(request.metadata(), request.extensions())?);
+        Ok(choices.into_iter().find_map(|named| match named {
+            Named::Name(name) => Some(name),
+            Named::Id(_) => None,
+        }))
+    }
+
+    /// The groups that the host names of a client's certificate stand for.
+    fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<Named>, Status> {
+        let names = self.client(extensions)?.into_iter();
+        let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
+        let groups = hosts.map(|host| self.backend.routes().in_host(host));
+        groups.filter_map(Result::transpose).collect()
+    }
+
     /// The names in a client's certificate, or that of its token; `None`: it needs neither.
     fn client<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a ClientNames>, Status> {
         let names = ClientNames::of(extensions)?;
@@ -112,10 +134,8 @@ impl<B: Backend> Gate<B> {
             return Ok(None);
         };
         let mut groups = BTreeSet::new();
-        for name in names.common.iter().chain(&names.hosts) {
-            if let Some(named) = self.backend.routes().in_host(name)? {
-                groups.insert(self.find(named)?);
-            }
+        for named in self.in_certificate(extensions)? {
+            groups.insert(self.find(named)?);
         }
         match groups.len() {
             0 if names.is_tenant => Err(Status::permission_denied(

@@ -4,6 +4,7 @@ mod telling;
 
 use std::collections::BTreeMap;
 use std::future::ready;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
 use crate::etcd::backend::{Backend, BackendError};
+use crate::etcd::binding::Binding;
 use crate::etcd::gate::Gate;
 use crate::etcd::outage::Outage;
 use crate::shares::Share;
@@ -140,6 +142,7 @@ impl Watcher {
 pub(super) struct Session<B> {
     gate: Gate<B>,
     group: GroupId,
+    binding: Arc<Binding<B>>,
     from: Credentials,
     needs_leader: bool,
     answers: mpsc::Sender<Result<Told, Status>>,
@@ -159,12 +162,14 @@ pub(super) struct Session<B> {
 impl<B: Backend> Session<B> {
     pub fn new(
         gate: Gate<B>,
-        group: GroupId,
+        binding: Binding<B>,
         from: Credentials,
         needs_leader: bool,
         answers: mpsc::Sender<Result<Told, Status>>,
     ) -> Self {
+        let group = binding.group;
         Self {
+            binding: Arc::new(binding),
             tenant: gate.tenant(group),
             unpaid: Unpaid::default(),
             gate,
@@ -187,6 +192,8 @@ impl<B: Backend> Session<B> {
         let alarm = self.gate.alarm(self.group);
         let mut look = tokio::time::interval(PROGRESS_PERIOD / 4);
         let mut is_asking = true;
+        let binding = Arc::clone(&self.binding);
+        let mut broken = pin!(binding.broken());
         loop {
             let has_more = match self.serve().await {
                 Ok(has_more) => has_more,
@@ -202,6 +209,7 @@ impl<B: Backend> Session<B> {
                     }
                 },
                 () = self.answers.closed() => Err(Ended),
+                status = &mut broken => self.end(status).await,
                 changed = news.changed(), if !has_more => self.on_news(changed, &mut news).await,
                 () = alarm.notified() => self.look().await,
                 _ = look.tick() => self.tell_progress().await,
@@ -344,6 +352,9 @@ impl<B: Backend> Session<B> {
     /// replaced by an older one: that comes with the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
         self.pay(Cost::of_looking(self.watchers.len())).await;
+        if let Err(status) = self.binding.check() {
+            self.end(status).await?;
+        }
         let behind = self.watchers.values().map(|watcher| watcher.next);
         let behind = behind.filter(|&next| next <= self.newest);
         let (least, most) = (behind.clone().max(), behind.min());
@@ -497,9 +508,27 @@ impl<B: Backend> Session<B> {
         self.end(BackendError::Elsewhere(self.group).into()).await
     }
 
-    async fn end(&self, status: Status) -> Result<(), Ended> {
+    /// Ends the stream. A broken binding takes precedence over `status`, of which it may be the cause.
+    async fn end(&self, mut status: Status) -> Result<(), Ended> {
+        if let Err(broken) = self.binding.check() {
+            self.cancel_all(broken.message()).await?;
+            status = broken;
+        }
         self.answers.send(Err(status)).await.ok();
         Err(Ended)
+    }
+
+    /// Cancels all watchers as compacted, which makes their clients list again. After UNAVAILABLE alone they would resume at
+    /// their revisions, which mean nothing in the next group of the same name.
+    async fn cancel_all(&self, reason: &str) -> Result<(), Ended> {
+        for (&id, _) in self.watchers.iter().filter(|(_, w)| !w.has_ended()) {
+            let mut response = self.response(id, self.newest);
+            (response.canceled, response.cancel_reason) = (true, reason.to_owned());
+            // Some clients watch again from this revision. It is not in the future of any group.
+            response.compact_revision = 1;
+            self.answer(response).await?;
+        }
+        Ok(())
     }
 }
 

@@ -26,6 +26,14 @@ async fn put_bytes(gate: &Gate<GroupOfOne>, bytes: usize) {
     done.unwrap();
 }
 
+fn session(
+    gate: &Gate<GroupOfOne>,
+    answers: mpsc::Sender<Result<Told, Status>>,
+) -> Session<GroupOfOne> {
+    let (binding, from) = Binding::of(gate, &tonic::Request::new(())).unwrap();
+    Session::new(gate.clone(), binding, from, false, answers)
+}
+
 fn watch_k(start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest {
         key: "k".into(),
@@ -58,7 +66,7 @@ async fn a_watcher_ahead_of_its_group_waits_for_news() {
     let gate = Gate::new(GroupOfOne::new());
     put(&gate).await; // revision 2
     let (answers, _told) = mpsc::channel(1);
-    let mut session = Session::new(gate, GROUPS[0], Credentials::None, false, answers);
+    let mut session = session(&gate, answers);
     // The group's state was replaced by an older one.
     session.newest = 10;
     session.watchers.insert(1, Watcher::new(&watch_k(9), 10));
@@ -71,7 +79,7 @@ async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     let gate = Gate::new(GroupOfOne::new());
     put(&gate).await; // revision 2
     let (answers, mut told) = mpsc::channel(4);
-    let mut session = Session::new(gate.clone(), GROUPS[0], Credentials::None, false, answers);
+    let mut session = session(&gate, answers);
     // The client has heard of revision 4 from a node that is ahead.
     let mut watcher = Watcher::new(&watch_k(5), 2);
     watcher.wants_progress = true;
@@ -101,7 +109,7 @@ async fn no_answer_has_more_than_clients_take() {
         put_bytes(&gate, VALUE_BYTES).await;
     }
     let (answers, mut told) = mpsc::channel(16);
-    let mut session = Session::new(gate, GROUPS[0], Credentials::None, false, answers);
+    let mut session = session(&gate, answers);
     assert!(session.find_newest().await.is_ok());
     session.watchers.insert(1, Watcher::new(&watch_k(2), 7));
     while matches!(session.serve().await, Ok(true)) {}
