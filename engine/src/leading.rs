@@ -18,6 +18,11 @@ impl Leading {
         self.0.lock().get(&group).map(Instant::elapsed)
     }
 
+    /// Since when this node leads the group; see [`Self::time`].
+    pub fn since(&self, group: GroupId) -> Option<Instant> {
+        self.0.lock().get(&group).copied()
+    }
+
     /// All groups count as led from now on: for what waits until clients could speak to their leader.
     pub fn begin_anew(&self) {
         let now = Instant::now();

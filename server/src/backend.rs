@@ -1,5 +1,9 @@
 //! The key-value service's way to the groups of this node.
 
+pub(crate) mod directory;
+mod lease_times;
+mod peers;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +16,11 @@ use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
+use multiraft_transport::TcpTransport;
 use parking_lot::RwLock;
 
+use self::directory::Directory;
+use self::lease_times::Batches;
 use crate::access::Guarded;
 use crate::api::admin::About;
 use crate::config::{Config, Quotas};
@@ -37,6 +44,9 @@ pub struct HostBackend {
     access: Option<Guarded>,
     quotas: RwLock<Quotas>,
     patience: Duration,
+    transport: Option<Arc<TcpTransport>>,
+    directory: Directory,
+    lease_batches: Arc<Batches>,
 }
 
 impl HostBackend {
@@ -61,12 +71,26 @@ impl HostBackend {
             access,
             quotas: RwLock::new(config.quotas.clone()),
             patience,
+            transport: None,
+            directory: Directory::open(config),
+            lease_batches: Arc::default(),
         }
+    }
+
+    /// Lets it ask other nodes for their addresses and for the time of leases.
+    pub(crate) fn with_transport(self, transport: Arc<TcpTransport>) -> Self {
+        let transport = Some(transport);
+        Self { transport, ..self }
     }
 
     /// These quotas hold from now on.
     pub fn set_quotas(&self, quotas: Quotas) {
         *self.quotas.write() = quotas;
+    }
+
+    /// The byte quota of a group that will have this name.
+    pub fn quota_of(&self, group: GroupId, name: Option<String>) -> u64 {
+        self.quotas.read().bytes.of(group, || name)
     }
 
     /// Another node may have a group that is not here.
@@ -127,6 +151,11 @@ impl Backend for HostBackend {
 
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_local(group)?;
+        if self.machine().is_corrupt(group) {
+            return Err(BackendError::Unavailable(format!(
+                "this node's replica of group {group} has the alarm CORRUPT: ask another node"
+            )));
+        }
         let is_follower = self.events.leader(group) != Some(self.about.node);
         if self.host.is_stuck() || (is_follower && !self.host.has_room()) {
             return Err(BackendError::Unavailable(
@@ -135,6 +164,15 @@ impl Backend for HostBackend {
             ));
         }
         Ok(())
+    }
+
+    async fn lease_remaining(
+        &self,
+        group: GroupId,
+        needed: Index,
+        id: i64,
+    ) -> Result<Option<Duration>, BackendError> {
+        self.remaining_at_leader(group, needed, id).await.map(Some)
     }
 
     fn report_damage(&self, group: GroupId, what: String) {

@@ -84,6 +84,11 @@ impl ConsoleService {
                 (self.reporter.node().transport.inquiries(), JoinSet::new());
             while let Some(mut inquiry) = inquiries.recv().await {
                 while tasks.try_join_next().is_some() {}
+                let backend = self.reporter.node().gate.backend();
+                if let Some(answer) = backend.answer_peer(inquiry.from, &inquiry.question) {
+                    drop(inquiry.answer.send(answer));
+                    continue;
+                }
                 let about = Inquiry::decode(&inquiry.question[..])
                     .ok()
                     .and_then(|asked| asked.about);

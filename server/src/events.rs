@@ -25,6 +25,7 @@ use multiraft_proto::node::{
     SnapshotCompactedEvent, SnapshotCreatedEvent, SnapshotReceivedEvent, SnapshotRecoveredEvent,
 };
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use feed::{Feed, Watcher};
 
@@ -36,6 +37,8 @@ pub struct EventHub {
     node: NodeId,
     present: Mutex<Present>,
     feed: Arc<Feed>,
+    /// Signals an addition to [`Present::newly_connected`].
+    connecting: Notify,
 }
 
 /// What a new watcher is told first; each event as it was sent when it happened.
@@ -46,6 +49,8 @@ struct Present {
     left: BTreeSet<GroupId>,
     /// Those that are up; there may be several for snapshots to one node. None of them: no entry.
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
+    /// See [`EventHub::take_newly_connected`].
+    newly_connected: BTreeMap<NodeId, PeerAddress>,
 }
 
 impl Present {
@@ -101,6 +106,7 @@ impl EventHub {
             node,
             present: Mutex::default(),
             feed: Arc::default(),
+            connecting: Notify::new(),
         }
     }
 
@@ -137,6 +143,12 @@ impl EventHub {
         let connections = present.connections.keys();
         let for_messages = connections.filter(|(_, kind)| *kind == ConnectionKind::Messages);
         for_messages.map(|(node, _)| *node).collect()
+    }
+
+    /// Waits for new connections for messages. Returns the peers that have connected since the last call.
+    pub(crate) async fn take_newly_connected(&self) -> BTreeMap<NodeId, PeerAddress> {
+        self.connecting.notified().await;
+        std::mem::take(&mut self.present.lock().newly_connected)
     }
 
     /// The newest term seen of a group; `None` if it has no replica here.
@@ -369,6 +381,10 @@ impl ConnectionSink for EventHub {
                 let event = stamped(now, Kind::ConnectionEstablished(established));
                 let up = present.connections.entry((node, kind)).or_default();
                 up.push((address.clone(), event.clone()));
+                if kind == ConnectionKind::Messages {
+                    present.newly_connected.insert(node, address.clone());
+                    self.connecting.notify_one();
+                }
                 event
             }
             ConnectionState::Failed => failed(info),

@@ -176,6 +176,7 @@ impl Node {
         )?);
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
+        let backend = backend.with_transport(transport.clone());
         let gate = Gate::with_limits(Arc::new(backend), &config.limits);
         let parts = NodeParts {
             about,
@@ -319,6 +320,8 @@ fn watch(
     }
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.tenants().tend().await });
+    let gate = node.gate.clone();
+    tasks.spawn(async move { gate.backend().keep_directory().await });
     tasks.spawn(corruption::watch(
         node.gate.clone(),
         config.corrupt_check_time,

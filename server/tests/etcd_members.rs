@@ -5,6 +5,8 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "etcd_members/leases.rs"]
+mod leases;
 mod support;
 
 use std::time::Instant;

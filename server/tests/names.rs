@@ -5,6 +5,8 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "names/member_urls.rs"]
+mod member_urls;
 #[path = "names/streams.rs"]
 mod streams;
 mod support;

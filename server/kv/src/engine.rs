@@ -34,7 +34,9 @@ impl StateMachine for KvMachine {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
-        Ok(Box::new(self.insist(|| self.snapshot_group(group))?))
+        let view = self.insist(|| self.snapshot_group(group))?;
+        self.repeat_lease_checkpoint(group);
+        Ok(Box::new(view))
     }
 
     fn restore(
@@ -64,7 +66,7 @@ impl StateMachine for KvMachine {
     }
 
     fn on_time(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
-        self.end_leases(leading)
+        self.tend_leases(leading)
     }
 
     fn remove(&self, group: GroupId) -> Result<(), StateError<KvError>> {

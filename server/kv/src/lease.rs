@@ -1,19 +1,21 @@
 //! Leases: keys that are deleted together when their owner has not spoken for long enough.
 //!
-//! Granting, renewing and revoking go through the group's log, so that each replica knows all leases, and when each was
-//! renewed last, by its own clock. Whoever leads proposes the end of those that have expired. So a change of leader
-//! neither prolongs a lease nor cuts it short. A node that starts again takes each lease for renewed right then, for no
-//! clock has gone on meanwhile that can be relied on: where it leads, leases live up to their whole time longer.
+//! Granting, renewing and revoking go through the group's log, so that each replica knows all leases. The leader measures
+//! their ages ([`clock`]), logs these for its successors ([`checkpoint`]), and proposes the end of those that have expired.
 //!
 //! The end of a lease names the newest renewal that the leader knew, and does nothing if there is a newer one. Else: 1. a
 //! lease expires, and the leader proposes its end; 2. before that is applied, a renewal is; 3. the client was told that
 //! its lease lives, and its keys are gone.
+
+pub(crate) mod checkpoint;
+pub(crate) mod clock;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use multiraft_engine::types::Index;
 
+use self::clock::Clock;
 use super::rows::{SETTING_BYTES, Setting};
 
 /// A lease.
@@ -32,29 +34,42 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// How long it lives if its owner speaks no more.
-    pub fn remaining(&self) -> Duration {
-        let ttl = Duration::from_secs(self.ttl.unsigned_abs());
-        ttl.saturating_sub(self.renewed.elapsed())
+    /// Its TTL.
+    pub fn granted(&self) -> Duration {
+        Duration::from_secs(self.ttl.unsigned_abs())
+    }
+
+    /// Its remaining time if the time without a leader counted too.
+    pub fn remaining_without_pauses(&self) -> Duration {
+        self.granted().saturating_sub(self.renewed.elapsed())
     }
 }
 
 /// The leases of a group.
 #[derive(Debug, Default)]
-pub(crate) struct Leases(BTreeMap<i64, Lease>);
+pub(crate) struct Leases {
+    all: BTreeMap<i64, Lease>,
+    pub clock: Clock,
+}
 
 impl Leases {
     pub fn get(&self, id: i64) -> Option<&Lease> {
-        self.0.get(&id)
+        self.all.get(&id)
+    }
+
+    /// A lower bound for the remaining time of a lease, if this node leads the current term.
+    pub fn remaining(&self, lease: &Lease) -> Duration {
+        let age = self.clock.age(lease, self.clock.term());
+        lease.granted().saturating_sub(age)
     }
 
     /// What they take beside their keys, about.
     pub fn bytes(&self) -> u64 {
-        SETTING_BYTES * self.0.len() as u64
+        SETTING_BYTES * self.all.len() as u64
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
-        self.0.iter().map(|(&id, lease)| (id, lease))
+        self.all.iter().map(|(&id, lease)| (id, lease))
     }
 
     /// A lease begins, or is found in the store.
@@ -66,12 +81,12 @@ impl Leases {
             renewed_by,
             renewed: Instant::now(),
         };
-        self.0.insert(id, lease);
+        self.all.insert(id, lease);
     }
 
     /// Its owner has spoken. Gives the time that it lives from now on; `None`: there is no such lease.
     pub fn renew(&mut self, id: i64, by: Index) -> Option<i64> {
-        let lease = self.0.get_mut(&id)?;
+        let lease = self.all.get_mut(&id)?;
         lease.renewed_by = by;
         lease.renewed = Instant::now();
         Some(lease.ttl)
@@ -81,7 +96,7 @@ impl Leases {
     pub fn setting(&self, id: i64) -> Option<Setting> {
         let Lease {
             ttl, renewed_by, ..
-        } = *self.0.get(&id)?;
+        } = *self.all.get(&id)?;
         Some(Setting::Lease {
             id,
             ttl,
@@ -91,12 +106,12 @@ impl Leases {
 
     /// Ends it; its keys are still there.
     pub fn revoke(&mut self, id: i64) -> Option<Lease> {
-        self.0.remove(&id)
+        self.all.remove(&id)
     }
 
     /// A key lives as long as this lease from now on; 0: as long as nobody deletes it.
     pub fn attach(&mut self, id: i64, key: &[u8]) {
-        if let Some(lease) = self.0.get_mut(&id)
+        if let Some(lease) = self.all.get_mut(&id)
             && lease.keys.insert(key.into())
         {
             lease.key_bytes += key.len() as u64;
@@ -105,7 +120,7 @@ impl Leases {
 
     /// It does no longer.
     pub fn detach(&mut self, id: i64, key: &[u8]) {
-        if let Some(lease) = self.0.get_mut(&id)
+        if let Some(lease) = self.all.get_mut(&id)
             && lease.keys.remove(key)
         {
             lease.key_bytes -= key.len() as u64;
@@ -115,7 +130,8 @@ impl Leases {
     /// Nobody has spoken for so long.
     #[cfg(test)]
     pub fn pass(&mut self, time: Duration) {
-        for lease in self.0.values_mut() {
+        self.clock.pass(time);
+        for lease in self.all.values_mut() {
             lease.renewed -= time;
         }
     }

@@ -31,7 +31,7 @@ pub use hash::{Hash, HashedPart, Part};
 pub use history::{Changes, CompactedAt};
 use keeper::Queue;
 use leases::Ending;
-pub use leases::LeaseInfo;
+pub use leases::{LeaseInfo, LeaseTime};
 use load::{Late, Wanted};
 use names::{Found, Names};
 pub use reach::Reach;

@@ -1,4 +1,4 @@
-//! The embedded store: one database a node, five keyspaces that all groups share. It keeps what the groups' memory is
+//! The embedded store: one database a node, six keyspaces that all groups share. It keeps what the groups' memory is
 //! built from.
 //!
 //! Writes are batches, atomic over keyspaces and handed to the operating system without a sync: a
@@ -21,6 +21,7 @@ use super::change::Change;
 use super::digest::Digest;
 use super::error::StoreError;
 use super::keys::Dropped;
+use super::lease::checkpoint::Checkpoint;
 use super::rows::head::{Head, MOST_WHOLE_BYTES, is_head, put_together, take_apart};
 use super::rows::{
     GroupRow, GroupState, Revision, RowKind, decode_digest, encode_digest, group_key, group_of,
@@ -184,6 +185,13 @@ impl View {
         }
     }
 
+    /// The last checkpoint of a group's leases, unless it is missing or damaged.
+    pub fn checkpoint(&self, group: GroupId) -> Result<Option<Checkpoint>, StoreError> {
+        let (tables, snapshot) = self.look()?;
+        let row = snapshot.get(&tables.checkpoints, group_key(group))?;
+        Ok(row.and_then(|row| Checkpoint::from_row(&row)))
+    }
+
     /// Whether any keyspace has a row of the group.
     pub fn has_rows(&self, group: GroupId) -> bool {
         let mut places = Place::OF_GROUPS.into_iter().chain([Place::Groups]);
@@ -345,11 +353,19 @@ pub(crate) enum Place {
     Values,
     Settings,
     Digests,
+    /// Of leases. They are no part of a group's state.
+    Checkpoints,
 }
 
 impl Place {
     /// Where a group has rows beside its own.
-    pub const OF_GROUPS: [Self; 4] = [Self::Revisions, Self::Values, Self::Settings, Self::Digests];
+    pub const OF_GROUPS: [Self; 5] = [
+        Self::Revisions,
+        Self::Values,
+        Self::Settings,
+        Self::Digests,
+        Self::Checkpoints,
+    ];
 }
 
 impl From<RowKind> for Place {
@@ -374,6 +390,12 @@ impl Batch<'_> {
     pub fn put_group(&mut self, group: GroupId, row: GroupRow) {
         let (key, value) = (group_key(group).into(), row.encode().into());
         self.rows.push((Place::Groups, key, Some(value)));
+    }
+
+    /// Writes the last checkpoint of a group's leases.
+    pub fn put_checkpoint(&mut self, group: GroupId, checkpoint: &Checkpoint) {
+        let (key, row) = (group_key(group).into(), checkpoint.to_row().into());
+        self.rows.push((Place::Checkpoints, key, Some(row)));
     }
 
     /// Deletes a group's row.

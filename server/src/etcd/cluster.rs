@@ -1,6 +1,8 @@
 //! `etcdserverpb.Cluster`: the members of a group.
 
-use std::net::IpAddr;
+mod reach;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use multiraft_engine::raft::membership::{self, MemberRole, Membership};
@@ -17,10 +19,12 @@ use multiraft_proto::node::member_config::Role;
 use tonic::codegen::http::Uri;
 use tonic::{Request, Response as Reply, Status};
 
+use self::reach::Choice;
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
-use super::route::Authority;
+use super::route::{Authority, GROUP_METADATA, host_of};
 use crate::api::admin::{AdminService, url_exists};
+use crate::backend::directory::Entry;
 
 /// The service.
 pub struct ClusterService<B> {
@@ -32,8 +36,7 @@ pub struct ClusterService<B> {
 /// How the client that asks for members has reached this node.
 struct Asked {
     authority: Option<String>,
-    /// What stood before this node's own name, if that named the group: `g7` of `g7.one.example.com`.
-    label: Option<String>,
+    choice: Choice,
 }
 
 impl<B: Backend> ClusterService<B> {
@@ -45,40 +48,42 @@ impl<B: Backend> ClusterService<B> {
     fn asked<T>(&self, request: &Request<T>) -> Result<Asked, Status> {
         let authority = request.extensions().get::<Authority>();
         let authority = authority.map(|Authority(name)| name.clone());
-        let named = authority
-            .as_ref()
-            .map(|name| self.gate.backend().routes().in_host(name));
-        let is_named = named.transpose()?.flatten().is_some();
-        let label = authority.as_ref().and_then(|name| name.split_once('.'));
-        let label = label
-            .filter(|_| is_named)
-            .map(|(label, _)| label.to_owned());
-        Ok(Asked { authority, label })
+        let choice = self.choice(request, authority.as_deref())?;
+        Ok(Asked { authority, choice })
     }
 
-    /// As etcd shows them, with where a client goes on: it may do so with these addresses alone (`Sync` of etcd's Go
-    /// client).
-    ///
-    /// So who has named his group by a host name is told names that do so as well, or nothing. Else: 1. it asks
-    /// `g7.localhost`, 2. it is told an IP address, 3. its next write goes into the default group.
+    fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
+        let routes = self.gate.backend().routes();
+        if let Some(authority) = authority
+            && routes.in_host(authority)?.is_some()
+            && let Some((label, domain)) = host_of(authority).split_once('.')
+        {
+            let domain = domain.trim_end_matches('.');
+            return Ok(Choice::Host {
+                label: label.to_owned(),
+                shared_domain: (!domain.eq_ignore_ascii_case(&routes.own))
+                    .then(|| domain.to_owned()),
+            });
+        }
+        if request.metadata().contains_key(GROUP_METADATA)
+            || self.gate.certified(request.extensions())?.is_some()
+        {
+            return Ok(Choice::Carried);
+        }
+        Ok(Choice::Default(routes.default))
+    }
+
+    /// The members as etcd shows them. A witness serves no client, so it has no client URL.
     fn members(&self, membership: &Membership, asked: &Asked) -> Vec<Member> {
         let own = self.admin.node.about.node;
-        let clients = self.admin.node.transport.client_addresses();
-        let url = |node: NodeId| {
-            let address = if node == own {
-                let authority = asked.authority.as_ref();
-                authority
-                    .unwrap_or(&self.admin.node.about.api_address)
-                    .clone()
+        let peers = self.admin.node.gate.backend().peer_entries();
+        let url = |node: NodeId, role: MemberRole| {
+            let address = if role == MemberRole::Witness {
+                return None;
+            } else if node == own {
+                self.own_address(asked, &peers)
             } else {
-                let address = clients.get(&node)?;
-                match &asked.label {
-                    Some(label) if is_loopback(&address.host) => {
-                        format!("{label}.localhost:{}", address.port)
-                    }
-                    Some(_) => return None,
-                    None => address.to_string(),
-                }
+                asked.choice.address_at(peers.get(&node.get())?)?
             };
             let scheme = if self.admin.node.about.has_tls {
                 "https"
@@ -92,10 +97,27 @@ impl<B: Backend> ClusterService<B> {
             id: u64::from(node.get()),
             name: format!("node-{node}"),
             peer_ur_ls: vec![format!("http://{}", member.address)],
-            client_ur_ls: url(node).into_iter().collect(),
+            client_ur_ls: url(node, member.role).into_iter().collect(),
             is_learner: member.role == MemberRole::Learner,
         };
         members.map(member).collect()
+    }
+
+    /// The address that the client has used, which may lead through a proxy. But etcd's 3.5 clients send their first endpoint
+    /// to every node: if it is a peer's, this node gives the address that it advertises.
+    fn own_address(&self, asked: &Asked, peers: &BTreeMap<u32, Entry>) -> String {
+        let Some(authority) = &asked.authority else {
+            return self.admin.node.about.api_address.clone();
+        };
+        let mut of_peers = peers
+            .values()
+            .filter_map(|peer| asked.choice.address_at(peer));
+        let is_peers = of_peers.any(|address| address.eq_ignore_ascii_case(authority));
+        let own = self.admin.node.gate.backend().own_entry();
+        let advertised = own.and_then(|own| asked.choice.address_at(&own));
+        advertised
+            .filter(|_| is_peers)
+            .unwrap_or_else(|| authority.clone())
     }
 
     fn membership(&self, group: GroupId) -> Result<Membership, Status> {
@@ -144,10 +166,6 @@ fn peer_address(urls: &[String]) -> Result<PeerAddress, Status> {
         }),
         Some(_) | None => Err(bad()),
     }
-}
-
-fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 #[tonic::async_trait]

@@ -8,6 +8,7 @@ use super::{Cached, Group, Loaded};
 use crate::digest::{Digest, Sum};
 use crate::error::StoreError;
 use crate::keys::Key;
+use crate::lease::clock::Clock;
 use crate::rows::{
     FIRST_REVISION, GroupRow, GroupState, RowKind, Setting, checksum, without_group,
 };
@@ -33,6 +34,7 @@ impl Group {
         let mut upgrade = store.batch();
         group.load_changes(&view, store, &mut upgrade)?;
         group.load_settings(&view)?;
+        group.leases.clock = Clock::load(view.checkpoint(id)?);
         match stored {
             Some(stored) if stored != group.digest() => {
                 return Err(StoreError::Mismatch { group: id });

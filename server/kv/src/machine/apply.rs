@@ -20,6 +20,7 @@ use crate::command::{Request, decode};
 use crate::contain::contain;
 use crate::error::{KvError, Refusal};
 use crate::group::{Group, Loaded};
+use crate::lease::checkpoint::Checkpoint;
 use crate::name::check_name;
 use crate::read::AnswerRoom;
 use crate::rows::{GroupRow, Setting};
@@ -250,9 +251,18 @@ fn apply_entry(
             index,
         });
     }
+    if entry.term != writer.group.state.term {
+        writer.group.leases.clock.on_term();
+    }
     let result = match entry.kind {
         EntryKind::Noop | EntryKind::ConfChange => Ok(Response::None),
         EntryKind::Normal => match decode(entry.payload.clone()) {
+            Ok(Some((_, Request::LeaseExpire(LeaseExpiry { id: 0, .. })))) => {
+                if let Some(checkpoint) = Checkpoint::in_entry(&entry.payload, entry.term) {
+                    writer.group.leases.clock.on_checkpoint(checkpoint);
+                }
+                Err(Refusal::LeaseNotFound.into()) // as in versions without checkpoints
+            }
             Ok(Some((caller, request))) => writer.request(&caller, request),
             Ok(None) => return Err(KvError::UnknownCommand { group, index }),
             // The engine's, in place of a change of the members that was refused.

@@ -26,6 +26,7 @@ use crate::digest::Digest;
 use crate::error::{KvError, StoreError};
 use crate::group::Group;
 use crate::keys::Dropped;
+use crate::lease::checkpoint::Checkpoint;
 use crate::rows::{GroupState, Revision};
 use crate::store::Batch;
 
@@ -130,6 +131,7 @@ struct News {
     digest: Digest,
     settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     dropped: Vec<Dropped>,
+    checkpoint: Option<Checkpoint>,
 }
 
 impl News {
@@ -143,6 +145,7 @@ impl News {
             digest: group.digest(),
             settings: group.settings.take_unstored(),
             dropped: group.dropped.clone(),
+            checkpoint: group.leases.clock.take_unstored(),
         })
     }
 
@@ -159,6 +162,9 @@ impl News {
         for (key, value) in &self.settings {
             batch.put_setting(self.id, key, value.as_deref());
         }
+        if let Some(checkpoint) = &self.checkpoint {
+            batch.put_checkpoint(self.id, checkpoint);
+        }
         batch.put_state(self.id, self.state, self.digest);
     }
 
@@ -166,6 +172,9 @@ impl News {
     fn give_back(self, group: &mut Group) {
         let keys = self.settings.into_iter().map(|(key, _)| key);
         group.settings.mark_unstored(keys);
+        if self.checkpoint.is_some() {
+            group.leases.clock.mark_unstored();
+        }
     }
 }
 

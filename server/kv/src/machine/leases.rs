@@ -1,12 +1,12 @@
 //! What is asked of leases, and which have come to their end.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use multiraft_engine::leading::Leading;
-use multiraft_engine::types::{GroupId, Index};
+use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_proto::etcdserverpb::ResponseHeader;
 use multiraft_proto::kv_command::LeaseExpiry;
 
@@ -14,9 +14,13 @@ use super::look::check_applied;
 use super::{KvMachine, Memory};
 use crate::command::{Request, encode_command};
 use crate::error::KvError;
+use crate::group::Group;
+use crate::lease::Lease;
+use crate::lease::checkpoint::Checkpoint;
+use crate::lease::clock::Tenure;
 
-/// How long a new leader waits with the first one: owners could not speak while there was none.
-const NEW_LEADER_PATIENCE: Duration = Duration::from_secs(2);
+/// The time that owners get to reach a new leader. A lease ends within it only if it is overdue by as much.
+const NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// How long the end of a lease may take until it is proposed again.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Ends of leases that are proposed at a time, for each group: as many in a second as with etcd.
@@ -35,13 +39,52 @@ pub(super) struct Ending {
 pub struct LeaseInfo {
     /// For how many seconds it is granted.
     pub ttl: i64,
-    /// How long it lives if its owner speaks no more.
+    /// How long it lives if its owner speaks no more. Only the group's leader knows this; see [`LeaseTime`].
     pub remaining: Duration,
     /// The keys that live as long as it.
     pub keys: Vec<bytes::Bytes>,
 }
 
+/// The remaining time of a lease by this node's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LeaseTime {
+    /// The term of the group's last applied entry.
+    pub term: Term,
+    /// A lower bound, if this node is the leader of that term.
+    pub remaining: Duration,
+    /// The TTL less all time since this node applied the last renewal.
+    pub remaining_without_pauses: Duration,
+}
+
+/// What is due in a group that this node leads.
+pub(super) struct Due {
+    pub group: GroupId,
+    pub expired: Vec<LeaseExpiry>,
+    pub checkpoint: Option<Checkpoint>,
+}
+
 impl KvMachine {
+    /// A lease ends this long after its time. A response to a renewal may therefore state the whole TTL if it is this fast.
+    pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
+
+    /// The remaining time of a lease, which is zero if it has ended. Never waits: `None` while the group is being changed,
+    /// is not in memory, or has not applied entry `needed`.
+    pub fn lease_time_now(&self, group: GroupId, needed: Index, id: i64) -> Option<LeaseTime> {
+        let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
+        let memory = slot.memory.try_read()?;
+        let Memory::Loaded(group) = &*memory else {
+            return None;
+        };
+        check_applied(group, needed).ok()?;
+        let lease = group.leases.get(id);
+        Some(LeaseTime {
+            term: group.state.term,
+            remaining: lease.map_or(Duration::ZERO, |lease| group.leases.remaining(lease)),
+            remaining_without_pauses: lease.map_or(Duration::ZERO, Lease::remaining_without_pauses),
+        })
+    }
+
     /// One lease of a group that has applied at least this entry; `None`: there is no such one. And the header of the
     /// answer.
     pub fn lease(
@@ -63,6 +106,7 @@ impl KvMachine {
         goes_on: Option<&mut dyn FnMut(usize) -> bool>,
     ) -> Result<(ResponseHeader, Option<LeaseInfo>), KvError> {
         self.inner.look(group, |group| {
+            self.inner.check_sound(group)?;
             check_applied(group, needed)?;
             let Some(lease) = group.leases.get(id) else {
                 return Ok((group.header(), None));
@@ -76,7 +120,7 @@ impl KvMachine {
                     keys.push(Bytes::copy_from_slice(key));
                 }
             }
-            let (ttl, remaining) = (lease.ttl, lease.remaining());
+            let (ttl, remaining) = (lease.ttl, group.leases.remaining(lease));
             Ok((
                 group.header(),
                 Some(LeaseInfo {
@@ -95,6 +139,7 @@ impl KvMachine {
         needed: Index,
     ) -> Result<(ResponseHeader, Vec<i64>), KvError> {
         self.inner.look(group, |group| {
+            self.inner.check_sound(group)?;
             check_applied(group, needed)?;
             let ids = group.leases.iter().map(|(id, _)| id).collect();
             Ok((group.header(), ids))
@@ -119,43 +164,44 @@ impl KvMachine {
         Ok(all)
     }
 
-    /// The commands that end the leases whose owners were silent for too long, of the groups that this node leads. One that
-    /// was given before comes again if the lease has not ended after a while.
-    pub(crate) fn end_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
-        // Owners cannot speak either while this node takes nothing, and need a moment then, as with a new leader.
+    /// A snapshot has no checkpoint, so its receiver gets one through the log.
+    pub(crate) fn repeat_lease_checkpoint(&self, group: GroupId) {
+        (self.inner).with_loaded(group, |group| group.leases.clock.on_snapshot());
+    }
+
+    /// The expiries and checkpoints that are due in the groups that this node leads. An expiry is given again if its lease
+    /// has not ended after a while.
+    pub(crate) fn tend_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
+        // Owners cannot renew while this node takes no requests, so that time does not count.
         if self.lacks_room() || self.is_stopped() {
             leading.begin_anew();
         }
-        let leads = |group| leading.time(group) >= Some(NEW_LEADER_PATIENCE);
-        let expired = self.expired_leases(leads);
+        let all_due = self.due_leases(leading);
         let mut ending = self.inner.ending.lock();
         ending.retain(|_, ending| ending.since.elapsed() < PATIENCE);
-        let mut count = BTreeMap::<GroupId, usize>::new();
-        let is_due = |(group, expiry): &(GroupId, LeaseExpiry)| {
-            let (renewed_by, since) = (expiry.renewed_by, Instant::now());
-            let before = ending.get(&(*group, expiry.id));
-            let count = count.entry(*group).or_default();
-            let is_due = *count < MOST_ENDS && before.is_none_or(|e| e.renewed_by != renewed_by);
-            if is_due {
-                *count += 1;
-                ending.insert((*group, expiry.id), Ending { renewed_by, since });
-            }
-            is_due
-        };
-        let due = expired.into_iter().filter(is_due);
-        due.filter_map(|(group, expiry)| {
-            let command = encode_command(Request::LeaseExpire(expiry));
-            command.ok().map(|command| (group, command))
-        })
-        .collect()
+        let mut commands = Vec::new();
+        for due in all_due {
+            let is_new = |&LeaseExpiry { id, renewed_by }: &LeaseExpiry| {
+                let before = ending.get(&(due.group, id));
+                let is_new = before.is_none_or(|before| before.renewed_by != renewed_by);
+                if is_new {
+                    let since = Instant::now();
+                    ending.insert((due.group, id), Ending { renewed_by, since });
+                }
+                is_new
+            };
+            let ends = due.expired.into_iter().filter(is_new).take(MOST_ENDS);
+            let ends = ends.filter_map(|expiry| encode_command(Request::LeaseExpire(expiry)).ok());
+            let checkpoint = due.checkpoint.as_ref().map(Checkpoint::to_command);
+            commands.extend(ends.chain(checkpoint).map(|command| (due.group, command)));
+        }
+        commands
     }
 
-    /// The leases of some groups that have come to their end. Those of groups that nobody has used since the start count
-    /// from now on. A group in which something is being changed is left out: the next call finds its leases.
-    pub(super) fn expired_leases(
-        &self,
-        is_asked: impl Fn(GroupId) -> bool,
-    ) -> Vec<(GroupId, LeaseExpiry)> {
+    /// Also loads the groups with leases that nobody has used since the start. A group that is being changed is left to the
+    /// next call.
+    pub(super) fn due_leases(&self, leading: &Leading) -> Vec<Due> {
+        let now = Instant::now();
         let leased = std::mem::take(&mut *self.inner.leased.lock());
         for group in leased {
             // One that cannot be used counts again when its state is replaced.
@@ -163,25 +209,45 @@ impl KvMachine {
                 tracing::warn!(%group, %error, "its leases do not end");
             }
         }
-        let mut expired = Vec::new();
-        for (id, slot) in self.inner.all_slots() {
-            if slot.is_corrupt.load(Ordering::Relaxed) || !is_asked(id) {
-                continue;
+        let slots = self.inner.all_slots().into_iter();
+        let due = slots.filter_map(|(id, slot)| {
+            let since = leading.since(id)?;
+            let memory = slot.memory.try_read()?;
+            match &*memory {
+                Memory::Loaded(group) if !slot.is_corrupt.load(Ordering::Relaxed) => {
+                    due_in(group, Tenure { since, now })
+                }
+                Memory::Loaded(_) | Memory::Unknown | Memory::Broken => None,
             }
-            let memory = slot.memory.try_read();
-            let Some(Memory::Loaded(group)) = memory.as_deref() else {
-                continue;
-            };
-            let over = group.leases.iter().filter(|(_, l)| l.remaining().is_zero());
-            expired.extend(over.map(|(lease_id, lease)| {
-                let Index(renewed_by) = lease.renewed_by;
-                let expiry = LeaseExpiry {
-                    id: lease_id,
-                    renewed_by,
-                };
-                (id, expiry)
-            }));
-        }
-        expired
+        });
+        due.collect()
     }
+}
+
+/// `None`: nothing is due.
+fn due_in(group: &Group, tenure: Tenure) -> Option<Due> {
+    let (leases, clock) = (&group.leases, &group.leases.clock);
+    let tenure = clock.in_term(tenure);
+    let mut extra = KvMachine::LEASE_MARGIN;
+    if tenure.length() < NEW_LEADER_GRACE {
+        extra += NEW_LEADER_GRACE;
+    }
+    let (mut expired, mut needs_checkpoint) = (Vec::new(), false);
+    for (id, lease) in leases.iter() {
+        if clock.age(lease, tenure) >= lease.granted() + extra {
+            let Index(renewed_by) = lease.renewed_by;
+            expired.push(LeaseExpiry { id, renewed_by });
+        }
+        needs_checkpoint |= clock.needs_checkpoint(lease, tenure);
+    }
+    let checkpoint = needs_checkpoint.then(|| {
+        let leases = leases.iter().map(|(_, lease)| lease);
+        let ages = leases.map(|lease| (lease.renewed_by, clock.age(lease, tenure)));
+        Checkpoint::new(group.state.term, ages)
+    });
+    (needs_checkpoint || !expired.is_empty()).then_some(Due {
+        group: group.id,
+        expired,
+        checkpoint,
+    })
 }

@@ -23,6 +23,7 @@ pub(super) const REVISIONS: &str = "revisions";
 pub(super) const VALUES: &str = "values";
 pub(super) const SETTINGS: &str = "settings";
 pub(super) const DIGESTS: &str = "digests";
+const CHECKPOINTS: &str = "lease_checkpoints";
 
 /// One thread writes memtables, the others merge tables: one a keyspace. With fewer, the first one spins while the
 /// others merge.
@@ -50,6 +51,7 @@ pub(super) struct Tables {
     pub values: Keyspace,
     pub settings: Keyspace,
     pub digests: Keyspace,
+    pub checkpoints: Keyspace,
     pub commits: Commits,
     pub database: Database,
     /// A merge has failed here, of which the database knows nothing.
@@ -104,6 +106,7 @@ impl Tables {
             values: keyspace(VALUES)?,
             settings: keyspace(SETTINGS)?,
             digests: keyspace(DIGESTS)?,
+            checkpoints: keyspace(CHECKPOINTS)?,
             database,
             has_failed: AtomicBool::new(false),
             commits: Commits::default(),
@@ -137,16 +140,18 @@ impl Tables {
             Place::Values => &self.values,
             Place::Settings => &self.settings,
             Place::Digests => &self.digests,
+            Place::Checkpoints => &self.checkpoints,
         }
     }
 
     /// Each keyspace with the size of its memtable; the last one vouches for the others, and is to be written last. The database would keep the size with which a keyspace was
     /// made, in old directories 64 MiB.
-    pub(super) fn keyspaces(&self) -> [(&Keyspace, u64); 5] {
+    pub(super) fn keyspaces(&self) -> [(&Keyspace, u64); 6] {
         [
             (&self.values, VALUES_BYTES),
             (&self.revisions, REVISIONS_BYTES),
             (&self.settings, SETTINGS_BYTES),
+            (&self.checkpoints, SETTINGS_BYTES),
             (&self.digests, GROUPS_BYTES),
             (&self.groups, GROUPS_BYTES),
         ]

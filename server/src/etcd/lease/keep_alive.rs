@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use multiraft_kv::KvMachine;
 use multiraft_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
-
-use crate::etcd::BackendError;
 
 /// Renewals of one client that are proposed at a time.
 pub(super) const MOST_PROPOSALS: usize = 64;
@@ -33,16 +32,15 @@ struct Renewals<R> {
     asked: BTreeMap<i64, usize>,
     waiting: VecDeque<(i64, Option<R>)>,
     proposed: VecDeque<Proposed<R>>,
-    /// When the last answer was taken.
-    answered: Instant,
 }
 
 struct Proposed<R> {
     id: i64,
-    /// It gives the answer, and the time of it.
-    task: JoinHandle<(Answer, Instant)>,
+    task: JoinHandle<Answer>,
+    /// The leader has applied the renewal after this moment.
+    began: Instant,
     requests: usize,
-    _room: Option<R>,
+    room: Option<R>,
 }
 
 impl<R> Drop for Proposed<R> {
@@ -59,36 +57,44 @@ impl<R> Renewals<R> {
             proposed.requests += 1;
             return;
         }
+        self.enqueue(id, 1, room);
+    }
+
+    fn enqueue(&mut self, id: i64, requests: usize, room: Option<R>) {
         let times = self.asked.entry(id).or_default();
         if *times == 0 {
             self.waiting.push_back((id, room));
         }
-        *times += 1;
+        *times += requests;
     }
 
-    /// The answer that comes next, and how often it is to be given.
+    /// The answer that comes next, and how often it is to be given. A renewal whose time has run out is not answered: its
+    /// requests wait for another one.
     async fn next(&mut self) -> Option<(Answer, usize)> {
-        let answer = match (&mut self.proposed.front_mut()?.task).await {
-            Ok((answer, at)) => answer
-                .and_then(|renewed| aged(renewed, self.answered.saturating_duration_since(at))),
-            Err(error) => Err(Status::internal(format!(
-                "the lease may have been renewed: {error}"
-            ))),
-        };
-        self.answered = Instant::now();
-        Some((answer, self.proposed.pop_front()?.requests))
+        let answer = (&mut self.proposed.front_mut()?.task).await;
+        let mut answer = answer.unwrap_or_else(|error| {
+            let text = format!("the lease may have been renewed: {error}");
+            Err(Status::internal(text))
+        });
+        let mut done = self.proposed.pop_front()?;
+        if let Ok(renewed) = &mut answer
+            && renewed.ttl > 0
+        {
+            renewed.ttl = seconds_left(renewed.ttl, done.began.elapsed());
+            if renewed.ttl <= 0 {
+                self.enqueue(done.id, done.requests, done.room.take());
+                return Some((answer, 0));
+            }
+        }
+        Some((answer, done.requests))
     }
 }
 
-/// A client counts a lease's time from the answer, which may have waited behind a slower one. The whole seconds of that wait are taken off.
-fn aged(mut renewed: LeaseKeepAliveResponse, waited: Duration) -> Answer {
-    if renewed.ttl > 0 {
-        renewed.ttl = renewed.ttl.saturating_sub_unsigned(waited.as_secs());
-        if renewed.ttl <= 0 {
-            return Err(BackendError::Timeout.into()); // a later renewal may have kept the lease: the client has to ask again
-        }
-    }
-    Ok(renewed)
+/// The whole seconds that a lease has for certain. A client counts them from the response, which may have waited for a
+/// leader or behind a slower one.
+pub(super) fn seconds_left(ttl: i64, since_renewal: Duration) -> i64 {
+    let lost = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
+    ttl.saturating_sub_unsigned(lost.as_secs() + u64::from(lost.subsec_nanos() > 0))
 }
 
 /// The same requests, as fast as `pay` allows.
@@ -128,7 +134,6 @@ pub(super) async fn keep_alive<F, R>(
         asked: BTreeMap::new(),
         waiting: VecDeque::new(),
         proposed: VecDeque::new(),
-        answered: Instant::now(),
     };
     let (mut requests, mut is_asking) = (pin!(requests), true);
     loop {
@@ -137,12 +142,12 @@ pub(super) async fn keep_alive<F, R>(
             && (room.is_some() || renewals.proposed.is_empty())
             && let Some((id, _)) = renewals.waiting.pop_front()
         {
-            let renewed = renew(id);
             renewals.proposed.push_back(Proposed {
                 id,
-                task: tokio::spawn(async { (renewed.await, Instant::now()) }),
+                began: Instant::now(),
+                task: tokio::spawn(renew(id)),
                 requests: renewals.asked.remove(&id).unwrap_or_default(),
-                _room: room,
+                room,
             });
         }
         if !is_asking && renewals.proposed.is_empty() {

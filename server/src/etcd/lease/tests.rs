@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Code;
 
-use super::keep_alive::{Answer, MOST_PROPOSALS, PAID_TOGETHER};
+use super::keep_alive::{Answer, MOST_PROPOSALS, PAID_TOGETHER, seconds_left};
 use super::*;
 use crate::etcd::group_of_one::{GROUPS, GroupOfOne, connect, is_in_debt};
 use crate::tenants::Lane;
@@ -150,7 +150,7 @@ async fn no_request_is_answered_by_a_renewal_that_had_ended_before_it() {
     stream.renewal_of_request(2).await.send(0).unwrap(); // the tasks before it have run
     stream.renewal_of_request(7).await.send(0).unwrap(); // it was revoked meanwhile
     slow.send(60).unwrap();
-    assert_eq!(stream.ttl().await.unwrap(), 60);
+    assert!((1..=60).contains(&stream.ttl().await.unwrap()));
     assert!(stream.ttl().await.unwrap() > 0);
     assert_eq!(stream.ttl().await.unwrap(), 0);
     assert_eq!(stream.ttl().await.unwrap(), 0);
@@ -165,9 +165,25 @@ async fn the_seconds_that_an_answer_has_waited_are_taken_off_its_time() {
     tokio::task::yield_now().await;
     tokio::time::sleep(Duration::from_millis(1200)).await;
     slow.send(60).unwrap();
-    assert_eq!(stream.ttl().await.unwrap(), 60);
+    assert!((1..60).contains(&stream.ttl().await.unwrap()));
     assert!((1..600).contains(&stream.ttl().await.unwrap()));
-    assert_eq!(stream.ttl().await.unwrap_err().code(), Code::Unavailable);
+    // The third has no time left. It is renewed again, and the stream goes on.
+    stream.renewal(3).await.send(600).unwrap();
+    assert!(stream.ttl().await.unwrap() > 1);
+}
+
+#[test]
+fn a_response_is_never_rounded_up() {
+    for (millis, want) in [
+        (0, 10),
+        (400, 10),
+        (401, 9),
+        (1400, 9),
+        (1401, 8),
+        (9401, 0),
+    ] {
+        assert_eq!(seconds_left(10, Duration::from_millis(millis)), want);
+    }
 }
 
 #[tokio::test]

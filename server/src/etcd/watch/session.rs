@@ -513,6 +513,9 @@ impl<B: Backend> Session<B> {
         if let Err(broken) = self.binding.check() {
             self.cancel_all(broken.message()).await?;
             status = broken;
+        } else if status.code() == Code::DataLoss {
+            // This replica is corrupt. etcd's clients resume at another node only after UNAVAILABLE.
+            status = Status::unavailable(status.message());
         }
         self.answers.send(Err(status)).await.ok();
         Err(Ended)

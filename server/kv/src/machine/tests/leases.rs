@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use multiraft_engine::leading::Leading;
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
 use multiraft_proto::kv_command::LeaseExpiry;
@@ -10,8 +11,12 @@ use super::restore::{restore, state_of};
 use super::*;
 use crate::check::MAX_LEASE_SECONDS;
 use crate::command::decode;
-use crate::machine::leases::MOST_ENDS;
+use crate::lease::checkpoint::Checkpoint;
+use crate::machine::leases::{LeaseTime, MOST_ENDS};
 use crate::snapshot::tests::Source;
+
+/// Seconds beyond all leases that are left to expire here.
+const LONG: u64 = 200;
 
 pub fn grant(bench: &mut Bench, id: i64, ttl: i64) -> Result<LeaseGrantResponse, Refusal> {
     match bench.request(Request::LeaseGrant(LeaseGrantRequest { id, ttl }))? {
@@ -60,7 +65,40 @@ fn pass(machine: &KvMachine, seconds: u64) {
 
 /// The leases that have come to their end.
 fn expired(machine: &KvMachine) -> Vec<(GroupId, LeaseExpiry)> {
-    machine.expired_leases(|_| true)
+    let due = machine.due_leases(&led_for(LONG)).into_iter();
+    due.flat_map(|due| due.expired)
+        .map(|e| (GROUP, e))
+        .collect()
+}
+
+fn led_for(seconds: u64) -> Leading {
+    Leading::from_iter([(GROUP, Duration::from_secs(seconds))])
+}
+
+/// The checkpoint that a leader of so many seconds proposes.
+fn checkpoint(machine: &KvMachine, led: u64) -> Option<Bytes> {
+    let due = machine.due_leases(&led_for(led)).pop();
+    Some(due?.checkpoint?.to_command())
+}
+
+/// Applies an entry of this term.
+fn apply_in_term(machine: &KvMachine, term: Term, kind: EntryKind, payload: Bytes) {
+    let entry = Entry {
+        index: machine.applied(GROUP).unwrap().next(),
+        term,
+        kind,
+        payload,
+    };
+    machine.apply(&[(GROUP, entry)]).unwrap().remove(0).unwrap();
+}
+
+fn time(machine: &KvMachine) -> LeaseTime {
+    machine.load(GROUP).unwrap();
+    loop {
+        if let Some(time) = machine.lease_time_now(GROUP, Index::ZERO, 5) {
+            return time;
+        }
+    }
 }
 
 #[test]
@@ -161,7 +199,7 @@ fn an_expiry_behind_a_renewal_does_nothing() {
     let mut bench = Bench::new();
     grant(&mut bench, 5, 60).unwrap();
     bench.put(leased("k", 5)).unwrap(); // 2
-    pass(&bench.machine, 60);
+    pass(&bench.machine, 61);
     let [(GROUP, expiry)] = expired(&bench.machine)[..] else {
         panic!("it has expired");
     };
@@ -177,7 +215,7 @@ fn an_expiry_behind_a_renewal_does_nothing() {
     assert_eq!(late, Err(Refusal::LeaseNotFound));
     assert_eq!(keys(&bench.machine, 5).unwrap(), ["k"]);
     assert_eq!(expired(&bench.machine), []);
-    pass(&bench.machine, 60);
+    pass(&bench.machine, 61);
     let (_, expiry) = expired(&bench.machine)[0];
     let Ok(Response::LeaseRevoke(ended)) = bench.request(Request::LeaseExpire(expiry)) else {
         panic!("it is the newest renewal");
@@ -194,18 +232,21 @@ fn the_ends_of_leases_are_proposed_once_by_who_leads_for_a_while() {
     for id in ids.clone() {
         grant(&mut bench, id, 60).unwrap();
     }
-    pass(&bench.machine, 60);
+    pass(&bench.machine, 61);
     let machine = Arc::clone(&bench.machine);
     let ends = |led: Option<u64>| {
         let led = led.map(|seconds| (GROUP, Duration::from_secs(seconds)));
         let leading = led.into_iter().collect();
-        StateMachine::on_time(&*machine, &leading)
+        let mut commands = StateMachine::on_time(&*machine, &leading);
+        commands
+            .retain(|(_, command)| Checkpoint::in_entry(command, time(&machine).term).is_none());
+        commands
     };
     assert_eq!(ends(None), [], "another node leads");
     assert_eq!(ends(Some(0)), [], "owners could not speak while nobody led");
     let mut ended: Vec<i64> = Vec::new();
     for _ in 0..3 {
-        ended.extend(ends(Some(3)).into_iter().map(|(group, command)| {
+        ended.extend(ends(Some(LONG)).into_iter().map(|(group, command)| {
             assert_eq!(group, GROUP);
             match decode(command).unwrap().unwrap().1 {
                 Request::LeaseExpire(expiry) => expiry.id,
@@ -216,14 +257,14 @@ fn the_ends_of_leases_are_proposed_once_by_who_leads_for_a_while() {
     assert!(ended.into_iter().eq(ids), "each once, a part at a time");
     // Its owner has spoken, and is silent again: that is another end.
     assert_eq!(renew(&mut bench, 7), 60);
-    pass(&bench.machine, 60);
-    assert_eq!(ends(Some(3)).len(), 1);
+    pass(&bench.machine, 61);
+    assert_eq!(ends(Some(LONG)).len(), 1);
 }
 
 #[test]
 fn leases_survive_a_restart_and_travel_with_a_snapshot() {
     let mut bench = Bench::new();
-    for id in [4, 5, -6] {
+    for id in [4, 5, -60] {
         grant(&mut bench, id, id.abs()).unwrap();
     }
     bench.put(leased("k", 5)).unwrap();
@@ -239,14 +280,60 @@ fn leases_survive_a_restart_and_travel_with_a_snapshot() {
     for machine in [&bench.machine, &other.machine] {
         // Nobody uses the group but those who look for leases that have expired.
         assert_eq!(expired(machine), []);
-        pass(machine, 5);
+        pass(machine, 6);
         let expiry = LeaseExpiry {
             id: 5,
             renewed_by: 7,
         };
         assert_eq!(expired(machine), [(GROUP, expiry)]);
-        assert_eq!(machine.leases(GROUP, Index::ZERO).unwrap().1, [-6, 5]);
+        assert_eq!(machine.leases(GROUP, Index::ZERO).unwrap().1, [-60, 5]);
         assert_eq!(keys(machine, 5).unwrap(), ["k", "l"]);
         assert_eq!(state_of(machine, GROUP), state);
     }
+}
+
+#[test]
+fn a_term_starts_from_the_last_checkpoint_also_after_a_restart() {
+    let mut bench = Bench::new();
+    grant(&mut bench, 5, 1000).unwrap();
+    let state = |machine| state_of(machine, GROUP).len();
+    let (before, term) = (state(&bench.machine), time(&bench.machine).term);
+    pass(&bench.machine, 150);
+    let logged = checkpoint(&bench.machine, LONG).unwrap();
+    let as_earlier_versions_read_it = decode(logged.clone()).unwrap().unwrap().1;
+    let no_op = Request::LeaseExpire(LeaseExpiry::default());
+    assert_eq!(as_earlier_versions_read_it, no_op);
+    apply_in_term(&bench.machine, term, EntryKind::Normal, logged);
+    assert_eq!(state(&bench.machine), before, "it is in no snapshot");
+
+    pass(&bench.machine, 120); // without a quorum
+    let late = checkpoint(&bench.machine, LONG).unwrap();
+    let next = Term(term.0 + 1);
+    apply_in_term(&bench.machine, next, EntryKind::Noop, Bytes::new());
+    apply_in_term(&bench.machine, next, EntryKind::Normal, late);
+    let has_850 = |machine| (790..850).contains(&time(machine).remaining.as_secs());
+    assert!(has_850(&bench.machine), "{:?}", time(&bench.machine));
+    bench.machine.flush().unwrap();
+    drop(bench.machine);
+    let remaining = time(&open(bench.dir.path())).remaining.as_secs();
+    assert!((790..850).contains(&remaining), "{remaining}");
+}
+
+#[test]
+fn checkpoints_are_rare_under_a_stable_leader() {
+    let mut bench = Bench::new();
+    bench.set("k", "1");
+    pass(&bench.machine, LONG);
+    bench.machine.repeat_lease_checkpoint(GROUP);
+    assert_eq!(checkpoint(&bench.machine, LONG), None, "there is no lease");
+    grant(&mut bench, 5, 3600).unwrap();
+    let (machine, term) = (&bench.machine, time(&bench.machine).term);
+    let for_snapshot = checkpoint(machine, LONG).unwrap();
+    apply_in_term(machine, term, EntryKind::Normal, for_snapshot);
+    pass(machine, 5);
+    assert_eq!(checkpoint(machine, LONG), None);
+    assert!(
+        checkpoint(machine, 1).is_some(),
+        "a new leader may not last"
+    );
 }

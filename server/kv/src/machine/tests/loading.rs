@@ -142,7 +142,9 @@ fn what_is_asked_for_now_does_not_wait() {
             machine.before_now(GROUP, &told.changes[0]),
             machine.changes_now(GROUP, 3),
             machine.key_now(GROUP, b"k"),
-            machine.expired_leases(|_| true).len(),
+            machine
+                .due_leases(&[(GROUP, Duration::ZERO)].into_iter().collect())
+                .len(),
         );
         answered.send(answer).unwrap();
     });

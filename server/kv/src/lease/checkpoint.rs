@@ -1,0 +1,128 @@
+//! A checkpoint: lower bounds for the ages of a group's leases, which a leader logs for its successors.
+//!
+//! The entry is the expiry of lease 0, which never exists, followed by the fields of [`Checkpoint`]. A version that does not
+//! know these fields applies the entry as a no-op. A checkpoint is therefore no part of the replicated state: it is in no
+//! snapshot and no digest. A leader without one gives leases more time, never less.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use multiraft_engine::types::{Index, Term};
+use multiraft_proto::kv_command::{Command, LeaseExpiry};
+use prost::Message;
+
+use crate::command::Request;
+
+/// Leases share a mark if their ages differ by at most this time, or by one part in [`PRECISION`]. An hour of leases takes
+/// under 500 marks.
+const RESOLUTION_MILLIS: u64 = 100;
+const PRECISION: u64 = 64;
+
+/// Its field numbers are reserved in [`Command`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Checkpoint {
+    /// The term in which the ages were measured.
+    #[prost(uint64, tag = "16")]
+    term: u64,
+    /// By descending index.
+    #[prost(message, repeated, tag = "17")]
+    marks: Vec<Mark>,
+}
+
+/// The age of the leases that were last renewed by this entry, or between it and the next mark.
+#[derive(Clone, Copy, PartialEq, Message)]
+struct Mark {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(uint64, tag = "2")]
+    age_millis: u64,
+}
+
+impl Checkpoint {
+    /// `ages` has the last renewal and the age of each lease.
+    pub fn new(term: Term, ages: impl Iterator<Item = (Index, Duration)>) -> Self {
+        let mut least = BTreeMap::new();
+        for (Index(index), age) in ages {
+            let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+            let known = least.entry(index).or_insert(age);
+            *known = age.min(*known);
+        }
+        let mut marks = Vec::<Mark>::new();
+        for (index, age_millis) in least.into_iter().rev() {
+            let tolerance = RESOLUTION_MILLIS.max(age_millis / PRECISION);
+            match marks.last_mut() {
+                Some(mark) if age_millis.saturating_sub(mark.age_millis) <= tolerance => {
+                    mark.age_millis = mark.age_millis.min(age_millis);
+                }
+                Some(_) | None => marks.push(Mark { index, age_millis }),
+            }
+        }
+        let Term(term) = term;
+        Self { term, marks }
+    }
+
+    /// The checkpoint in an entry of this term. One that was forwarded to a later leader does not count: that leader may
+    /// already have reported more remaining time.
+    pub fn in_entry(payload: &[u8], term: Term) -> Option<Self> {
+        let checkpoint = Self::decode(payload).ok()?;
+        (checkpoint.term == term.0).then_some(checkpoint)
+    }
+
+    /// The payload of its log entry.
+    pub fn to_command(&self) -> Bytes {
+        let no_op = Command {
+            command: Some(Request::LeaseExpire(LeaseExpiry::default())),
+            ..Command::default()
+        };
+        [no_op.encode_to_vec(), self.encode_to_vec()]
+            .concat()
+            .into()
+    }
+
+    /// Its row in the store: the message, then its CRC-32.
+    pub fn to_row(&self) -> Vec<u8> {
+        let mut row = self.encode_to_vec();
+        row.extend(crc32fast::hash(&row).to_le_bytes());
+        row
+    }
+
+    pub fn from_row(row: &[u8]) -> Option<Self> {
+        let (message, crc) = row.split_last_chunk()?;
+        let is_sound = crc32fast::hash(message).to_le_bytes() == *crc;
+        Self::decode(message).ok().filter(|_| is_sound)
+    }
+
+    /// The age of a lease. `None`: it was renewed after the checkpoint.
+    pub fn age(&self, renewed_by: Index) -> Option<Duration> {
+        let covering = self.marks.partition_point(|m| m.index >= renewed_by.0);
+        let mark = self.marks[..covering].last()?;
+        Some(Duration::from_millis(mark.age_millis))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_is_small_and_never_overstates_an_age() {
+        const LEASES: u64 = 100_000;
+        let age = |index| Duration::from_millis(36 * (LEASES - index));
+        let ages = (0..LEASES).map(|index| (Index(index), age(index)));
+        let command = Checkpoint::new(Term(3), ages).to_command();
+        assert!(command.len() < 8 << 10, "{} bytes", command.len());
+        assert_eq!(Checkpoint::in_entry(&command, Term(4)), None);
+        let checkpoint = Checkpoint::in_entry(&command, Term(3)).expect("its term");
+        for index in 0..LEASES {
+            let logged = checkpoint.age(Index(index)).expect("it is covered");
+            let error = age(index).checked_sub(logged).expect("a lower bound");
+            assert!(error <= Duration::from_millis(100).max(age(index) / 64));
+        }
+        assert_eq!(checkpoint.age(Index(LEASES)), None);
+        let mut row = checkpoint.to_row();
+        assert_eq!(Checkpoint::from_row(&row), Some(checkpoint));
+        row[9] ^= 1;
+        assert_eq!(Checkpoint::from_row(&row), None);
+    }
+}

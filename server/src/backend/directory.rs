@@ -1,0 +1,235 @@
+//! Where each node serves clients, and which host names choose a group there.
+//!
+//! A node asks each peer when they connect, and keeps the answers in a file. `MemberList` therefore names a member that is
+//! down, also after a restart. The file is a cache: without it, a node learns the same again from its running peers.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Write};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_transport::TcpTransport;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::task::JoinSet;
+
+use super::HostBackend;
+use super::peers::{Answer, Question};
+use crate::config::Config;
+
+/// In the data directory: an encoded [`Answer`], then its CRC-32.
+const FILE: &str = "client-addresses";
+/// Above this number, the entries of nodes that no group names are dropped.
+const MOST_ENTRIES: usize = 1024;
+/// A failed inquiry is repeated after doubling pauses, for about a minute in all.
+const ATTEMPTS: usize = 10;
+const FIRST_PAUSE: Duration = Duration::from_millis(64);
+/// The pause before a failed write is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What is known of one node.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Entry {
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// Empty in a node's own entry: its peers have the address from the handshake.
+    #[prost(string, tag = "2")]
+    pub host: String,
+    #[prost(uint32, tag = "3")]
+    pub port: u32,
+    /// Its `--group-domain`s. Empty if its version does not report them.
+    #[prost(string, repeated, tag = "4")]
+    pub domains: Vec<String>,
+    /// Its `--default-group`. Zero if its version does not report it.
+    #[prost(uint32, tag = "5")]
+    pub default_group: u32,
+}
+
+impl Entry {
+    pub fn address(&self) -> Option<PeerAddress> {
+        let port = u16::try_from(self.port).ok().filter(|port| *port > 0)?;
+        let host = self.host.clone();
+        Some(PeerAddress { host, port })
+    }
+
+    fn set_address(&mut self, address: &PeerAddress) {
+        (self.host, self.port) = (address.host.clone(), address.port.into());
+    }
+}
+
+pub(super) struct Directory {
+    own: Entry,
+    peers: Mutex<BTreeMap<u32, Entry>>,
+    path: PathBuf,
+}
+
+impl Directory {
+    pub fn open(config: &Config) -> Self {
+        let path = config.data_dir.join(FILE);
+        let entries = read(&path).unwrap_or_else(|error| {
+            if error.kind() != ErrorKind::NotFound {
+                tracing::warn!(path = %path.display(), %error, "the client addresses of peers are learned again");
+            }
+            Vec::new()
+        });
+        Self {
+            own: Entry {
+                node: config.node.get(),
+                domains: config.group_domains.clone(),
+                default_group: config.default_group.0,
+                ..Entry::default()
+            },
+            peers: Mutex::new(entries.into_iter().map(|e| (e.node, e)).collect()),
+            path,
+        }
+    }
+
+    pub fn entries(&self) -> Vec<Entry> {
+        let peers = self.peers.lock();
+        peers.values().chain([&self.own]).cloned().collect()
+    }
+
+    /// Records the addresses of the connected peers.
+    fn note_addresses(&self, transport: &TcpTransport) {
+        let addresses = transport.client_addresses();
+        let mut peers = self.peers.lock();
+        for (node, address) in addresses {
+            let entry = peers.entry(node.get()).or_default();
+            entry.node = node.get();
+            entry.set_address(&address);
+        }
+    }
+
+    /// Records a peer's answer. Its entries of other nodes only fill gaps: they may be older than those here.
+    fn note_answer(&self, from: NodeId, answer: Answer) {
+        let mut peers = self.peers.lock();
+        if let Some(known) = peers.get_mut(&from.get()) {
+            let mut entries = answer.directory.iter();
+            let own = entries.find(|entry| entry.node == from.get());
+            let own = own.cloned().unwrap_or_default();
+            (known.domains, known.default_group) = (own.domains, own.default_group);
+        }
+        for entry in answer.directory {
+            if entry.node != self.own.node && entry.address().is_some() {
+                peers.entry(entry.node).or_insert(entry);
+            }
+        }
+    }
+
+    fn prune(&self, transport: &TcpTransport) {
+        let named = transport.peers();
+        let mut peers = self.peers.lock();
+        if peers.len() > MOST_ENTRIES {
+            peers.retain(|&node, _| NodeId::new(node).is_some_and(|id| named.contains_key(&id)));
+        }
+    }
+
+    /// Writes the file if it would differ from `saved`.
+    async fn save(&self, saved: &mut Vec<Entry>) -> io::Result<()> {
+        let entries: Vec<Entry> = self.peers.lock().values().cloned().collect();
+        if entries != *saved {
+            let (path, copy) = (self.path.clone(), entries.clone());
+            tokio::task::spawn_blocking(move || write(&path, copy)).await??;
+            *saved = entries;
+        }
+        Ok(())
+    }
+}
+
+impl HostBackend {
+    /// The directory's entries of all peers, connected or not.
+    pub(crate) fn peer_entries(&self) -> BTreeMap<u32, Entry> {
+        if let Some(transport) = &self.transport {
+            self.directory.note_addresses(transport);
+        }
+        self.directory.peers.lock().clone()
+    }
+
+    /// This node's entry. `None`: it listens on all addresses and advertises none.
+    pub(crate) fn own_entry(&self) -> Option<Entry> {
+        let (host, port) = self.about.api_address.rsplit_once(':')?;
+        let host = host.trim_matches(['[', ']']);
+        let is_unspecified = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        (!is_unspecified).then_some(Entry {
+            host: host.to_owned(),
+            port: port.parse().ok()?,
+            ..self.directory.own.clone()
+        })
+    }
+
+    /// Keeps the directory and its file up to date, until it is dropped.
+    pub(crate) async fn keep_directory(&self) {
+        let Some(transport) = &self.transport else {
+            return;
+        };
+        let (directory, mut asking) = (&self.directory, JoinSet::new());
+        let mut saved = directory.peers.lock().values().cloned().collect();
+        let mut is_saved = true;
+        loop {
+            tokio::select! {
+                connected = self.events.take_newly_connected() => {
+                    directory.note_addresses(transport);
+                    for (node, address) in connected {
+                        asking.spawn(ask(Arc::clone(transport), node, address));
+                    }
+                }
+                Some(asked) = asking.join_next() => if let Ok(Some((node, answer))) = asked {
+                    directory.note_answer(node, answer);
+                },
+                () = tokio::time::sleep(RETRY_INTERVAL), if !is_saved => {}
+            }
+            directory.prune(transport);
+            let result = directory.save(&mut saved).await;
+            if let (Err(error), true) = (&result, is_saved) {
+                tracing::warn!(path = %directory.path.display(), %error, "the client addresses of peers are not saved");
+            }
+            is_saved = result.is_ok();
+        }
+    }
+}
+
+/// Asks a peer for its directory. A peer that has just started accepts connections before it answers inquiries.
+async fn ask(
+    transport: Arc<TcpTransport>,
+    node: NodeId,
+    address: PeerAddress,
+) -> Option<(NodeId, Answer)> {
+    let question = Question {
+        directory: true,
+        leases: Vec::new(),
+    };
+    let mut pause = FIRST_PAUSE;
+    for _ in 0..ATTEMPTS {
+        match question.ask(&transport, node, &address).await {
+            Ok(answer) => return Some((node, answer)),
+            Err(error) => tracing::debug!(%node, %error, "the peer's group domains are unknown"),
+        }
+        tokio::time::sleep(pause).await;
+        pause *= 2;
+    }
+    None
+}
+
+fn read(path: &Path) -> io::Result<Vec<Entry>> {
+    let bytes = std::fs::read(path)?;
+    let (message, _) = (bytes.split_last_chunk())
+        .filter(|(message, crc)| crc32fast::hash(message).to_le_bytes() == **crc)
+        .ok_or_else(|| io::Error::other("the checksum does not match"))?;
+    Ok(Answer::decode(message)?.directory)
+}
+
+/// Replaces the file atomically.
+fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
+    let leases = Vec::new();
+    let mut bytes = Answer { directory, leases }.encode_to_vec();
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    let new = path.with_extension("new");
+    let mut file = std::fs::File::create(&new)?;
+    file.write_all(&bytes)?;
+    file.sync_all()?;
+    std::fs::rename(new, path)
+}
