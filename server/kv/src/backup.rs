@@ -6,7 +6,7 @@
 //! lease     id u64                                         leasepb.Lease           a row of `settings`
 //! auth …                                                                           see `auth`
 //! meta      scheduledCompactRev, finishedCompactRev        a key of `key`          the group's state
-//!           consistent_index, term                         u64, u64                only written
+//!           consistent_index, term                         u64, u64                the source's last entry
 //! alarm, cluster, members, members_removed                                         left empty: not of the group's data
 //! ```
 //! An etcd 3.6 has a `storageVersion` in `meta` as well, and an etcd 3.4 does not start with such a file. Without it the file
@@ -14,16 +14,20 @@
 //!
 //! Numbers are big endian. The file is a database of `bolt`; on its way its SHA-256 follows it.
 //!
-//! `save` makes such a file of a group, `restore` a group's state of such a file.
+//! `save` makes such a file of a group, and `restore` reads one. [`legacy`] reads the backups of the first release.
+//! Both readers write the new group's snapshot through `state`.
 
 use super::rows::Revision;
 
 mod auth;
+pub mod legacy;
 mod restore;
 mod save;
+mod state;
 
-pub use restore::{BEGINNING, Restored, restore};
+pub use restore::{import, restore};
 pub use save::Backup;
+pub use state::{BEGINNING, Imported, Restored};
 
 const BUCKET_KEY: &str = "key";
 const BUCKET_LEASE: &str = "lease";

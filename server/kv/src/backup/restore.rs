@@ -7,32 +7,18 @@ use std::io::{self, ErrorKind, Read, Seek};
 
 use bytes::Bytes;
 use multiraft_engine::snapshot::SnapshotOut;
-use multiraft_engine::types::{GroupId, Index, Term};
+use multiraft_engine::types::Index;
 use multiraft_proto::mvccpb::KeyValue;
 use prost::Message;
 
+use super::state::{BEGINNING, Imported, Position, Restored, StateWriter};
 use super::{
-    BUCKET_KEY, BUCKET_LEASE, BUCKET_META, Lease, META_FINISHED, META_SCHEDULED, auth, revision_of,
+    BUCKET_KEY, BUCKET_LEASE, BUCKET_META, Lease, META_FINISHED, META_INDEX, META_SCHEDULED, auth,
+    revision_of,
 };
 use crate::bolt::{Database, Rows};
 use crate::check::MAX_LEASE_SECONDS;
-use crate::rows::{
-    FIRST_REVISION, GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, SETTING_BYTES, Setting,
-    encode_change, revision_key, without_group,
-};
-use crate::snapshot::Writer;
-
-/// The entry of the new group's log behind which it begins.
-pub const BEGINNING: (Index, Term) = (Index(1), Term(1));
-
-/// What a new group begins with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Restored {
-    /// The newest revision.
-    pub revision: i64,
-    /// Its bytes, about as [`KvMachine::size`](crate::KvMachine::size) counts them.
-    pub bytes: u64,
-}
+use crate::rows::{FIRST_REVISION, Revision, Setting, encode_change};
 
 /// Writes the state that a new group begins with. `file` is a database of so many bytes, without a hash; `token_key` are
 /// random bytes, by which the group will know its users' tokens.
@@ -40,44 +26,40 @@ pub struct Restored {
 /// # Errors
 /// [`ErrorKind::InvalidData`] with what is wrong with the file, or what file and `out` say.
 pub fn restore<F: Read + Seek>(
-    (file, bytes): (F, u64),
+    file: (F, u64),
     token_key: [u8; 32],
     out: &mut dyn SnapshotOut,
 ) -> io::Result<Restored> {
+    import(file, token_key, 0, out).map(|imported| imported.restored)
+}
+
+/// [`restore`] with a revision bump and a fuller result.
+///
+/// A `bump` above zero is added to the revision, and the new revision is marked compacted, as by
+/// `etcdutl snapshot restore --bump-revision --mark-compacted`.
+///
+/// # Errors
+/// Those of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that leaves too few revisions.
+pub fn import<F: Read + Seek>(
+    (file, bytes): (F, u64),
+    token_key: [u8; 32],
+    bump: u64,
+    out: &mut dyn SnapshotOut,
+) -> io::Result<Imported> {
     let mut file = Database::open(file, bytes)?;
-    let state = read_state(&mut file)?;
+    let position = read_position(&mut file)?;
     let mut settings = read_leases(&mut file)?;
     auth::restore(&mut file, token_key, &mut settings)?;
-    let mut writer = Writer::begin(out, state)?;
+    let mut writer = StateWriter::begin(out, position, bump)?;
     let mut changes = Changes {
         rows: bucket(&mut file, BUCKET_KEY)?,
         newest: HashMap::new(),
         before: Revision::default(),
     };
-    let (mut bytes, mut last) = (0, FIRST_REVISION);
     while let Some((revision, row)) = changes.next()? {
-        let row_key = revision_key(GroupId(0), revision);
-        let key = without_group(&row_key);
-        if row.len() > MAX_ROW_VALUE_BYTES || !RowKind::Revision.is_sound(key, &row, state.revision)
-        {
-            return Err(invalid("a change of a key is damaged"));
-        }
-        writer.put(RowKind::Revision, key, &row)?;
-        bytes += row.len() as u64;
-        last = revision.main;
+        writer.change(revision, &row)?;
     }
-    if !state.fits(last) {
-        return Err(invalid("its newest change is missing"));
-    }
-    for (key, value) in &settings {
-        writer.put(RowKind::Setting, key, value)?;
-        bytes += SETTING_BYTES + value.len() as u64;
-    }
-    writer.end()?;
-    Ok(Restored {
-        revision: state.revision,
-        bytes,
-    })
+    writer.end(&settings)
 }
 
 fn bucket<'a, F: Read + Seek>(file: &'a mut Database<F>, name: &str) -> io::Result<Rows<'a, F>> {
@@ -86,22 +68,22 @@ fn bucket<'a, F: Read + Seek>(file: &'a mut Database<F>, name: &str) -> io::Resu
 }
 
 /// The newest revision is that of the newest change, unless that is compacted.
-fn read_state<F: Read + Seek>(file: &mut Database<F>) -> io::Result<GroupState> {
-    let mut compacted = 0;
+fn read_position<F: Read + Seek>(file: &mut Database<F>) -> io::Result<Position> {
+    let (mut compacted, mut index) = (0, 0);
     let mut meta = bucket(file, BUCKET_META)?;
     while let Some((key, value)) = meta.next()? {
         if key == META_SCHEDULED || key == META_FINISHED {
             let revision = revision_of(value).ok_or_else(|| invalid("no revision"))?;
             compacted = compacted.max(revision.0.main);
+        } else if key == META_INDEX {
+            index = value.try_into().map_or(0, u64::from_be_bytes);
         }
     }
     let last = bucket(file, BUCKET_KEY)?.last_key()?;
     let last = last.map(|key| revision_of(&key).ok_or_else(|| invalid("no revision")));
     let revision = last.transpose()?.map_or(0, |(last, _)| last.main);
-    let (applied, term) = BEGINNING;
-    Ok(GroupState {
-        applied,
-        term,
+    Ok(Position {
+        index: Index(index),
         revision: revision.max(compacted).max(FIRST_REVISION),
         compacted,
     })

@@ -12,7 +12,7 @@ use super::{
     META_SCHEDULED, META_TERM, auth, revision_bytes,
 };
 use crate::bolt::{self, Buckets, Layout, Tree};
-use crate::rows::{self, Revision, Setting};
+use crate::rows::{self, FIRST_REVISION, Revision, Setting};
 use crate::snapshot::GroupView;
 
 /// A group at one moment, to be written while the group goes on.
@@ -61,9 +61,7 @@ impl Write for Measured<'_> {
 }
 
 fn fill(view: &GroupView, file: &mut Buckets<'_>) -> io::Result<()> {
-    file.add(BUCKET_KEY, |rows| {
-        view.each_change(|key, row| put_change(rows, key, row))
-    })?;
+    file.add(BUCKET_KEY, |rows| put_changes(view, rows))?;
     let settings = view.settings();
     file.add(BUCKET_LEASE, |rows| {
         let settings = settings.iter();
@@ -83,9 +81,24 @@ fn fill(view: &GroupView, file: &mut Buckets<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// `key` and `row` are those of a row of `revisions`, without the group.
-fn put_change(rows: &mut Tree<'_, '_>, key: &[u8], row: &[u8]) -> io::Result<()> {
-    let revision = rows::revision_of(key).expect("it was looked at");
+/// `etcdutl` takes the last row for the newest revision. A bumped revision has no change, so it gets an empty row, as
+/// `etcdutl` itself writes one.
+fn put_changes(view: &GroupView, rows: &mut Tree<'_, '_>) -> io::Result<()> {
+    let mut last = FIRST_REVISION;
+    view.each_change(|key, row| {
+        let revision = rows::revision_of(key).expect("it was looked at");
+        last = revision.main;
+        put_change(rows, revision, row)
+    })?;
+    let main = view.state().revision;
+    if last < main {
+        rows.put(&revision_bytes(Revision { main, sub: 0 }), &[])?;
+    }
+    Ok(())
+}
+
+/// `row` is a row of `revisions`.
+fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Result<()> {
     let mut key = revision_bytes(revision).to_vec();
     if let Some(kv) = rows::put_bytes(row) {
         return rows.put(&key, kv);

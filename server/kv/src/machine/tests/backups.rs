@@ -155,6 +155,44 @@ fn a_revision_that_was_raised_is_kept() {
     assert!(error.contains("newest change"), "{error}");
 }
 
+/// `etcdutl` bumps from the last row of the bucket `key`.
+#[test]
+fn an_export_ends_with_the_bumped_revision() {
+    let bench = lived_in();
+    let (revision, _) = bench.machine.size(GROUP).unwrap();
+    let (file, mut state) = (backup_of(&bench.machine, GROUP), Memory::default());
+    let source = (Cursor::new(&file), file.len() as u64);
+    backup::import(source, [7; 32], 1000, &mut state).unwrap();
+    restore_at_beginning(&bench.machine, &state.0);
+    let read = |group, revision| bench.machine.range(group, &all_at(revision));
+    assert_eq!(read(OTHER, 0).unwrap().kvs, read(GROUP, 0).unwrap().kvs);
+    assert!(read(OTHER, revision + 999).is_err(), "it is compacted");
+
+    let (file, main) = (backup_of(&bench.machine, OTHER), revision + 1000);
+    let mut database = bolt::Database::open(Cursor::new(&file), file.len() as u64).unwrap();
+    let last = database.bucket("key").unwrap().unwrap().last_key().unwrap();
+    assert_eq!(last.unwrap(), revision_bytes(Revision { main, sub: 0 }));
+    assert_eq!(restored_from(&file).unwrap().1.revision, main);
+}
+
+#[test]
+fn a_damaged_backup_of_the_first_release_is_refused() {
+    /// The header's fields about the source group end here. No checksum covers them, and none is used.
+    const HEADER_END: usize = 101;
+    let whole = include_bytes!("../../../../tests/fixtures/ef8e1ed-group.backup");
+    let import = |file: &[u8]| backup::legacy::import(file, 0, &mut Memory::default());
+    assert_eq!(import(whole).unwrap().0.restored.revision, 11);
+    assert!(import(&[&whole[..], &[0]].concat()).is_err());
+    for at in 0..whole.len() {
+        assert!(import(&whole[..at]).is_err(), "cut at {at}");
+    }
+    for at in HEADER_END..whole.len() {
+        let mut flipped = *whole;
+        flipped[at] ^= 1 << (at % 8);
+        assert!(import(&flipped).is_err(), "flipped at {at}");
+    }
+}
+
 #[test]
 fn users_come_along_but_not_the_key_of_their_tokens() {
     let bench = super::auth::guarded();

@@ -1,0 +1,151 @@
+//! The first state of an imported group, written as a snapshot. Both backup formats end here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+
+use bytes::Bytes;
+use multiraft_engine::snapshot::SnapshotOut;
+use multiraft_engine::types::{GroupId, Index, Term};
+use multiraft_proto::etcdserverpb::PutRequest;
+use multiraft_proto::mvccpb::KeyValue;
+
+use super::restore::invalid;
+use crate::check::MAX_REQUEST_BYTES;
+use crate::command::{Request, encode_command};
+use crate::rows::{
+    FIRST_REVISION, GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, SETTING_BYTES,
+    decode_change, revision_key, without_group,
+};
+use crate::snapshot::Writer;
+
+/// The entry of the new group's log behind which it begins.
+pub const BEGINNING: (Index, Term) = (Index(1), Term(1));
+
+/// The highest revision after a bump. The other half of the range is left for writes.
+const MAX_BUMPED_REVISION: i64 = i64::MAX / 2;
+
+/// What a new group begins with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Restored {
+    /// The newest revision.
+    pub revision: i64,
+    /// Its bytes, about as [`KvMachine::size`](crate::KvMachine::size) counts them.
+    pub bytes: u64,
+}
+
+/// The result of an import.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Imported {
+    /// The revision and size of the new group.
+    pub restored: Restored,
+    /// The last log entry that the backup's source had applied; zero if the backup does not record it.
+    pub index: Index,
+    /// Keys whose current value is too large for a put. They can be read, overwritten and deleted.
+    pub oversized: BTreeSet<Bytes>,
+}
+
+/// How far the source of a backup was.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Position {
+    pub index: Index,
+    pub revision: i64,
+    pub compacted: i64,
+}
+
+/// Checks changes and writes them, in revision order.
+pub(super) struct StateWriter<'a> {
+    writer: Writer<'a>,
+    /// The state before the bump. The changes must fit this one.
+    source: GroupState,
+    last_revision: i64,
+    imported: Imported,
+}
+
+impl<'a> StateWriter<'a> {
+    /// A `bump` above zero is added to the revision, and the new revision is marked compacted.
+    pub fn begin(out: &'a mut dyn SnapshotOut, from: Position, bump: u64) -> io::Result<Self> {
+        let (applied, term) = BEGINNING;
+        let source = GroupState {
+            applied,
+            term,
+            revision: from.revision,
+            compacted: from.compacted,
+        };
+        let mut state = source;
+        if bump > 0 {
+            state.revision = bumped(from.revision, bump)?;
+            state.compacted = state.revision;
+        }
+        Ok(Self {
+            writer: Writer::begin(out, state)?,
+            source,
+            last_revision: FIRST_REVISION,
+            imported: Imported {
+                restored: Restored {
+                    revision: state.revision,
+                    bytes: 0,
+                },
+                index: from.index,
+                oversized: BTreeSet::new(),
+            },
+        })
+    }
+
+    /// Writes a row of `revisions`.
+    pub fn change(&mut self, revision: Revision, row: &Bytes) -> io::Result<()> {
+        let row_key = revision_key(GroupId(0), revision);
+        let key = without_group(&row_key);
+        let is_sound = row.len() <= MAX_ROW_VALUE_BYTES
+            && RowKind::Revision.is_sound(key, row, self.source.revision);
+        let Some((_, kv)) = decode_change(row).filter(|_| is_sound) else {
+            return Err(invalid("a change of a key is damaged"));
+        };
+        if is_oversized(&kv) {
+            // A slice would keep the whole row in memory.
+            let key = Bytes::copy_from_slice(&kv.key);
+            self.imported.oversized.insert(key);
+        } else {
+            self.imported.oversized.remove(&kv.key);
+        }
+        self.imported.restored.bytes += row.len() as u64;
+        self.last_revision = revision.main;
+        self.writer.put(RowKind::Revision, key, row)
+    }
+
+    /// Writes the rows of `settings` and the end of the snapshot.
+    pub fn end(mut self, settings: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<Imported> {
+        if !self.source.fits(self.last_revision) {
+            return Err(invalid("its newest change is missing"));
+        }
+        for (key, value) in settings {
+            self.writer.put(RowKind::Setting, key, value)?;
+            self.imported.restored.bytes += SETTING_BYTES + value.len() as u64;
+        }
+        self.writer.end()?;
+        Ok(self.imported)
+    }
+}
+
+fn bumped(revision: i64, bump: u64) -> io::Result<i64> {
+    let sum = revision.checked_add_unsigned(bump);
+    sum.filter(|sum| *sum <= MAX_BUMPED_REVISION).ok_or_else(|| {
+        let text = format!(
+            "revision {revision} plus {bump} exceeds {MAX_BUMPED_REVISION}: choose a smaller --bump-revision"
+        );
+        io::Error::new(ErrorKind::InvalidInput, text)
+    })
+}
+
+/// Whether a put of this key and value would be refused as too large.
+fn is_oversized(kv: &KeyValue) -> bool {
+    let put = || PutRequest {
+        key: kv.key.clone(),
+        value: kv.value.clone(),
+        lease: kv.lease,
+        ..PutRequest::default()
+    };
+    // The first test spares small values the encoding.
+    kv.key.len() + kv.value.len() > MAX_REQUEST_BYTES / 2
+        && encode_command(Request::Put(put())).is_err()
+}
