@@ -5,6 +5,7 @@
 //! - Results go to standard output, errors and advice to standard error.
 //! - A closed pipe ends the output quietly; nothing from a node is printed unescaped.
 
+mod aliases;
 mod backup_verbs;
 mod bench_args;
 mod certs_args;
@@ -15,6 +16,7 @@ mod event_line;
 mod failure;
 mod follow;
 mod group_args;
+mod invocation;
 mod kv_args;
 mod kv_verbs;
 mod limit_args;
@@ -57,6 +59,7 @@ pub use group_args::{
     CreateArgs, DeleteArgs, GroupCommand, GroupListArgs, GroupStatusArgs, JoinArgs, LeaveArgs,
     RenameArgs,
 };
+pub(crate) use invocation::Invocation;
 pub use kv_args::{
     DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, KvCommand, PutArgs, TxnArgs,
 };

@@ -6,14 +6,16 @@ use std::process::ExitCode;
 use clap::Parser;
 use tracing::level_filters::LevelFilter;
 
-use crate::cli::{Cli, Command, ConfigCommand, Failure, print_line, run_client, start_logging};
+use crate::cli::{
+    Command, ConfigCommand, Failure, Invocation, print_line, run_client, start_logging,
+};
 use crate::{bench, certs, dev, log_tool, serve};
 use multiraft_kv::is_contained;
 
 /// All that the program does, from its arguments to its exit code.
 pub fn run() -> ExitCode {
     abort_on_panic();
-    match execute(Cli::parse().command) {
+    match execute(Invocation::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             failure.report();
@@ -35,13 +37,17 @@ fn abort_on_panic() {
     }));
 }
 
-fn execute(command: Command) -> Result<(), Failure> {
+fn execute(invocation: Invocation) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .on_thread_park(std::thread::yield_now) // as the engine's threads do: see its `mailbox`
         .enable_all()
         .build();
     let runtime = runtime.map_err(|source| Failure::node("start the async runtime", source))?;
     runtime.block_on(async {
+        let command = match invocation {
+            Invocation::Public(command) => *command,
+            Invocation::Extended(command) => return command.run().await,
+        };
         match command {
             Command::Serve(given) => serve::run(&given).await,
             Command::Config(ConfigCommand::Print(given)) => print_line(&given.load()?.to_string()),

@@ -5,8 +5,12 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "commands/aliases.rs"]
+mod aliases;
 #[path = "commands/endpoints.rs"]
 mod endpoints;
+#[path = "commands/imports.rs"]
+mod imports;
 mod support;
 
 use std::io::{Read, Write};

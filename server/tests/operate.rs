@@ -388,7 +388,10 @@ async fn imports_that_stall_leave_room_for_reads() {
             import_request::Part::Group(group),
             import_request::Part::Data(vec![0; 1000]),
         ];
-        let parts = parts.map(|part| ImportRequest { part: Some(part) });
+        let parts = parts.map(|part| ImportRequest {
+            part: Some(part),
+            options: None,
+        });
         let parts = tokio_stream::iter(parts).chain(tokio_stream::pending());
         let mut admin = AdminClient::new(channel.clone());
         tokio::spawn(async move { admin.import(parts).await })

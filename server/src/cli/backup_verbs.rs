@@ -1,21 +1,26 @@
 //! `export` and `import`: a group as a snapshot of an etcd, and a group from one.
 
+mod input;
+
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::time::Duration;
 
+use clap::Args;
 use indicatif::HumanBytes;
 use multiraft_engine::types::GroupId;
+use multiraft_kv::check::MAX_REQUEST_BYTES;
 use multiraft_proto::admin::import_request::Part;
-use multiraft_proto::admin::{Backup, ExportRequest, ImportRequest};
+use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportRequest, ImportResponse};
 use multiraft_proto::node::{GroupConfig, MemberConfig};
 use tempfile::TempPath;
 use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
+use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::client::{Client, Failover};
 use super::create_verb::{name_group, new_id};
@@ -24,13 +29,13 @@ use super::member_verbs::join_as;
 use super::new_member::own_member;
 use super::output::print_answer;
 use super::source::Source;
-use super::{AddArgs, ExportArgs, Failure, ImportArgs, RoleName};
+use super::{AddArgs, ExportArgs, Failure, ImportArgs, RoleName, escape};
 use crate::etcd::route::Named;
 
-/// Data in a part.
-const PART_BYTES: usize = 256 << 10;
 /// Parts read ahead.
 const PARTS_QUEUED: usize = 4;
+/// How long a failed import waits for the node to confirm that it was aborted.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A snapshot ends with its SHA-256.
 const HASH_BYTES: usize = 32;
 
@@ -149,12 +154,70 @@ async fn export_from(client: &Client, group_id: u32, args: &ExportArgs) -> Resul
     Ok(backup)
 }
 
+/// The flags of `group import` that [`ImportArgs`] cannot gain without breaking its users.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct BumpArgs {
+    /// Add this to the snapshot's revision, so that clients never see a revision twice. Choose more than the number of
+    /// writes since the snapshot. Needs --mark-compacted.
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 0,
+        conflicts_with = "follow"
+    )]
+    bump_revision: u64,
+    /// Mark the new revision as compacted, so that watchers list again. Needs --bump-revision.
+    #[arg(long, conflicts_with = "follow")]
+    mark_compacted: bool,
+}
+
+impl BumpArgs {
+    /// The amount to add. As in `etcdutl`, each flag needs the other.
+    fn amount(self) -> Result<u64, Failure> {
+        let message = match (self.bump_revision, self.mark_compacted) {
+            (0, true) => "--mark-compacted needs a --bump-revision above 0",
+            (1.., false) => {
+                "--bump-revision needs --mark-compacted: without it watchers would miss the restore"
+            }
+            (amount, _) => return Ok(amount),
+        };
+        Err(Failure::Usage {
+            message: message.to_owned(),
+        })
+    }
+}
+
+/// Prints that an imported group runs. The text is the first half of a sentence.
+pub(super) type Announce = fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
+
 pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
-    let imported = Box::pin(import_and_follow(args)).await; // it is large
+    import_with(args, BumpArgs::default(), announce).await
+}
+
+pub(super) async fn import_with(
+    args: ImportArgs,
+    bump: BumpArgs,
+    announce: Announce,
+) -> Result<(), Failure> {
+    let imported = Box::pin(import_and_follow(args, bump.amount()?, announce)).await; // it is large
     imported.map_err(Failure::loud)
 }
 
-async fn import_and_follow(args: ImportArgs) -> Result<(), Failure> {
+pub(super) fn announce(
+    args: &ImportArgs,
+    text: &str,
+    response: &ImportResponse,
+) -> Result<(), Failure> {
+    let backup = response.backup.clone().unwrap_or_default();
+    let text = format!("{text}: {}", describe(&backup));
+    print_answer("import", args.connection.json, &backup, &text)
+}
+
+async fn import_and_follow(
+    args: ImportArgs,
+    bump_revision: u64,
+    announce: Announce,
+) -> Result<(), Failure> {
     let [first, others @ ..] = args.connection.endpoint.as_slice() else {
         return Err(Failure::Usage {
             message: "--endpoint is empty".to_owned(),
@@ -163,10 +226,19 @@ async fn import_and_follow(args: ImportArgs) -> Result<(), Failure> {
     let client = Client::connect(first, &args.connection).await?.for_work();
     let source = Source::new(&args.source)?;
     let group_id = new_id(&client, &args.group, &args.connection).await?;
-    let backup = match &args.file {
-        Some(path) => import_at(&client, group_id, |parts| send_file(path, parts)).await?,
-        None => import_at(&client, group_id, |parts| source.send_snapshot(parts)).await?,
+    let options = ImportOptions {
+        name: match &args.group {
+            Named::Name(name) => name.clone(),
+            Named::Id(_) => String::new(),
+        },
+        bump_revision,
     };
+    let response = match &args.file {
+        Some(path) => import_at(&client, group_id, options, |to| input::send(path, to)).await?,
+        None => import_at(&client, group_id, options, |to| source.send_snapshot(to)).await?,
+    };
+    let revision = response.backup.as_ref().map_or(0, |backup| backup.revision);
+    warn_of_oversized(&response);
     // From here on the leases of the group would end by themselves.
     let target = Target {
         group: Named::Id(GroupId(group_id)),
@@ -186,16 +258,15 @@ async fn import_and_follow(args: ImportArgs) -> Result<(), Failure> {
         named?;
     }
     let from = match &args.file {
-        Some(path) => path.display().to_string(),
+        Some(path) => input::name(path).display().to_string(),
         None => args.source.from.join(","),
     };
     let text = format!(
-        "group {} runs at {first} with the state of {from}: {}",
-        args.group,
-        describe(&backup)
+        "group {} runs at {first} with the state of {from}",
+        args.group
     );
     // The nodes join, and the group follows, also when nobody reads this.
-    let told = print_answer("import", args.connection.json, &backup, &text);
+    let told = announce(&args, &text, &response);
     let mut missing = others.to_vec();
     let joining = join_all(&args, &client, group_id, &mut missing);
     match leases {
@@ -204,7 +275,7 @@ async fn import_and_follow(args: ImportArgs) -> Result<(), Failure> {
             // The etcd does not wait with forgetting its history until all nodes have the group.
             let following = async {
                 let follower = Follower::new(target, args.group.clone(), source, leases);
-                follower.await?.follow(backup.revision).await
+                follower.await?.follow(revision).await
             };
             let joining = async {
                 joining.await;
@@ -218,6 +289,27 @@ async fn import_and_follow(args: ImportArgs) -> Result<(), Failure> {
     }
     check_members(&args.group, first, others, &missing)?;
     told
+}
+
+fn warn_of_oversized(response: &ImportResponse) {
+    let (count, keys) = (response.oversized_count, &response.oversized_keys);
+    if count == 0 {
+        return;
+    }
+    let more = if count > keys.len() as u64 {
+        ", ..."
+    } else {
+        ""
+    };
+    let keys: Vec<String> = keys.iter().map(|key| escape(key)).collect();
+    let text = format!(
+        "warning: values above the request limit of {} can be read, but not written again at that size. Keys with such \
+         a value ({count}): {}{more}",
+        HumanBytes(MAX_REQUEST_BYTES as u64),
+        keys.join(", ")
+    );
+    // A closed standard error cannot be reported.
+    writeln!(io::stderr(), "{text}").ok();
 }
 
 /// Has the nodes at the endpoints in `missing` join a group of which `member` is one. Takes those out that have done so.
@@ -289,19 +381,32 @@ pub(super) type Parts = mpsc::Sender<ImportRequest>;
 async fn import_at<S: Future<Output = Result<(), Failure>>>(
     client: &Client,
     group_id: u32,
+    options: ImportOptions,
     send: impl FnOnce(Parts) -> S,
-) -> Result<Backup, Failure> {
+) -> Result<ImportResponse, Failure> {
     let own = own_member(client, None).await?;
-    let group = GroupConfig {
-        group_id,
-        members: vec![own],
+    let group = ImportRequest {
+        part: Some(Part::Group(GroupConfig {
+            group_id,
+            members: vec![own],
+        })),
+        options: Some(options),
     };
     let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-    let first = ImportRequest {
-        part: Some(Part::Group(group)),
-    };
-    sender.try_send(first).expect("there is room for the first");
-    // Where sending fails, the call is dropped before this: what was cut off does not look whole.
+    // An older node would ignore the bump. It refuses a first request that has no group.
+    let bump = group
+        .options
+        .clone()
+        .filter(|options| options.bump_revision > 0);
+    let bump = bump.map(|options| ImportRequest {
+        part: None,
+        options: Some(options),
+    });
+    for request in bump.into_iter().chain([group.clone()]) {
+        sender
+            .try_send(request)
+            .expect("the queue has room for two");
+    }
     let unfinished = sender.clone();
     let mut admin = client.admin();
     let importing = admin.import(Request::new(ReceiverStream::new(receiver)));
@@ -309,37 +414,36 @@ async fn import_at<S: Future<Output = Result<(), Failure>>>(
     let answer = tokio::select! {
         answer = &mut importing => answer,
         result = send(sender) => {
-            result?;
+            if let Err(failure) = result {
+                // A regular end of the stream would make the data look whole. A second group aborts the import.
+                let abort = async { tokio::join!(unfinished.send(group), importing) };
+                tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
+                return Err(failure);
+            }
             drop(unfinished);
             importing.await
         }
     };
-    let answer = answer.map_err(|status| client.failure("import", status))?;
-    Ok(answer.into_inner().backup.unwrap_or_default())
+    answer.map(Response::into_inner).map_err(|status| {
+        if status.message().contains("first part of an import") {
+            return Failure::Refused {
+                what: "import",
+                message: "the node is too old for --bump-revision: upgrade it first".to_owned(),
+            };
+        }
+        client.failure("import", status)
+    })
 }
 
-async fn send_file(path: &Path, to: Parts) -> Result<(), Failure> {
-    let file = File::open(path).await;
-    let mut file = file.map_err(|source| at_file(path, source))?;
-    loop {
-        let mut data = Vec::with_capacity(PART_BYTES);
-        let read = (&mut file).take(PART_BYTES as u64);
-        let read = { read }.read_to_end(&mut data).await;
-        if read.map_err(|source| at_file(path, source))? == 0 {
-            return Ok(());
-        }
-        let part = Some(Part::Data(data));
-        if to.send(ImportRequest { part }).await.is_err() {
-            return Ok(());
-        }
-    }
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("a string takes all");
+        text
+    })
 }
 
 fn describe(backup: &Backup) -> String {
-    let hash = backup.sha256.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes all");
-        text
-    });
+    let hash = hex(&backup.sha256);
     let (revision, bytes) = (backup.revision, HumanBytes(backup.bytes));
     format!("revision {revision}, {bytes}, sha256 {hash}")
 }

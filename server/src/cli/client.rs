@@ -28,7 +28,7 @@ use crate::tls::client_tls;
 
 pub(super) use dial::dial;
 pub(super) use failover::Failover;
-pub(super) use keys::{KeyClient, revision_request};
+pub(super) use keys::{KeyClient, may_name_group, revision_request};
 
 /// The largest answer taken. A range without a limit can be large; a node's own limits are lower.
 pub const ANSWER_BYTES: usize = 256 << 20;
@@ -216,6 +216,10 @@ impl Client {
     pub(super) fn for_work(mut self) -> Self {
         self.timeout = self.chosen_timeout.unwrap_or(WORK_TIMEOUT);
         self
+    }
+
+    pub(super) fn endpoint(&self) -> &str {
+        &self.endpoint
     }
 
     pub(super) fn node(&self) -> NodeClient<Channel> {

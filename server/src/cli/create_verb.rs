@@ -42,8 +42,6 @@ pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
             find_called(name, &known, &args.connection).await?
         }
     };
-    let is_held =
-        |targets: &[Target], id| targets.iter().any(|target| has_data(target.replica(id)));
     let is_held_nearby = match &args.group {
         Named::Id(group) => is_held(&targets, group.0),
         Named::Name(_) => has_data(called.as_ref()),
@@ -59,14 +57,8 @@ pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
         Named::Name(name) => id_for(name, called, &targets, &members)?,
     };
     let group = GroupConfig { group_id, members };
-    if (is_held_nearby || is_held(&targets, group_id)) && founds(&targets, &group) {
-        return Err(Failure::Refused {
-            what: "create",
-            message: format!(
-                "group {group_id} has data already, and most of these voters have none: they would begin it anew and lose \
-                 that data. If their disks are lost, see `multiraft group recover-quorum --help`"
-            ),
-        });
+    if is_held_nearby || is_held(&targets, group_id) {
+        check_not_founding(&targets, &group)?;
     }
     match &args.group {
         Named::Name(name) if is_new => begin_new(&mut targets, &group, name).await?,
@@ -83,6 +75,54 @@ pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
         Named::Name(name) => format!("group {name} (id {group_id}) runs on the nodes {nodes}"),
     };
     print_answer("create", args.connection.json, &BootstrapResponse {}, &text)
+}
+
+/// Starts a group on each endpoint in turn, and calls `started` with that endpoint.
+pub(super) async fn begin_at_each(
+    group: &GroupConfig,
+    args: &ConnectionArgs,
+    started: impl Fn(&str) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    // The endpoints before the first one that fails still start the group.
+    let (mut targets, mut outcome) = (Vec::new(), Ok(()));
+    for endpoint in &args.endpoint {
+        match target(endpoint, args).await {
+            Ok(target) => targets.push(target),
+            Err(failure) => {
+                outcome = Err(failure);
+                break;
+            }
+        }
+    }
+    if is_held(&targets, group.group_id) {
+        check_not_founding(&targets, group)?;
+    }
+    for (target, endpoint) in targets.iter().zip(&args.endpoint) {
+        begin(target, group).await?;
+        started(endpoint)?;
+    }
+    outcome
+}
+
+fn is_held(targets: &[Target], group_id: u32) -> bool {
+    targets
+        .iter()
+        .any(|target| has_data(target.replica(group_id)))
+}
+
+/// Refuses to found a group again that has data.
+fn check_not_founding(targets: &[Target], group: &GroupConfig) -> Result<(), Failure> {
+    if !founds(targets, group) {
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        what: "create",
+        message: format!(
+            "group {} has data already, and most of these voters have none: they would begin it anew and lose \
+             that data. If their disks are lost, see `multiraft group recover-quorum --help`",
+            group.group_id
+        ),
+    })
 }
 
 impl Target {

@@ -26,7 +26,7 @@ const INPUT_BYTES: u64 = 64 << 20;
 /// In etcd's API the key of "all keys", and the end of a range without an end.
 const NO_LIMIT: &[u8] = b"\0";
 
-fn bytes_of(text: OsString) -> Bytes {
+pub(super) fn bytes_of(text: OsString) -> Bytes {
     Bytes::from(text.into_encoded_bytes())
 }
 
@@ -107,32 +107,16 @@ pub(super) async fn put(args: PutArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
-    let (key, range_end) = range_of(args.key.clone(), args.end.clone(), args.prefix);
-    let request = RangeRequest {
-        key: key.clone(),
-        range_end,
-        limit: args.limit,
-        revision: args.rev,
-        serializable: args.serializable,
-        keys_only: args.keys_only,
-        count_only: args.count_only,
-        ..RangeRequest::default()
-    };
-    let is_one = request.range_end.is_empty();
+    let request = range_request(&args);
+    let (key, is_one) = (request.key.clone(), request.range_end.is_empty());
     let answer = read("get", &args.keys, request).await?;
-    let is_missing = is_one && answer.count == 0;
-    if args.keys.connection.json {
-        print_line(&json_line("get", &answer)?)?;
-    } else if args.count_only {
-        return print_line(&answer.count.to_string());
-    } else if args.keys_only {
-        print_lines(answer.kvs.iter().map(|kv| escape(&kv.key)))?;
-    } else if !is_one {
-        print_lines(answer.kvs.iter().map(key_and_value))?;
+    if !is_one || args.keys.connection.json || args.count_only || args.keys_only {
+        print_range(&args, &answer)?;
     } else if let Some(kv) = answer.kvs.first() {
         print_value(&kv.value)?;
     }
-    if is_missing {
+    let is_counted = args.count_only && !args.keys.connection.json;
+    if is_one && answer.count == 0 && !is_counted {
         return Err(Failure::NoSuchKey {
             key: escape(&key),
             group: args.keys.group,
@@ -141,7 +125,33 @@ pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn read(
+pub(super) fn range_request(args: &GetArgs) -> RangeRequest {
+    let (key, range_end) = range_of(args.key.clone(), args.end.clone(), args.prefix);
+    RangeRequest {
+        key,
+        range_end,
+        limit: args.limit,
+        revision: args.rev,
+        serializable: args.serializable,
+        keys_only: args.keys_only,
+        count_only: args.count_only,
+        ..RangeRequest::default()
+    }
+}
+
+pub(super) fn print_range(args: &GetArgs, answer: &RangeResponse) -> Result<(), Failure> {
+    if args.keys.connection.json {
+        print_line(&json_line("get", answer)?)
+    } else if args.count_only {
+        print_line(&answer.count.to_string())
+    } else if args.keys_only {
+        print_lines(answer.kvs.iter().map(|kv| escape(&kv.key)))
+    } else {
+        print_lines(answer.kvs.iter().map(key_and_value))
+    }
+}
+
+pub(super) async fn read(
     what: &'static str,
     keys: &KeyArgs,
     request: RangeRequest,
@@ -239,7 +249,7 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
             return Err(Failure::Refused {
                 what: "watch",
                 message: match answer.compact_revision {
-                    0 => answer.cancel_reason,
+                    first if first == 0 || !answer.cancel_reason.is_empty() => answer.cancel_reason,
                     first => format!(
                         "the history before revision {first} is gone: watch from there with --rev {first}"
                     ),

@@ -225,13 +225,15 @@ pub struct ExportArgs {
     them, then end this command (Ctrl-C). It goes on until both agree, and says at which revision; start the clients \
     with the group as their etcd. A second Ctrl-C gives up, and the group is no whole copy then.\n\nExamples:\n  \
     multiraft group import orders orders.db --endpoint a:8080,b:8080,c:8080\n  \
+    multiraft group import orders orders.db.gz --bump-revision 1000000000 --mark-compacted --endpoint a:8080\n  \
     multiraft group import orders --from http://old:2379 --follow --endpoint a:8080,b:8080,c:8080"
 )]
 pub struct ImportArgs {
     /// The group to start: its name, or an id from 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: Named,
-    /// A snapshot: what `export`, `etcdctl snapshot save` or an etcd has written.
+    /// A snapshot: what `export`, `etcdctl snapshot save` or an etcd has written. It may be compressed with gzip.
+    /// With - it is read from standard input.
     #[arg(required_unless_present = "from", conflicts_with = "from")]
     pub file: Option<PathBuf>,
     /// Where there is no file.

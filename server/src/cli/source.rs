@@ -193,7 +193,14 @@ impl Source {
         while let Some(part) = parts.next().await {
             let part = part.map_err(|status| link.failure(&status))?;
             let part = Some(Part::Data(part.blob.to_vec()));
-            if to.send(ImportRequest { part }).await.is_err() {
+            if to
+                .send(ImportRequest {
+                    part,
+                    options: None,
+                })
+                .await
+                .is_err()
+            {
                 break;
             }
         }

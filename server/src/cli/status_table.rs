@@ -25,6 +25,10 @@ pub(super) fn table(header: &[&str]) -> Table {
 
 /// A row for each node: who it is, where it listens, what it holds, whom it reaches.
 pub fn node_table(nodes: &[StatusResponse]) -> String {
+    node_rows(nodes).to_string()
+}
+
+pub(super) fn node_rows(nodes: &[StatusResponse]) -> Table {
     let mut table = table(&[
         "node", "state", "version", "cluster", "API", "Raft", "data", "groups", "leads",
         "peers up", "log", "free",
@@ -51,7 +55,7 @@ pub fn node_table(nodes: &[StatusResponse]) -> String {
             node.log.as_ref().map_or_else(String::new, free_space),
         ]);
     }
-    table.to_string()
+    table
 }
 
 fn state_text(condition: NodeCondition) -> &'static str {
@@ -93,6 +97,10 @@ pub(super) fn group_table(nodes: &[StatusResponse]) -> String {
     if nodes.iter().all(|node| node.groups.is_empty()) {
         return NO_GROUPS.to_owned();
     }
+    replica_rows(nodes).to_string()
+}
+
+pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
     let mut table = table(&[
         "group",
         "name",
@@ -130,7 +138,7 @@ pub(super) fn group_table(nodes: &[StatusResponse]) -> String {
             members_text(&group.members),
         ]);
     }
-    table.to_string()
+    table
 }
 
 /// A row for each group: who is in it, who leads it in which term, and how far it is.

@@ -26,12 +26,22 @@ async fn show(
     groups: &[Named],
     table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
+    show_as(args, groups, |status| status, table).await
+}
+
+/// The same, with each response passed through `select` first.
+pub(super) async fn show_as(
+    args: &ConnectionArgs,
+    groups: &[Named],
+    select: fn(StatusResponse) -> StatusResponse,
+    table: fn(&[StatusResponse]) -> String,
+) -> Result<(), Failure> {
     let mut answers = Vec::new();
     let mut failed: Option<Failure> = None;
     for endpoint in &args.endpoint {
         let asked = async { Client::connect(endpoint, args).await?.status(groups).await };
         match asked.await {
-            Ok(answer) => answers.push(answer),
+            Ok(answer) => answers.push(select(answer)),
             Err(failure) => {
                 if let Some(earlier) = failed.replace(failure) {
                     earlier.report();

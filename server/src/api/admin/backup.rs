@@ -6,19 +6,18 @@
 //! ```
 //! Neither side holds more than a few parts at once. What the file has in it is known to [`multiraft_kv::backup`].
 
+mod upload;
+
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use multiraft_engine::snapshot::{SnapshotOut, SnapshotView};
 use multiraft_engine::types::{GroupId, Index};
-use multiraft_kv::backup::{self, BEGINNING, Restored};
-use multiraft_kv::disk_space::free_bytes;
+use multiraft_kv::backup::{self, BEGINNING};
 use multiraft_proto::admin::import_request::Part;
-use multiraft_proto::admin::{Backup, ImportRequest, ImportResponse};
+use multiraft_proto::admin::{ImportRequest, ImportResponse};
 use multiraft_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
@@ -28,14 +27,13 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use self::upload::Upload;
 use super::{AdminService, LOOK_PERIOD};
 use crate::convert;
-use crate::etcd::{Backend, BackendError, ETCD_VERSION};
+use crate::etcd::{BackendError, ETCD_VERSION};
 
 /// Data in a part.
 const PART_BYTES: usize = 256 << 10;
-/// Data that is taken in a part.
-const MAX_PART_BYTES: usize = 1 << 20;
 /// Parts on their way.
 const PARTS_QUEUED: usize = 8;
 /// A client that sends nothing, or takes nothing, for so long has gone.
@@ -47,12 +45,6 @@ pub(super) const MAX_COPIES_OF_GROUP: usize = 2;
 /// Bytes a second of a whole copy below which the other end counts as gone, after the first [`STALLED`]: with a part a
 /// minute it would have its place for days.
 const LEAST_RATE: u64 = 128 << 10;
-
-const HASH_BYTES: usize = 32;
-/// Databases have a multiple of this length: more of them tell that a hash follows.
-const SECTOR_BYTES: u64 = 512;
-/// How much comes between two looks at the room that is left.
-const LOOK_BYTES: u64 = 64 << 20;
 
 type Parts = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
@@ -127,7 +119,13 @@ impl AdminService {
         &self,
         mut parts: Streaming<ImportRequest>,
     ) -> Result<ImportResponse, Status> {
-        let Some(Part::Group(config)) = next(&mut parts).await? else {
+        let first = next(&mut parts).await?.unwrap_or_default();
+        let part = match (first.part, &first.options) {
+            (None, Some(_)) => next(&mut parts).await?.and_then(|second| second.part),
+            (part, _) => part,
+        };
+        let options = first.options.unwrap_or_default();
+        let Some(Part::Group(config)) = part else {
             return Err(Status::invalid_argument(
                 "the first part of an import must be the group to start",
             ));
@@ -135,11 +133,13 @@ impl AdminService {
         let (group, membership) = convert::group(Some(config))?;
         tracing::info!(target: "audit", call = "Import", group = group.0);
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        let (done, backup) = oneshot::channel();
+        let (done, response) = oneshot::channel();
+        let name = Some(options.name).filter(|name| !name.is_empty());
         let view = Upload {
             parts: receiver,
             dir: PathBuf::from(&self.node.about.data_dir),
-            quota: self.node.gate.backend().group_quota(group),
+            quota: self.node.gate.backend().quota_of(group, name),
+            bump: options.bump_revision,
             done: Some(done),
             _held: (self.place(group)?, self.only_import(group)?),
         };
@@ -149,15 +149,13 @@ impl AdminService {
             .import(group, membership, BEGINNING, Box::new(view));
         let (imported, ()) = tokio::join!(importing, pump(&mut parts, sender));
         imported.map_err(|error| convert::import_status(&error))?;
-        let backup = backup.await.map_err(|_| {
+        let response = response.await.map_err(|_| {
             Status::internal(format!(
                 "group {group} has begun, but not with the state that was sent: delete it"
             ))
         })?;
         self.begun(group).await?;
-        Ok(ImportResponse {
-            backup: Some(backup),
-        })
+        Ok(response)
     }
 
     /// Waits until a group that was imported has its state in the store and leads itself, however large that state is. A
@@ -281,19 +279,20 @@ impl Write for Outgoing<'_> {
     }
 }
 
-async fn next(parts: &mut Streaming<ImportRequest>) -> Result<Option<Part>, Status> {
+async fn next(parts: &mut Streaming<ImportRequest>) -> Result<Option<ImportRequest>, Status> {
     let next = tokio::time::timeout(STALLED, parts.next()).await;
     let next = next.map_err(|_| {
         Status::deadline_exceeded(format!("no part of the import came for {STALLED:?}"))
     })?;
-    Ok(next.transpose()?.and_then(|request| request.part))
+    next.transpose()
 }
 
 /// Hands data on, and `None` when there is no more, unless that was cut off.
 async fn pump(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<u8>>>) {
     let (began, mut bytes) = (Instant::now(), 0);
     loop {
-        let data = match next(parts).await {
+        let request = next(parts).await;
+        let data = match request.map(|request| request?.part) {
             Ok(Some(Part::Data(data))) => Some(data),
             Ok(None) => None,
             Ok(Some(Part::Group(_))) => return,
@@ -312,158 +311,6 @@ async fn pump(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<
             return;
         }
     }
-}
-
-/// A copy on its way in, written as a snapshot of the new group.
-struct Upload {
-    parts: mpsc::Receiver<Option<Vec<u8>>>,
-    /// Where there is room for it.
-    dir: PathBuf,
-    /// Bytes that a group may have; 0: any.
-    quota: u64,
-    /// Told once all came and was right. Closed when the client has left.
-    done: Option<oneshot::Sender<Backup>>,
-    /// Held until the group has begun, or nothing is left of it.
-    _held: (Place, OnlyImport),
-}
-
-impl SnapshotView for Upload {
-    fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
-        let mut incoming = Incoming {
-            file: tempfile::tempfile_in(&self.dir)?,
-            bytes: 0,
-            held: Vec::new(),
-            hasher: Sha256::new(),
-        };
-        let mut looked = 0;
-        while let Some(data) = self
-            .parts
-            .blocking_recv()
-            .ok_or_else(|| invalid("it did not come whole"))?
-        {
-            if data.len() > MAX_PART_BYTES {
-                return Err(invalid("a part of more than 1 MiB"));
-            }
-            incoming.take(&data)?;
-            if incoming.bytes >= looked + LOOK_BYTES {
-                looked = incoming.bytes;
-                self.check_room(looked)?;
-            }
-        }
-        let (file, bytes, sha256) = incoming.end()?;
-        let done = self.done.take().expect("a view is written once");
-        let mut out = Awaited { out, by: &done };
-        let restored = backup::restore((file, bytes), rand::random(), &mut out)?;
-        self.check_quota(restored)?;
-        let backup = Backup {
-            bytes,
-            sha256,
-            revision: restored.revision,
-        };
-        done.send(backup).map_err(|_| unwanted())
-    }
-}
-
-impl Upload {
-    /// The state is written twice more: as a snapshot, and into the store. Other groups would stop on a full disk.
-    fn check_room(&self, bytes: u64) -> io::Result<()> {
-        if free_bytes(&self.dir)? < 2 * bytes {
-            return Err(ErrorKind::StorageFull.into());
-        }
-        Ok(())
-    }
-
-    /// A group at its quota takes hardly any put: it would stand still from its first moment on.
-    fn check_quota(&self, restored: Restored) -> io::Result<()> {
-        if self.quota == 0 || restored.bytes < self.quota {
-            return Ok(());
-        }
-        let (bytes, quota) = (restored.bytes, self.quota);
-        let text = format!(
-            "the group would have {bytes} bytes, and {quota} is the most that a group may have here: start the nodes with \
-             a higher `serve --group-quota`"
-        );
-        Err(io::Error::new(ErrorKind::FileTooLarge, text))
-    }
-}
-
-/// A state on its way into a file, for as long as a client waits for it.
-struct Awaited<'a> {
-    out: &'a mut dyn SnapshotOut,
-    by: &'a oneshot::Sender<Backup>,
-}
-
-impl Write for Awaited<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.by.is_closed() {
-            return Err(unwanted());
-        }
-        self.out.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-}
-
-impl SnapshotOut for Awaited<'_> {
-    fn begin_file(&mut self, name: &str) -> io::Result<()> {
-        self.out.begin_file(name)
-    }
-}
-
-fn unwanted() -> io::Error {
-    io::Error::other("the client has left")
-}
-
-/// A file whose last bytes are a hash, or are not: that shows at its end.
-struct Incoming {
-    file: File,
-    /// Bytes in the file.
-    bytes: u64,
-    /// The last bytes that came.
-    held: Vec<u8>,
-    /// Of what is in the file.
-    hasher: Sha256,
-}
-
-impl Incoming {
-    fn take(&mut self, data: &[u8]) -> io::Result<()> {
-        self.held.extend_from_slice(data);
-        self.write(self.held.len().saturating_sub(HASH_BYTES))
-    }
-
-    /// The first of the bytes that are held belong to the file.
-    fn write(&mut self, count: usize) -> io::Result<()> {
-        let known = &self.held[..count];
-        self.file.write_all(known)?;
-        self.hasher.update(known);
-        self.bytes += known.len() as u64;
-        self.held.drain(..count);
-        Ok(())
-    }
-
-    /// The file, its length and its hash.
-    fn end(mut self) -> io::Result<(File, u64, Vec<u8>)> {
-        let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.held.len() == HASH_BYTES;
-        if !has_hash {
-            self.write(self.held.len())?;
-        }
-        let sha256 = self.hasher.finalize().to_vec();
-        if has_hash && sha256 != self.held {
-            return Err(invalid("its hash is not right"));
-        }
-        Ok((self.file, self.bytes, sha256))
-    }
-}
-
-/// What is wrong with a copy.
-#[derive(Debug, thiserror::Error)]
-#[error("the snapshot is damaged or cut short: {0}")]
-struct Invalid(&'static str);
-
-fn invalid(what: &'static str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, Invalid(what))
 }
 
 #[cfg(test)]

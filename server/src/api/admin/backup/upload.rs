@@ -1,0 +1,234 @@
+//! An uploaded backup: spooled to a file, verified, and written as the new group's snapshot.
+
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind, Seek, Write};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use multiraft_engine::snapshot::{SnapshotOut, SnapshotView};
+use multiraft_kv::backup::{self, Imported, Restored, legacy};
+use multiraft_kv::disk_space::free_bytes;
+use multiraft_proto::admin::{Backup, ImportResponse};
+use sha2::{Digest, Sha256};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{OnlyImport, Place};
+
+/// Data that is taken in a part.
+const MAX_PART_BYTES: usize = 1 << 20;
+const HASH_BYTES: usize = 32;
+/// Databases have a multiple of this length: more of them tell that a hash follows.
+const SECTOR_BYTES: u64 = 512;
+/// How much comes between two looks at the room that is left.
+const LOOK_BYTES: u64 = 64 << 20;
+/// The most oversized keys that a response lists.
+const MAX_LISTED_KEYS: usize = 10;
+
+/// A copy on its way in, written as a snapshot of the new group.
+pub(super) struct Upload {
+    pub parts: mpsc::Receiver<Option<Vec<u8>>>,
+    /// Where there is room for it.
+    pub dir: PathBuf,
+    /// Bytes that a group may have; 0: any.
+    pub quota: u64,
+    /// Added to the revision.
+    pub bump: u64,
+    /// Told once all came and was right. Closed when the client has left.
+    pub done: Option<oneshot::Sender<ImportResponse>>,
+    /// Held until the group has begun, or nothing is left of it.
+    pub _held: (Place, OnlyImport),
+}
+
+/// What the data of the requests is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Framing {
+    /// Pieces of a file.
+    File,
+    /// The parts of a legacy backup, from a client of the first release.
+    LegacyParts,
+}
+
+impl SnapshotView for Upload {
+    fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
+        let (incoming, framing) = self.receive()?;
+        let done = self.done.take().expect("a view is written once");
+        let (imported, backup) = incoming.import(self.bump, &mut Awaited { out, by: &done })?;
+        self.check_quota(imported.restored)?;
+        let listed = imported.oversized.iter().take(MAX_LISTED_KEYS);
+        let response = ImportResponse {
+            sha256: backup.sha256.clone(),
+            backup: (framing == Framing::File).then_some(backup),
+            index: imported.index.0,
+            oversized_count: imported.oversized.len() as u64,
+            oversized_keys: listed.map(|key| key.to_vec()).collect(),
+        };
+        done.send(response).map_err(|_| unwanted())
+    }
+}
+
+impl Upload {
+    /// Spools the whole upload.
+    fn receive(&mut self) -> io::Result<(Incoming, Framing)> {
+        let mut incoming = Incoming {
+            file: tempfile::tempfile_in(&self.dir)?,
+            bytes: 0,
+            held: Vec::new(),
+            hasher: Sha256::new(),
+        };
+        let mut next = self.next_part()?;
+        let framing = if next.as_deref().is_some_and(legacy::is_header) {
+            incoming.take(&legacy::MAGIC)?;
+            Framing::LegacyParts
+        } else {
+            Framing::File
+        };
+        let mut looked = 0;
+        while let Some(data) = next {
+            match framing {
+                Framing::File if data.len() > MAX_PART_BYTES => {
+                    return Err(invalid("a part of more than 1 MiB"));
+                }
+                Framing::File => {}
+                // The reader refuses a part that is too long.
+                Framing::LegacyParts => {
+                    let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
+                    incoming.take(&length.to_le_bytes())?;
+                }
+            }
+            incoming.take(&data)?;
+            if incoming.bytes >= looked + LOOK_BYTES {
+                looked = incoming.bytes;
+                self.check_room(looked)?;
+            }
+            next = self.next_part()?;
+        }
+        Ok((incoming, framing))
+    }
+
+    fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let part = self.parts.blocking_recv();
+        part.ok_or_else(|| invalid("it did not come whole"))
+    }
+
+    /// The state is written twice more: as a snapshot, and into the store. Other groups would stop on a full disk.
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        if free_bytes(&self.dir)? < 2 * bytes {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
+    /// A group at its quota takes hardly any put: it would stand still from its first moment on.
+    fn check_quota(&self, restored: Restored) -> io::Result<()> {
+        if self.quota == 0 || restored.bytes < self.quota {
+            return Ok(());
+        }
+        let (bytes, quota) = (restored.bytes, self.quota);
+        let text = format!(
+            "the group would have {bytes} bytes, and {quota} is the most that a group may have here: start the nodes with \
+             a higher `serve --group-quota`, or `--group-quota-of` for this group"
+        );
+        Err(io::Error::new(ErrorKind::FileTooLarge, text))
+    }
+}
+
+/// A state on its way into a file, for as long as a client waits for it.
+struct Awaited<'a> {
+    out: &'a mut dyn SnapshotOut,
+    by: &'a oneshot::Sender<ImportResponse>,
+}
+
+impl Write for Awaited<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.by.is_closed() {
+            return Err(unwanted());
+        }
+        self.out.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+impl SnapshotOut for Awaited<'_> {
+    fn begin_file(&mut self, name: &str) -> io::Result<()> {
+        self.out.begin_file(name)
+    }
+}
+
+fn unwanted() -> io::Error {
+    io::Error::other("the client has left")
+}
+
+/// A file whose last bytes are a hash, or are not: that shows at its end.
+struct Incoming {
+    file: File,
+    /// Bytes in the file.
+    bytes: u64,
+    /// The last bytes that came.
+    held: Vec<u8>,
+    /// Of what is in the file.
+    hasher: Sha256,
+}
+
+impl Incoming {
+    fn take(&mut self, data: &[u8]) -> io::Result<()> {
+        self.held.extend_from_slice(data);
+        self.write(self.held.len().saturating_sub(HASH_BYTES))
+    }
+
+    /// The first of the bytes that are held belong to the file.
+    fn write(&mut self, count: usize) -> io::Result<()> {
+        let known = &self.held[..count];
+        self.file.write_all(known)?;
+        self.hasher.update(known);
+        self.bytes += known.len() as u64;
+        self.held.drain(..count);
+        Ok(())
+    }
+
+    /// Writes the new group's snapshot from the file, in either format.
+    fn import(mut self, bump: u64, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
+        let mut magic = [0; legacy::MAGIC.len()];
+        let is_legacy = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == legacy::MAGIC;
+        let (imported, bytes, sha256) = if is_legacy {
+            self.write(self.held.len())?;
+            self.file.rewind()?;
+            let (imported, checksum) = legacy::import(BufReader::new(self.file), bump, out)?;
+            (imported, checksum.bytes, checksum.sha256)
+        } else {
+            let (file, bytes, sha256) = self.end()?;
+            let imported = backup::import((file, bytes), rand::random(), bump, out)?;
+            (imported, bytes, sha256)
+        };
+        let backup = Backup {
+            bytes,
+            sha256,
+            revision: imported.restored.revision,
+        };
+        Ok((imported, backup))
+    }
+
+    /// An etcd snapshot: the file, its length and its hash.
+    fn end(mut self) -> io::Result<(File, u64, Vec<u8>)> {
+        let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.held.len() == HASH_BYTES;
+        if !has_hash {
+            self.write(self.held.len())?;
+        }
+        let sha256 = self.hasher.finalize().to_vec();
+        if has_hash && sha256 != self.held {
+            return Err(invalid("its hash is not right"));
+        }
+        Ok((self.file, self.bytes, sha256))
+    }
+}
+
+/// What is wrong with a copy.
+#[derive(Debug, thiserror::Error)]
+#[error("the snapshot is damaged or cut short: {0}")]
+struct Invalid(&'static str);
+
+fn invalid(what: &'static str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, Invalid(what))
+}

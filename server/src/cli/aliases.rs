@@ -1,0 +1,387 @@
+//! The top-level subcommands of the first release, as hidden aliases with that release's flags and output.
+//!
+//! Each alias runs the command that replaced it. Only the differences are in this file.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, value_parser};
+use comfy_table::{ColumnConstraint, Table};
+use indicatif::HumanBytes;
+use multiraft_proto::admin::{Backup, ImportResponse, StatusResponse};
+use multiraft_proto::etcdserverpb::RangeRequest;
+use multiraft_proto::node::{BootstrapResponse, GroupConfig, MemberConfig};
+
+use super::backup_verbs::{BumpArgs, hex};
+use super::client::{Client, may_name_group};
+use super::kv_args::is_unspecified;
+use super::output::print_answer;
+use super::status_table::{node_rows, replica_rows};
+use super::values::parse_member;
+use super::{
+    AddArgs, ConnectionArgs, DecommissionArgs, DelArgs, DrainArgs, ExportArgs, Failure, GetArgs,
+    ImportArgs, JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs,
+    ReplicaArgs, RoleName, SourceArgs, TransferArgs, WatchArgs, backup_verbs, create_verb, escape,
+    json_line, kv_verbs, member_verbs, print_line, printable, recover_verb, status_verbs,
+    upkeep_verbs, watch_verb,
+};
+use crate::config::DEFAULT_GROUP;
+use crate::etcd::route::Named;
+
+/// The aliases. [`Invocation`](super::Invocation) hides them.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Alias {
+    /// Replaced by `group create`.
+    Bootstrap(Members),
+    /// Replaced by `group join`.
+    Join(Members),
+    /// Replaced by `group leave`.
+    Leave(Group),
+    /// Replaced by `group transfer`.
+    Transfer {
+        /// The node that is to lead the group.
+        #[arg(long, value_name = "NODE", value_parser = value_parser!(u32).range(1..))]
+        to: u32,
+        #[command(flatten)]
+        group: Group,
+    },
+    /// Replaced by `group add`.
+    Add {
+        /// The API address of the node that is to be a member.
+        #[arg(long, value_name = "HOST:PORT")]
+        new: String,
+        /// The role of the new member.
+        #[arg(long, value_enum, default_value_t = RoleName::Member)]
+        role: RoleName,
+        /// The Raft address of the new member, if it is not the one that the node reports.
+        #[arg(long, value_name = "HOST:PORT")]
+        raft_address: Option<String>,
+        #[command(flatten)]
+        group: Group,
+    },
+    /// Replaced by `group promote`.
+    Promote(Member),
+    /// Replaced by `group demote`.
+    Demote(Member),
+    /// Replaced by `group remove`.
+    Remove(Member),
+    /// Replaced by `group snapshot`.
+    Snapshot(Group),
+    /// Replaced by `group compact-log`.
+    Compact(Group),
+    /// Replaced by `node drain`.
+    Drain(ConnectionArgs),
+    /// Replaced by `node decommission`.
+    Decommission(DecommissionArgs),
+    /// Replaced by `group recover-quorum`.
+    RecoverQuorum(RecoverArgs),
+    /// Replaced by `group export`.
+    Export(BackupFile),
+    /// Replaced by `group import`.
+    Import(BackupFile),
+    /// Replaced by `node watch`.
+    Watch(WatchArgs),
+    /// Replaced by `node status` and `group status`.
+    Status {
+        /// A group to show. The flag can be repeated. Without it, all groups are shown.
+        #[arg(long = "group", value_name = "GROUP")]
+        groups: Vec<u32>,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Replaced by `kv put`.
+    Put(PutArgs),
+    /// Replaced by `kv get`.
+    Get {
+        /// The key.
+        key: OsString,
+        #[command(flatten)]
+        keys: KeyArgs,
+    },
+    /// Replaced by `kv del`.
+    Del(DelArgs),
+    /// Replaced by `kv get`. Without END or --prefix, it lists all keys from KEY on.
+    Range(GetArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Group {
+    /// The group's id.
+    #[arg(long = "group", value_name = "GROUP", value_parser = value_parser!(u32).range(1..))]
+    id: u32,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Members {
+    /// A member: its node id, its Raft address and its role. Give the flag once for each member.
+    #[arg(long = "member", value_name = "ID=HOST:PORT[:ROLE]", required = true, value_parser = parse_member)]
+    members: Vec<MemberConfig>,
+    #[command(flatten)]
+    group: Group,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Member {
+    /// The member's node.
+    #[arg(long, value_name = "NODE", value_parser = value_parser!(u32).range(1..))]
+    node: u32,
+    #[command(flatten)]
+    group: Group,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BackupFile {
+    /// The backup file.
+    file: PathBuf,
+    #[command(flatten)]
+    group: Group,
+}
+
+impl Alias {
+    pub(super) async fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Bootstrap(args) => bootstrap(args).await,
+            Self::Join(Members { members, group }) => {
+                let (group, node) = (group.id, first_reachable(group.connection).await?);
+                member_verbs::join(JoinArgs {
+                    group,
+                    members,
+                    node,
+                })
+                .await
+            }
+            Self::Leave(group) => {
+                let ReplicaArgs { group, node } = replica(group).await?;
+                member_verbs::leave(LeaveArgs {
+                    group,
+                    delete_group: true,
+                    node,
+                })
+                .await
+            }
+            Self::Transfer { to, group } => {
+                let (group, connection) = group.split();
+                upkeep_verbs::transfer(TransferArgs {
+                    group,
+                    to,
+                    connection,
+                })
+                .await
+            }
+            Self::Add {
+                new,
+                role,
+                raft_address,
+                group,
+            } => {
+                let (group, connection) = group.split();
+                member_verbs::add(AddArgs {
+                    group,
+                    new,
+                    role,
+                    raft_address,
+                    connection,
+                })
+                .await
+            }
+            Self::Promote(args) => member_verbs::promote(member(args)).await,
+            Self::Demote(args) => member_verbs::demote(member(args)).await,
+            Self::Remove(args) => member_verbs::remove(member(args)).await,
+            Self::Snapshot(group) => upkeep_verbs::snapshot(replica(group).await?).await,
+            Self::Compact(group) => upkeep_verbs::compact_log(replica(group).await?).await,
+            Self::Drain(connection) => {
+                let node = first_reachable(connection).await?;
+                upkeep_verbs::drain(DrainArgs { node }).await
+            }
+            Self::Decommission(args) => member_verbs::decommission(args).await,
+            Self::RecoverQuorum(args) => recover_verb::recover_quorum(args).await,
+            Self::Export(args) => export(args).await,
+            Self::Import(args) => import(args).await,
+            Self::Watch(args) => watch_verb::watch(args).await,
+            Self::Status { groups, connection } => {
+                let groups: Vec<Named> = groups.into_iter().map(Named::from).collect();
+                status_verbs::show_as(&connection, &groups, old_fields, old_tables).await
+            }
+            Self::Put(mut args) => {
+                default_to_group_1(&mut args.keys);
+                kv_verbs::put(args).await
+            }
+            Self::Get { key, keys } => get(key, keys).await,
+            Self::Del(mut args) => {
+                default_to_group_1(&mut args.keys);
+                kv_verbs::del(args).await
+            }
+            Self::Range(args) => range(args).await,
+        }
+    }
+}
+
+impl Group {
+    fn split(self) -> (Named, ConnectionArgs) {
+        (self.id.into(), self.connection)
+    }
+}
+
+fn member(Member { node, group }: Member) -> MemberArgs {
+    let (group, connection) = group.split();
+    MemberArgs {
+        group,
+        node,
+        connection,
+    }
+}
+
+async fn replica(group: Group) -> Result<ReplicaArgs, Failure> {
+    let (group, connection) = group.split();
+    let node = first_reachable(connection).await?;
+    Ok(ReplicaArgs { group, node })
+}
+
+/// The first release had no `--node`: a command about one node used the first reachable endpoint.
+async fn first_reachable(mut connection: ConnectionArgs) -> Result<NodeArgs, Failure> {
+    if connection.endpoint.len() > 1 {
+        let client = Client::connect_any(&connection).await?;
+        connection.endpoint = vec![client.endpoint().to_owned()];
+    }
+    Ok(NodeArgs {
+        id: None,
+        connection,
+    })
+}
+
+/// The first release used group 1, whatever the node's default group was. A host name or a certificate that can select
+/// a group takes precedence, because group 1 would be the wrong group then.
+fn default_to_group_1(keys: &mut KeyArgs) {
+    let ConnectionArgs { endpoint, cert, .. } = &keys.connection;
+    let may_select = cert.is_some() || endpoint.iter().any(|endpoint| may_name_group(endpoint));
+    if is_unspecified(&keys.group) && !may_select {
+        keys.group = DEFAULT_GROUP.into();
+    }
+}
+
+async fn bootstrap(Members { members, group }: Members) -> Result<(), Failure> {
+    let (group_id, connection) = (group.id, group.connection);
+    let started = |endpoint: &str| {
+        let text = format!("group {group_id} runs at {endpoint}");
+        print_answer("bootstrap", connection.json, &BootstrapResponse {}, &text)
+    };
+    create_verb::begin_at_each(&GroupConfig { group_id, members }, &connection, started).await
+}
+
+/// The file is an etcd snapshot, because the old format has no place for leases and users.
+async fn export(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
+    let (group, connection) = group.split();
+    let args = ExportArgs {
+        group,
+        file,
+        force: true,
+        connection,
+    };
+    let backup = Backup {
+        revision: 0,
+        ..backup_verbs::export_file(&args).await?
+    };
+    let (file, size, hash) = (
+        args.file.display(),
+        HumanBytes(backup.bytes),
+        hex(&backup.sha256),
+    );
+    let text = format!(
+        "wrote group {} to {file}: {size}, sha256 {hash}",
+        args.group
+    );
+    print_answer("export", args.connection.json, &backup, &text)
+}
+
+async fn import(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
+    let (group, connection) = group.split();
+    let source = SourceArgs {
+        from: Vec::new(),
+        from_cacert: None,
+        from_cert: None,
+        from_key: None,
+        from_user: None,
+    };
+    let args = ImportArgs {
+        group,
+        file: Some(file),
+        source,
+        follow: false,
+        connection,
+    };
+    backup_verbs::import_with(args, BumpArgs::default(), announce_import).await
+}
+
+fn announce_import(
+    args: &ImportArgs,
+    text: &str,
+    response: &ImportResponse,
+) -> Result<(), Failure> {
+    let sha256 = response.backup.clone().unwrap_or_default().sha256;
+    if !args.connection.json {
+        return print_line(&format!("{text}, sha256 {}", hex(&sha256)));
+    }
+    let hash = Backup {
+        sha256,
+        ..Backup::default()
+    };
+    let hash = json_line("import", &hash)?;
+    print_line(&hash.replacen('{', &format!(r#"{{"index":"{}","#, response.index), 1))
+}
+
+/// Clears the fields that later releases added to a healthy node's status.
+fn old_fields(mut status: StatusResponse) -> StatusResponse {
+    status.peer_protocol.clear();
+    status.command_format = 0;
+    for group in &mut status.groups {
+        group.name.clear();
+        group.command_format = 0;
+    }
+    for peer in &mut status.peers {
+        peer.api_address.clear();
+    }
+    status
+}
+
+/// The tables of nodes and of replicas, without the later columns "state" and "name".
+fn old_tables(nodes: &[StatusResponse]) -> String {
+    let without_second_column = |mut table: Table| {
+        let column = table.column_mut(1).expect("the table has a header");
+        column.set_constraint(ColumnConstraint::Hidden);
+        table.to_string()
+    };
+    [node_rows(nodes), replica_rows(nodes)]
+        .map(without_second_column)
+        .join("\n")
+}
+
+/// Unlike `kv get`, it escapes the value and ends it with a newline, also in a pipe.
+async fn get(key: OsString, mut keys: KeyArgs) -> Result<(), Failure> {
+    default_to_group_1(&mut keys);
+    let key = kv_verbs::bytes_of(key);
+    let request = RangeRequest {
+        key: key.clone(),
+        ..RangeRequest::default()
+    };
+    let answer = kv_verbs::read("get", &keys, request).await?;
+    if keys.connection.json {
+        print_line(&json_line("get", &answer)?)?;
+    }
+    match answer.kvs.first() {
+        Some(_) if keys.connection.json => Ok(()),
+        Some(kv) => print_line(&printable(&kv.value)),
+        None => Err(Failure::NoSuchKey {
+            key: escape(&key),
+            group: keys.group,
+        }),
+    }
+}
+
+async fn range(mut args: GetArgs) -> Result<(), Failure> {
+    default_to_group_1(&mut args.keys);
+    args.end.get_or_insert_with(|| "\0".into()); // in etcd's API, a range without an end
+    let answer = kv_verbs::read("range", &args.keys, kv_verbs::range_request(&args)).await?;
+    kv_verbs::print_range(&args, &answer)
+}

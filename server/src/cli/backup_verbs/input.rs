@@ -1,0 +1,107 @@
+//! The file of `group import`: a path or standard input, plain or gzip-compressed.
+
+use std::fs::File;
+use std::io::{self, Cursor, ErrorKind, Read};
+use std::path::Path;
+
+use flate2::read::MultiGzDecoder;
+use multiraft_proto::admin::ImportRequest;
+use multiraft_proto::admin::import_request::Part;
+use tokio::sync::oneshot;
+
+use super::{Parts, at_file};
+use crate::cli::Failure;
+
+/// Data in a part.
+const PART_BYTES: u64 = 256 << 10;
+/// Bytes that contain every signature below.
+const HEAD_BYTES: u64 = 512;
+const GZIP: &[u8] = b"\x1f\x8b";
+/// Formats that are refused: offset, signature, name, and a command that writes the content to standard output.
+const ARCHIVES: [(usize, &[u8], &str, &str); 7] = [
+    (0, b"PK\x03\x04", "zip", "unzip -p"),
+    (0, b"\xfd7zXZ\0", "xz", "xz -dc"),
+    (0, b"\x28\xb5\x2f\xfd", "zstd", "zstd -dc"),
+    (0, b"BZh", "bzip2", "bzip2 -dc"),
+    (0, b"\x04\x22\x4d\x18", "lz4", "lz4 -dc"),
+    (0, b"7z\xbc\xaf\x27\x1c", "7z", "7z x -so"),
+    (257, b"ustar", "tar", "tar -xOf"),
+];
+
+/// The name of the input in messages.
+pub(super) fn name(path: &Path) -> &Path {
+    if is_stdin(path) {
+        Path::new("standard input")
+    } else {
+        path
+    }
+}
+
+fn is_stdin(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+/// Sends the decompressed content, until it ends or the node has responded.
+pub(super) async fn send(path: &Path, to: Parts) -> Result<(), Failure> {
+    let (done, outcome) = oneshot::channel();
+    let owned = path.to_owned();
+    // The runtime would wait at exit for one of its own threads that is blocked on a pipe.
+    std::thread::spawn(move || done.send(send_blocking(&owned, &to)).ok());
+    let outcome = outcome.await.expect("the thread always reports");
+    outcome.map_err(|source| at_file(name(path), source))
+}
+
+fn send_blocking(path: &Path, to: &Parts) -> io::Result<()> {
+    let mut input = open(path)?;
+    loop {
+        let mut data = Vec::new();
+        if input.by_ref().take(PART_BYTES).read_to_end(&mut data)? == 0 {
+            return Ok(());
+        }
+        let request = ImportRequest {
+            part: Some(Part::Data(data)),
+            options: None,
+        };
+        if to.blocking_send(request).is_err() {
+            return Ok(());
+        }
+    }
+}
+
+fn open(path: &Path) -> io::Result<Box<dyn Read>> {
+    let (mut head, mut input) = if is_stdin(path) {
+        peek(io::stdin())?
+    } else {
+        peek(File::open(path)?)?
+    };
+    if head.starts_with(GZIP) {
+        (head, input) = peek(Gunzip(MultiGzDecoder::new(input)))?;
+    }
+    for (offset, signature, format, command) in ARCHIVES {
+        if head.get(offset..offset + signature.len()) == Some(signature) {
+            let text = format!(
+                "this is a {format} archive, not a snapshot: unpack it, as in `{command} FILE | multiraft group import GROUP -`"
+            );
+            return Err(io::Error::new(ErrorKind::InvalidData, text));
+        }
+    }
+    Ok(input)
+}
+
+/// The first bytes of a stream, and the whole stream.
+fn peek(mut input: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
+    let mut head = Vec::new();
+    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+    Ok((head.clone(), Box::new(Cursor::new(head).chain(input))))
+}
+
+/// A decoder whose errors name the format.
+struct Gunzip<R>(MultiGzDecoder<R>);
+
+impl<R: Read> Read for Gunzip<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(|error| {
+            io::Error::new(error.kind(), format!("gzip decompression failed: {error}"))
+        })
+    }
+}

@@ -1,0 +1,78 @@
+//! The program's whole command line: [`Cli`], plus the subcommands and flags that its public types cannot gain.
+
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use super::aliases::Alias;
+use super::backup_verbs::{BumpArgs, announce, import_with};
+use super::spelling::with_usual_spellings;
+use super::{Cli, ClientCommand, Command, Failure, GroupCommand, ImportArgs};
+
+/// A parsed command line.
+#[derive(Debug)]
+pub(crate) enum Invocation {
+    /// A command that [`Cli`] describes completely.
+    Public(Box<Command>),
+    /// Any other command.
+    Extended(Box<Extended>),
+}
+
+/// The commands that [`Cli`] cannot express.
+#[derive(Debug)]
+pub(crate) enum Extended {
+    Import(ImportArgs, BumpArgs),
+    Alias(Alias),
+}
+
+impl Extended {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Import(args, bump) => import_with(args, bump, announce).await,
+            Self::Alias(alias) => alias.run().await,
+        }
+    }
+}
+
+impl Parser for Invocation {}
+
+impl CommandFactory for Invocation {
+    fn command() -> clap::Command {
+        // A derived `augment_*` replaces the description of the command that it extends.
+        let with_bump = |import: clap::Command| {
+            let flags = BumpArgs::augment_args(clap::Command::new("flags"));
+            let flags = flags.get_arguments().cloned();
+            import.args(flags.map(|flag| flag.display_order(None)))
+        };
+        let aliases = Alias::augment_subcommands(clap::Command::new("aliases"));
+        let aliases = aliases.get_subcommands().cloned();
+        let command = Cli::command()
+            .mut_subcommand("group", |group| group.mut_subcommand("import", with_bump))
+            .subcommands(aliases.map(|alias| alias.hide(true).after_help(None)));
+        with_usual_spellings(command)
+    }
+
+    fn command_for_update() -> clap::Command {
+        Self::command()
+    }
+}
+
+impl FromArgMatches for Invocation {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let extended = |command| Ok(Self::Extended(Box::new(command)));
+        if matches.subcommand_name().is_some_and(Alias::has_subcommand) {
+            return extended(Extended::Alias(Alias::from_arg_matches(matches)?));
+        }
+        let group = matches.subcommand_matches("group");
+        let import = group.and_then(|group| group.subcommand_matches("import"));
+        match (Cli::from_arg_matches(matches)?.command, import) {
+            (Command::Client(ClientCommand::Group(GroupCommand::Import(args))), Some(flags)) => {
+                extended(Extended::Import(args, BumpArgs::from_arg_matches(flags)?))
+            }
+            (command, _) => Ok(Self::Public(Box::new(command))),
+        }
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
