@@ -69,6 +69,7 @@ def backup_and_restore(step, one, two, three):
     assert str(len(written)) in step().splitlines()
     shell("multiraft kv del --group orders --prefix key; multiraft kv put --group orders rubbish 1")
     step(), step()
+    assert "compacted" in shell("multiraft kv get --group orders --rev 1000", attempt).stderr, "the revision was not bumped"
 
 
 def a_node_is_lost(step, one, two, three):

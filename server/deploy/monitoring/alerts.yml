@@ -60,7 +60,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} replicas differ from the other members and refuse their clients."
-          runbook: docs/operations/monitoring.md#monitoring
+          runbook: docs/operations/recovery.md#replicas-differ
       - alert: MultiraftDiskFull
         expr: multiraft_disk_full > 0
         labels: {severity: critical}
