@@ -90,12 +90,26 @@ impl Replica<'_> {
         self.has_applied(other) && admitted != 0 && admitted != other.incarnation
     }
 
-    fn contradicts(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.roster.members, &other.roster.members);
-        let logs_differ = self.has_applied(other) && other.has_applied(self) && ours != theirs;
+    /// Whether a majority of its members reports this replica's membership. A deposed leader has no such majority.
+    fn has_majority(&self, all: &[Self]) -> bool {
+        let members = &self.roster.members;
+        let agree =
+            |other: &&Self| other.roster.members == *members && members.contains_key(&other.node);
+        2 * all.iter().filter(agree).count() > members.len()
+    }
+
+    /// Whether both lead, and the other one does so with a majority although it is no member here.
+    fn has_rival(&self, other: &Self, all: &[Self]) -> bool {
         let both_lead = self.identity.is_leader && other.identity.is_leader;
-        let lead_apart = both_lead && !ours.keys().any(|member| theirs.contains_key(member));
-        logs_differ || lead_apart || self.disowns(other) || other.disowns(self)
+        both_lead && !self.roster.members.contains_key(&other.node) && other.has_majority(all)
+    }
+
+    fn contradicts(&self, other: &Self, all: &[Self]) -> bool {
+        let both_have_applied = self.has_applied(other) && other.has_applied(self);
+        let rejects = |one: &Self, other| one.disowns(other) || one.has_rival(other, all);
+        (both_have_applied && self.roster.members != other.roster.members)
+            || rejects(self, other)
+            || rejects(other, self)
     }
 }
 
@@ -127,7 +141,7 @@ pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
         let nodes = replicas.iter().enumerate().find_map(|(at, one)| {
             let other = replicas[at + 1..]
                 .iter()
-                .find(|other| one.contradicts(other))?;
+                .find(|other| one.contradicts(other, replicas))?;
             Some([one.node, other.node])
         });
         found.extend(nodes.map(|nodes| Conflict::Histories {
@@ -249,6 +263,17 @@ mod tests {
                 "{case}"
             );
         }
+    }
+
+    #[test]
+    fn lost_nodes_that_return_after_a_quorum_recovery_are_a_conflict() {
+        let old = &[(1, 10), (2, 20), (3, 30)][..];
+        let reports = [
+            (1, report(10, &[(7, "", (&[(1, 10)], 6, 7, true))])),
+            (2, report(20, &[(7, "", (old, 2, 4, true))])),
+            (3, report(30, &[(7, "", (old, 2, 4, false))])),
+        ];
+        assert_eq!(conflicts(&reports.into()).len(), 1);
     }
 
     #[test]

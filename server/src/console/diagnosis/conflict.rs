@@ -33,8 +33,9 @@ fn describe(conflict: &Conflict, nodes: &[Node]) -> Problem {
         Conflict::Histories { name, nodes: [one, other], .. } => (
             format!("{} has members that disagree about its identity", label(group_id, name)),
             format!(
-                "The replicas on nodes {one} and {other} do not come from one founding: the group was created twice, or a node was \
-                 wiped and bootstrapped again. They may give different answers, or one of them does not count as a member."
+                "The replicas on nodes {one} and {other} do not have one history: the group was created twice, a wiped node was \
+                 bootstrapped again, or lost nodes came back after a quorum recovery. They may give different answers, or one of \
+                 them does not count as a member."
             ),
             vec![
                 remedy(
