@@ -1,19 +1,25 @@
 //! The certificates of the API, and those with which the verbs come to it.
 
+use std::error::Error as _;
 use std::path::Path;
 use std::sync::Arc;
 
 use multiraft_transport::certificates::{self as transport, CertificateError, Renewed};
+use multiraft_transport::verifier::ServerVerifier;
 use multiraft_transport::{CertificateFiles, PemFile};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::{CertificateError as Invalid, Error as TlsError, ServerConfig};
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+use tonic::codegen::StdError;
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 /// The limits of the TLS library, for error messages.
 const SUPPORTED: &str = "supported are RSA with 2048 to 8192 bits, ECDSA with P-256 or P-384, and Ed25519, with SHA-2 signatures";
+
+const OWN_VERSION: &str =
+    "the certificate must be of X.509 version 3; only a node accepts version 1, from its clients";
 
 /// What the API shows its clients: always the newest certificates that its files have.
 #[derive(Clone)]
@@ -52,15 +58,24 @@ impl Certificates {
         TlsAcceptor::from(self.0.current().0)
     }
 
+    /// Verifies a client's chain as a handshake would now. An empty chain passes unless a certificate is required.
+    pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
+        match (self.0.current().1, chain) {
+            (Some(verifier), [own, others @ ..]) => verifier
+                .verify_client_cert(own, others, UnixTime::now())
+                .map(drop),
+            (Some(verifier), []) if verifier.client_auth_mandatory() => {
+                Err(TlsError::NoCertificatesPresented)
+            }
+            (_, _) => Ok(()),
+        }
+    }
+
     /// Returns when a client's certificates no longer pass: a list has revoked one, or their authority was taken out.
     pub async fn revoked(self, chain: Vec<CertificateDer<'static>>) {
         let mut renewals = self.0.subscribe();
         loop {
-            if let (Some(verifier), [own, others @ ..]) = (self.0.current().1, &chain[..])
-                && verifier
-                    .verify_client_cert(own, others, UnixTime::now())
-                    .is_err()
-            {
+            if !chain.is_empty() && self.verify(&chain).is_err() {
                 return;
             }
             renewals.changed().await.expect("the sender is in `self`");
@@ -125,7 +140,15 @@ fn server_config(
         None => builder.with_no_client_auth(),
     };
     let config = builder.with_single_cert(found.chain, found.key);
-    let mut config = config.map_err(|error| files.key.unusable(error))?;
+    let mut config = config.map_err(|error| match error {
+        TlsError::InvalidCertificate(_) => files
+            .certificate
+            .unusable(format!("{error}: {OWN_VERSION}")),
+        TlsError::General(_) => files
+            .key
+            .unusable(format!("the key cannot be used; {SUPPORTED}")),
+        error => files.key.unusable(error),
+    })?;
     // A resumed session would let a certificate in that has expired since.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -141,7 +164,7 @@ pub fn client_tls(
 ) -> Result<ClientTlsConfig, CertificateError> {
     let read = |name, path: &Path| {
         let path = path.to_owned();
-        PemFile { name, path }.read()
+        PemFile { name, path }.read_pem()
     };
     let mut tls = ClientTlsConfig::new();
     if let Some(path) = authority {
@@ -152,4 +175,58 @@ pub fn client_tls(
         tls = tls.identity(Identity::from_pem(certificate, read("--key", key)?));
     }
     Ok(tls)
+}
+
+/// TLS for the connections of a command.
+///
+/// Unlike [`client_tls`] alone, it accepts a server whose certificate is also an authority, as etcd's clients do.
+pub(crate) struct ClientTls {
+    config: ClientTlsConfig,
+    /// `None`: tonic verifies the server.
+    verifier: Option<Arc<ServerVerifier>>,
+}
+
+impl ClientTls {
+    /// Reads the files.
+    pub fn open(
+        authority: Option<&Path>,
+        identity: Option<(&Path, &Path)>,
+    ) -> Result<Self, CertificateError> {
+        let authorities = authority.map(|path| {
+            let (name, path) = ("--cacert", path.to_owned());
+            PemFile { name, path }.authorities()
+        });
+        let verifier = |roots| Arc::new(ServerVerifier::of_hosts(Arc::new(roots)));
+        Ok(Self {
+            verifier: authorities.transpose()?.map(verifier),
+            config: client_tls(None, identity)?,
+        })
+    }
+
+    /// Trusts the system's authorities, unless a file was given.
+    pub fn or_native_roots(mut self) -> Self {
+        if self.verifier.is_none() {
+            self.config = self.config.with_native_roots();
+        }
+        self
+    }
+
+    pub fn secure(&self, endpoint: Endpoint) -> Result<Endpoint, StdError> {
+        // Tonic takes the process's provider. An error means that it is installed already.
+        drop(Arc::unwrap_or_clone(transport::provider()).install_default());
+        let config = self.config.clone();
+        let secured = match self.verifier.clone() {
+            Some(verifier) => endpoint.tls_config_with_verifier(config, verifier),
+            None => endpoint.tls_config(config),
+        };
+        secured.map_err(
+            |error| match error.source().and_then(|cause| cause.downcast_ref()) {
+                Some(cause @ TlsError::InvalidCertificate(_)) => {
+                    format!("{cause}: {OWN_VERSION}").into()
+                }
+                Some(TlsError::General(_)) => format!("the key cannot be used; {SUPPORTED}").into(),
+                _ => error.into(),
+            },
+        )
+    }
 }

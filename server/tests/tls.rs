@@ -42,7 +42,11 @@ struct Secure {
 impl Secure {
     fn start() -> Self {
         let authority = Authority::new();
-        let (certificate, key) = authority.sign("node", &["localhost", "orders.localhost"]);
+        let files = authority.sign("node", &["localhost", "orders.localhost"]);
+        Self::start_with(authority, &files)
+    }
+
+    fn start_with(authority: Authority, (certificate, key): &(PathBuf, PathBuf)) -> Self {
         let ports = free_ports(2);
         let mut node = Command::new(env!("CARGO_BIN_EXE_multiraft"));
         node.args(["serve", "--node", "1", "--client-cert-auth"]);
@@ -59,8 +63,8 @@ impl Secure {
         node.args(["--raft-port", &ports[1].to_string()]);
         for (flag, path) in [
             ("--data-dir", &authority.path("data")),
-            ("--cert-file", &certificate),
-            ("--key-file", &key),
+            ("--cert-file", certificate),
+            ("--key-file", key),
             ("--trusted-ca-file", &authority.path("ca.pem")),
         ] {
             node.arg(flag).arg(path);
@@ -76,12 +80,16 @@ impl Secure {
     /// An operator's certificate, as soon as the node serves.
     fn operator(&self) -> (PathBuf, PathBuf) {
         let operator = self.authority.sign("multiraft-operator", &[]);
+        self.wait_for(&operator);
+        operator
+    }
+
+    fn wait_for(&self, operator: &(PathBuf, PathBuf)) {
         let began = Instant::now();
-        while !self.ask(&operator, &["node", "status"]).status.success() {
+        while !self.ask(operator, &["node", "status"]).status.success() {
             assert!(began.elapsed() < PATIENCE);
             std::thread::sleep(LOOK);
         }
-        operator
     }
 
     /// A verb, by whoever has this certificate.
@@ -229,6 +237,25 @@ fn refused_handshakes_are_logged_with_address_and_cause_at_a_limited_rate() {
     for part in ["WARN", "127.0.0.1:", "certificate"] {
         assert!(warnings[0].contains(part), "{warnings:?}");
     }
+}
+
+#[test]
+fn one_self_signed_certificate_is_authority_server_and_client() {
+    let authority = Authority::new();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let name = &mut params.distinguished_name;
+    name.push(rcgen::DnType::CommonName, "multiraft-operator");
+    let files = (authority.path("ca.pem"), authority.path("ca.key"));
+    let certificate = params.self_signed(&key).unwrap().pem();
+    for (file, pem) in [(&files.0, certificate), (&files.1, key.serialize_pem())] {
+        // With a byte order mark, as some editors write it.
+        std::fs::write(file, format!("\u{feff}{pem}")).unwrap();
+    }
+    let node = Secure::start_with(authority, &files);
+    node.wait_for(&files);
+    node.refused(&stranger(node.authority.dir.path()), &["node", "status"]);
 }
 
 #[test]

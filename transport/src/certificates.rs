@@ -23,11 +23,12 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, TrustAnchor,
 };
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use webpki::{BorrowedCertRevocationList, CertRevocationList};
 use x509_parser::parse_x509_crl;
 use x509_parser::revocation_list::CertificateRevocationList as RevocationList;
+
+use crate::verifier::client_verifiers;
 
 /// How often the files are read.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
@@ -54,6 +55,15 @@ impl PemFile {
     /// Its bytes.
     pub fn read(&self) -> Result<Vec<u8>, CertificateError> {
         std::fs::read(&self.path).map_err(|source| self.error(source))
+    }
+
+    /// Its bytes without UTF-8 byte order marks. A mark would hide the section after it, also in concatenated files.
+    pub fn read_pem(&self) -> Result<Vec<u8>, CertificateError> {
+        let bytes = self.read()?;
+        Ok(match str::from_utf8(&bytes) {
+            Ok(text) => text.replace('\u{feff}', "").into(),
+            Err(_) => bytes, // DER
+        })
     }
 
     /// The file has not what it should.
@@ -121,6 +131,20 @@ impl PemFile {
             }
         }
         Ok(())
+    }
+
+    /// The authorities in it; there must be one.
+    pub fn authorities(&self) -> Result<RootCertStore, CertificateError> {
+        self.parse_authorities(&self.read_pem()?)
+    }
+
+    fn parse_authorities(&self, pem: &[u8]) -> Result<RootCertStore, CertificateError> {
+        let mut roots = RootCertStore::empty();
+        let (usable, _) = roots.add_parsable_certificates(self.certificates(pem)?);
+        if usable == 0 {
+            return Err(self.unusable("there is no authority's certificate in it"));
+        }
+        Ok(roots)
     }
 
     /// All its certificates; there must be one.
@@ -216,14 +240,14 @@ impl CertificateFiles {
     }
 
     fn read_crl(&self) -> Result<Option<Vec<u8>>, CertificateError> {
-        self.crl.as_ref().map(PemFile::read).transpose()
+        self.crl.as_ref().map(PemFile::read_pem).transpose()
     }
 
     fn read_with(&self, crl: Option<Vec<u8>>) -> Result<Contents, CertificateError> {
         Ok(Contents {
-            certificate: self.certificate.read()?,
-            key: self.key.read()?,
-            authority: self.authority.as_ref().map(PemFile::read).transpose()?,
+            certificate: self.certificate.read_pem()?,
+            key: self.key.read_pem()?,
+            authority: self.authority.as_ref().map(PemFile::read_pem).transpose()?,
             crl,
         })
     }
@@ -234,7 +258,7 @@ impl CertificateFiles {
 
     /// The authorities' file, if it adds none to those in use. An end of trust waits for no other file.
     fn fewer_authorities(&self, used: &Contents) -> Option<Vec<u8>> {
-        let new = self.authority.as_ref()?.read().ok()?;
+        let new = self.authority.as_ref()?.read_pem().ok()?;
         self.adds_no_authority(&new, used).then_some(new)
     }
 
@@ -255,11 +279,7 @@ impl CertificateFiles {
         }
         let (mut authorities, mut verifier, mut optional_verifier) = (None, None, None);
         if let (Some(file), Some(pem)) = (&self.authority, &contents.authority) {
-            let mut roots = RootCertStore::empty();
-            let (usable, _) = roots.add_parsable_certificates(file.certificates(pem)?);
-            if usable == 0 {
-                return Err(file.unusable("there is no authority's certificate in it"));
-            }
+            let roots = file.parse_authorities(pem)?;
             // The list of another authority would take back every revocation.
             let is_ours = roots.roots.iter().any(|root| has_list_of(&lists, root));
             if let Some(crl) = self.crl.as_ref().filter(|_| !is_ours && list == List::Read) {
@@ -269,18 +289,9 @@ impl CertificateFiles {
                 )));
             }
             let roots = Arc::clone(authorities.insert(Arc::new(roots)));
-            let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
-            // An authority without a list has revoked nothing.
-            let builder = builder.with_crls(lists).allow_unknown_revocation_status();
             let suspect = self.crl.as_ref().unwrap_or(file);
-            optional_verifier = Some(
-                builder
-                    .clone()
-                    .allow_unauthenticated()
-                    .build()
-                    .map_err(|error| suspect.unusable(error))?,
-            );
-            verifier = Some(builder.build().map_err(|error| suspect.unusable(error))?);
+            let built = client_verifiers(&roots, lists).map_err(|error| suspect.unusable(error))?;
+            [verifier, optional_verifier] = built.map(Some);
         }
         Ok(Certificates {
             chain: self.certificate.certificates(&contents.certificate)?,

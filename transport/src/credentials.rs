@@ -13,26 +13,18 @@
 use std::sync::Arc;
 
 use multiraft_engine::types::NodeId;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use tokio_rustls::rustls::crypto::{
-    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use tokio_rustls::rustls::version::TLS13;
-use tokio_rustls::rustls::{
-    ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore, ServerConfig,
-    SignatureScheme,
-};
+use tokio_rustls::rustls::{ClientConfig, Error as TlsError, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::{CertificateError, CertificateFiles, Certificates, Renewed, provider};
 use crate::error::Error;
 use crate::secret::Secret;
+use crate::verifier::ServerVerifier;
 
 /// How peers have to show who they are.
 #[derive(Debug, Clone, Default)]
@@ -163,7 +155,6 @@ fn ends(
     })?;
     check_uri(&chain[0], uri).map_err(|error| files.certificate.unusable(error))?;
     let provider = provider();
-    let algorithms = provider.signature_verification_algorithms;
     let unusable = |error| files.key.unusable(error);
 
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
@@ -197,11 +188,8 @@ fn ends(
         .with_protocol_versions(&[&TLS13])
         .map_err(unusable)?;
     let builder = builder.dangerous();
-    let builder = builder.with_custom_certificate_verifier(Arc::new(AnyNode {
-        authorities,
-        revocations: Arc::clone(&verifier),
-        algorithms,
-    }));
+    let of_nodes = ServerVerifier::of_nodes(authorities, Arc::clone(&verifier));
+    let builder = builder.with_custom_certificate_verifier(Arc::new(of_nodes));
     let mut client = builder
         .with_client_auth_cert(chain, key)
         .map_err(unusable)?;
@@ -212,60 +200,4 @@ fn ends(
         connector: TlsConnector::from(Arc::new(client)),
         verifier,
     })
-}
-
-/// Takes the certificates of an authority, as rustls does, but without a host name: which node it is for is
-/// [`check_identity`]'s to say, before anything is sent. A node may move to another host.
-#[derive(Debug)]
-struct AnyNode {
-    authorities: Arc<RootCertStore>,
-    /// Each node dials too, so its certificate is valid for a client as well.
-    revocations: Arc<dyn ClientCertVerifier>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for AnyNode {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, TlsError> {
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        let (authorities, algorithms) = (&self.authorities, self.algorithms.all);
-        verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            authorities,
-            intermediates,
-            now,
-            algorithms,
-        )?;
-        self.revocations
-            .verify_client_cert(certificate, intermediates, now)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, TlsError> {
-        verify_tls12_signature(message, certificate, signed, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, TlsError> {
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
 }

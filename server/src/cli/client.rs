@@ -24,7 +24,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::kv_args::is_unspecified;
 use super::{ConnectionArgs, Failure, NodeArgs, escape};
 use crate::etcd::route::{GROUP_METADATA, Named};
-use crate::tls::client_tls;
+use crate::tls::ClientTls;
 
 pub(super) use dial::dial;
 pub(super) use failover::Failover;
@@ -95,9 +95,9 @@ impl Client {
         let mut target = Endpoint::from(uri);
         if has_tls {
             let identity = args.cert.as_deref().zip(args.cert_key.as_deref());
-            let tls = client_tls(args.cacert.as_deref(), identity);
+            let tls = ClientTls::open(args.cacert.as_deref(), identity);
             let tls = tls.map_err(|error| Failure::node("connect", error))?;
-            let with_tls = target.tls_config(tls);
+            let with_tls = tls.secure(target);
             target = with_tls.map_err(|error| Failure::node("connect", error))?;
         }
         let endpoint = endpoint.to_owned();

@@ -29,7 +29,7 @@ use super::Failure;
 use super::backup_verbs::Parts;
 use super::client::dial;
 use super::values::parse_user;
-use crate::tls::client_tls;
+use crate::tls::ClientTls;
 
 /// How long a member may take to answer what it answers at once.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -98,11 +98,9 @@ impl Source {
     pub(super) fn new(args: &SourceArgs) -> Result<Self, Failure> {
         let usage = |message: String| Failure::Usage { message };
         let identity = args.from_cert.as_deref().zip(args.from_key.as_deref());
-        let tls = client_tls(args.from_cacert.as_deref(), identity);
-        let mut tls = tls.map_err(|error| usage(format!("for --from: {error}")))?;
-        if args.from_cacert.is_none() {
-            tls = tls.with_native_roots();
-        }
+        let tls = ClientTls::open(args.from_cacert.as_deref(), identity);
+        let tls = tls.map_err(|error| usage(format!("for --from: {error}")))?;
+        let tls = tls.or_native_roots();
         let mut members = Vec::new();
         for name in &args.from {
             let url = if name.contains("://") {
@@ -113,7 +111,7 @@ impl Source {
             let member = Endpoint::from_shared(url.clone());
             let mut member = member.map_err(|error| usage(format!("--from {name}: {error}")))?;
             if url.starts_with("https:") {
-                let secured = member.tls_config(tls.clone());
+                let secured = tls.secure(member);
                 member = secured.map_err(|error| usage(format!("--from {name}: {error}")))?;
             }
             let member = member

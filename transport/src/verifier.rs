@@ -1,0 +1,334 @@
+//! Verification of certificate chains, including two kinds of leaf that Go accepts and `webpki` does not.
+//!
+//! | leaf | made by |
+//! |---|---|
+//! | X.509 version 1 | `openssl x509 -req` without extensions, before OpenSSL 3.2 |
+//! | `CA:TRUE` | `openssl req -x509`, as in one self-signed certificate for authority, server and client |
+//!
+//! `webpki` verifies such a leaf in a normalised form, which differs in that one field. The issuer's signature is verified over
+//! the original bytes. Every other check is that of `webpki`: path, validity, usage, name constraints and revocation.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
+use tokio_rustls::rustls::pki_types::{
+    AlgorithmIdentifier, CertificateDer, CertificateRevocationListDer, InvalidSignature,
+    ServerName, SignatureVerificationAlgorithm, UnixTime,
+};
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use tokio_rustls::rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, OtherError,
+    RootCertStore, SignatureScheme,
+};
+use webpki::{
+    CertRevocationList, EndEntityCert, KeyUsage, OwnedCertRevocationList, RevocationOptionsBuilder,
+    UnknownStatusPolicy,
+};
+use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
+
+use crate::certificates::provider;
+
+const SEQUENCE: u8 = 0x30;
+/// The field that makes a certificate one of version 3.
+const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
+
+fn algorithms() -> WebPkiSupportedAlgorithms {
+    provider().signature_verification_algorithms
+}
+
+/// Two verifiers of clients: the first requires a certificate, the second does not.
+pub(crate) fn client_verifiers(
+    authorities: &Arc<RootCertStore>,
+    lists: Vec<CertificateRevocationListDer<'static>>,
+) -> Result<[Arc<dyn ClientCertVerifier>; 2], Box<dyn Error + Send + Sync>> {
+    let parsed = lists
+        .iter()
+        .map(|list| OwnedCertRevocationList::from_der(list));
+    let parsed: Result<Arc<[_]>, _> = parsed.map(|list| list.map(Into::into)).collect();
+    let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(authorities), provider());
+    // An authority without a list has revoked nothing.
+    let builder = builder.with_crls(lists).allow_unknown_revocation_status();
+    let usual = [
+        builder.clone().build()?,
+        builder.allow_unauthenticated().build()?,
+    ];
+    let lists = parsed?;
+    Ok(usual.map(|usual| {
+        Arc::new(ClientVerifier {
+            usual,
+            authorities: Arc::clone(authorities),
+            lists: Arc::clone(&lists),
+        }) as _
+    }))
+}
+
+#[derive(Debug)]
+struct ClientVerifier {
+    /// The library's verifier for the same authorities and lists.
+    usual: Arc<dyn ClientCertVerifier>,
+    authorities: Arc<RootCertStore>,
+    lists: Arc<[CertRevocationList<'static>]>,
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.usual.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.usual.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, TlsError> {
+        let Some(leaf) = Normalised::of(leaf) else {
+            return self.usual.verify_client_cert(leaf, intermediates, now);
+        };
+        let usage = KeyUsage::client_auth();
+        leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        let usual = &self.usual;
+        usual.verify_tls12_signature(message, &readable(leaf), signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        let usual = &self.usual;
+        usual.verify_tls13_signature(message, &readable(leaf), signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.usual.supported_verify_schemes()
+    }
+}
+
+/// Verifies servers.
+#[derive(Debug)]
+pub struct ServerVerifier {
+    authorities: Arc<RootCertStore>,
+    identity: Identity,
+}
+
+#[derive(Debug)]
+enum Identity {
+    HostName,
+    /// A node may move to another host, so [`crate::credentials::check_identity`] checks its URI in place of a host name.
+    /// Each node dials too, so its certificate must also pass this verifier of clients, which has the revocation lists.
+    Node(Arc<dyn ClientCertVerifier>),
+}
+
+impl ServerVerifier {
+    /// Accepts the certificates of these authorities for the host that was dialled.
+    pub fn of_hosts(authorities: Arc<RootCertStore>) -> Self {
+        Self {
+            authorities,
+            identity: Identity::HostName,
+        }
+    }
+
+    pub(crate) fn of_nodes(
+        authorities: Arc<RootCertStore>,
+        as_client: Arc<dyn ClientCertVerifier>,
+    ) -> Self {
+        Self {
+            authorities,
+            identity: Identity::Node(as_client),
+        }
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, TlsError> {
+        let (parsed, roots) = (ParsedCertificate::try_from(leaf)?, &self.authorities);
+        if let Some(leaf) = Normalised::of(leaf) {
+            leaf.verify(intermediates, roots, &[], KeyUsage::server_auth(), now)?;
+        } else {
+            let all = algorithms().all;
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
+        }
+        match &self.identity {
+            Identity::HostName => verify_server_name(&parsed, name)?,
+            Identity::Node(as_client) => {
+                as_client.verify_client_cert(leaf, intermediates, now)?;
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        verify_tls12_signature(message, leaf, signed, &algorithms())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        verify_tls13_signature(message, leaf, signed, &algorithms())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        algorithms().supported_schemes()
+    }
+}
+
+/// A certificate with the same key, in a form that `webpki` parses.
+fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
+    Normalised::of(leaf).map_or_else(|| leaf.clone(), |leaf| leaf.certificate)
+}
+
+/// A leaf of version 3 that is no authority, in place of one that differs in either respect.
+#[derive(Debug)]
+struct Normalised {
+    certificate: CertificateDer<'static>,
+    /// Its `tbsCertificate`, which nobody has signed.
+    body: Vec<u8>,
+    /// The `tbsCertificate` of the original.
+    signed_body: Vec<u8>,
+}
+
+impl Normalised {
+    /// `None`: the leaf needs no change, or is malformed.
+    fn of(leaf: &[u8]) -> Option<Self> {
+        let ([], parsed) = X509Certificate::from_der(leaf).ok()? else {
+            return None;
+        };
+        let signed_body = parsed.tbs_certificate.as_ref();
+        let body = if parsed.version() == X509Version::V1 && parsed.extensions().is_empty() {
+            sequence(&[VERSION_3, contents(signed_body)?])
+        } else {
+            let constraints = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS);
+            let [SEQUENCE, _, 1, 1, is_ca @ 0xff, ..] = constraints.ok()??.value else {
+                return None;
+            };
+            let at = std::ptr::from_ref(is_ca).addr();
+            let mut body = signed_body.to_vec();
+            *body.get_mut(at.checked_sub(signed_body.as_ptr().addr())?)? = 0;
+            body
+        };
+        let signature = contents(leaf)?.strip_prefix(signed_body)?;
+        Some(Self {
+            certificate: sequence(&[&body, signature]).into(),
+            body,
+            signed_body: signed_body.to_vec(),
+        })
+    }
+
+    fn verify(
+        &self,
+        intermediates: &[CertificateDer<'_>],
+        authorities: &RootCertStore,
+        lists: &[CertRevocationList<'_>],
+        usage: KeyUsage,
+        now: UnixTime,
+    ) -> Result<(), TlsError> {
+        let all = algorithms().all.iter();
+        let all: Vec<_> = all.map(|usual| OverOriginal(*usual, self)).collect();
+        let all: Vec<&dyn SignatureVerificationAlgorithm> =
+            all.iter().map(|one| one as _).collect();
+        let lists: Vec<_> = lists.iter().collect();
+        let revocation = RevocationOptionsBuilder::new(&lists).ok();
+        let revocation =
+            revocation.map(|lists| lists.with_status_policy(UnknownStatusPolicy::Allow).build());
+        let verified = EndEntityCert::try_from(&self.certificate).and_then(|leaf| {
+            let roots = &authorities.roots;
+            leaf.verify_for_usage(&all, roots, intermediates, now, usage, revocation, None)
+                .map(drop)
+        });
+        verified.map_err(|error| match error {
+            webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
+            webpki::Error::CertRevoked => CertificateError::Revoked.into(),
+            webpki::Error::CertExpired { .. } => CertificateError::Expired.into(),
+            webpki::Error::UnsupportedSignatureAlgorithmContext(_)
+            | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_)
+            | webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature.into(),
+            error => CertificateError::Other(OtherError(Arc::new(error))).into(),
+        })
+    }
+}
+
+/// An algorithm that verifies the signature of a normalised leaf over its original bytes.
+///
+/// The normalised body is no authority, so it cannot pass as an intermediate certificate.
+#[derive(Debug)]
+struct OverOriginal<'a>(&'static dyn SignatureVerificationAlgorithm, &'a Normalised);
+
+impl SignatureVerificationAlgorithm for OverOriginal<'_> {
+    fn verify_signature(
+        &self,
+        key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
+        let Self(usual, leaf) = self;
+        let is_leaf = message == leaf.body;
+        let signed = if is_leaf { &leaf.signed_body } else { message };
+        usual.verify_signature(key, signed, signature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        self.0.public_key_alg_id()
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.0.signature_alg_id()
+    }
+}
+
+/// A DER value without its tag and length.
+fn contents(value: &[u8]) -> Option<&[u8]> {
+    let length_bytes = value.get(1)?.saturating_sub(0x80);
+    value.get(2 + usize::from(length_bytes)..)
+}
+
+/// A DER sequence of these parts.
+fn sequence(parts: &[&[u8]]) -> Vec<u8> {
+    let contents = parts.concat();
+    let length = contents.len().to_be_bytes();
+    let mut length: Vec<u8> = length.into_iter().skip_while(|byte| *byte == 0).collect();
+    if contents.len() >= 0x80 {
+        length.insert(0, 0x80 | length.len().to_le_bytes()[0]);
+    }
+    [&[SEQUENCE][..], &length, &contents].concat()
+}
+
+#[cfg(test)]
+mod tests;
