@@ -24,6 +24,7 @@ use bytes::{Bytes, BytesMut};
 use multiraft_logdb::raise_open_files;
 use multiraft_transport::pending::{Pending, holder};
 use multiraft_transport::throttle::Throttle;
+use multiraft_transport::tunnel::Tunnel;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -84,7 +85,9 @@ pub(crate) struct Connection {
     pub certificate: Option<ClientCertificate>,
     /// Bytes that were sent since this was last reset.
     pub written: Arc<AtomicU64>,
-    chain: Vec<CertificateDer<'static>>,
+    pub chain: Arc<[CertificateDer<'static>]>,
+    /// A peer forwards the calls of its clients on it.
+    pub is_tunnel: bool,
     is_http2: bool,
     /// Bytes that were read from the stream and not passed on yet.
     head: Bytes,
@@ -96,7 +99,34 @@ pub(crate) struct Connection {
     is_throttled: bool,
 }
 
+impl From<Tunnel> for Connection {
+    fn from(tunnel: Tunnel) -> Self {
+        Self {
+            is_tunnel: true,
+            ..Self::new(tunnel.from, Box::new(tunnel.stream))
+        }
+    }
+}
+
 impl Connection {
+    /// A connection of HTTP/2 without a certificate, of which nothing was read.
+    fn new(from: SocketAddr, stream: Box<dyn Io>) -> Self {
+        Self {
+            from,
+            certificate: None,
+            written: Arc::default(),
+            chain: Arc::default(),
+            is_tunnel: false,
+            is_http2: true,
+            head: Bytes::new(),
+            stream,
+            meter: None,
+            pace: None,
+            escaper: None,
+            is_throttled: false,
+        }
+    }
+
     /// Makes the reads wait while the connection's address owes for them. Nothing may have been read yet.
     pub fn meter(&mut self, balance: Arc<Balance>, tenants: Arc<Tenants>) {
         if self.is_throttled {
@@ -200,14 +230,14 @@ impl Port {
     }
 
     /// Returns when a connection's certificate expires or is revoked.
-    pub fn lapse(&self, connection: &mut Connection) -> impl Future<Output = ()> + use<> {
+    pub fn lapse(&self, connection: &Connection) -> impl Future<Output = ()> + use<> {
         let valid_for = connection
             .certificate
             .as_ref()
             .map(ClientCertificate::valid_for);
         let (shown, chain) = (
             self.certificates.clone().zip(valid_for),
-            std::mem::take(&mut connection.chain),
+            connection.chain.to_vec(),
         );
         async move {
             match shown {
@@ -301,17 +331,12 @@ async fn greet(
         }
     }
     Ok(Connection {
-        from,
         certificate: chain.first().map(|own| ClientCertificate::read(own)),
-        chain,
-        written: Arc::default(),
+        chain: chain.into(),
         is_http2: head.starts_with(PREFACE),
         head: head.freeze(),
-        stream,
-        meter: None,
-        pace: None,
-        escaper: None,
         is_throttled,
+        ..Connection::new(from, stream)
     })
 }
 

@@ -6,8 +6,8 @@
 
 pub mod feed;
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -45,8 +45,8 @@ pub struct EventHub {
 #[derive(Default)]
 struct Present {
     groups: BTreeMap<GroupId, PresentGroup>,
-    /// Groups that this node has left, and others have not.
-    left: BTreeSet<GroupId>,
+    /// Groups that this node has left, and others have not, with their last known members.
+    left: BTreeMap<GroupId, Arc<Membership>>,
     /// Those that are up; there may be several for snapshots to one node. None of them: no entry.
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
     /// See [`EventHub::take_newly_connected`].
@@ -79,6 +79,11 @@ struct PresentGroup {
 }
 
 impl PresentGroup {
+    fn is_ready(&self) -> bool {
+        let is_ready = |event: &Event| matches!(event.event, Some(Kind::MemberReady(_)));
+        self.members.iter().any(is_ready)
+    }
+
     /// Elections in a row that bring no leader are one entry.
     fn note_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
         if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
@@ -112,6 +117,18 @@ impl EventHub {
 
     /// The node had left these groups before it was started, and others have them.
     pub fn left_before(&self, groups: impl IntoIterator<Item = GroupId>) {
+        self.left_to(
+            groups
+                .into_iter()
+                .map(|group| (group, Membership::default())),
+        );
+    }
+
+    /// The same, with the last known members of each group.
+    pub(crate) fn left_to(&self, groups: impl IntoIterator<Item = (GroupId, Membership)>) {
+        let groups = groups
+            .into_iter()
+            .map(|(group, members)| (group, Arc::new(members)));
         self.present.lock().left.extend(groups);
     }
 
@@ -161,7 +178,7 @@ impl EventHub {
     /// Whether a group was here until it went on without this node.
     pub fn is_elsewhere(&self, group: GroupId) -> bool {
         let present = self.present.lock();
-        present.left.contains(&group) && !present.groups.contains_key(&group)
+        present.left.contains_key(&group) && !present.groups.contains_key(&group)
     }
 
     /// Who leads a group, as known here.
@@ -212,9 +229,50 @@ impl EventHub {
     /// Whether a replica of the group is here and has its state.
     pub fn is_ready(&self, group: GroupId) -> bool {
         let present = self.present.lock();
-        let group = present.groups.get(&group);
-        let is_ready = |event: &Event| matches!(event.event, Some(Kind::MemberReady(_)));
-        group.is_some_and(|group| group.members.iter().any(is_ready))
+        present
+            .groups
+            .get(&group)
+            .is_some_and(PresentGroup::is_ready)
+    }
+
+    /// The other members that store a group's data, the leader first. For a group that this node has left, the last known ones.
+    pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
+        let present = self.present.lock();
+        let here = present.groups.get(&group);
+        let leader = here.and_then(|group| group.leader.as_ref()?.1);
+        let membership = here
+            .map(|group| &group.membership)
+            .or(present.left.get(&group));
+        let mut members = self.with_data(membership.into_iter());
+        members.sort_by_key(|(node, _)| Some(*node) != leader);
+        members
+    }
+
+    /// The members that store the data of any group that this node has left, or has no state of.
+    pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
+        let present = self.present.lock();
+        let stateless = present.groups.values().filter(|group| {
+            let own = group.membership.members.get(&self.node);
+            !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
+        });
+        let stateless = stateless.map(|group| &group.membership);
+        self.with_data(present.left.values().chain(stateless))
+    }
+
+    /// The other nodes that store data in these memberships. A node's last address counts.
+    fn with_data<'a>(
+        &self,
+        memberships: impl Iterator<Item = &'a Arc<Membership>>,
+    ) -> Vec<(NodeId, PeerAddress)> {
+        let members = memberships.flat_map(|membership| &membership.members);
+        let members = members
+            .filter(|(node, member)| **node != self.node && member.role != MemberRole::Witness);
+        let mut distinct = BTreeMap::new();
+        distinct.extend(members);
+        let distinct = distinct.into_iter();
+        distinct
+            .map(|(node, member)| (*node, member.address.clone()))
+            .collect()
     }
 
     /// Whom to ask for a group's data, if the replica here is a witness and keeps none.
@@ -339,7 +397,7 @@ impl EventSink for EventHub {
                     let known = present.groups.remove(&group).unwrap_or_default();
                     let mut members = known.membership.members.keys();
                     if members.any(|&node| node != self.node) {
-                        present.left.insert(group);
+                        present.left.insert(group, known.membership);
                     } else {
                         present.left.remove(&group); // nobody has it
                     }

@@ -7,10 +7,9 @@
 //! Keys are read and written so often that the layers of a router and of tonic's own server took a quarter of the
 //! processor time of a read.
 //!
-//! Where log or store have failed, the node's process lives on, so that its operator can ask what is wrong, and so do the
-//! connections of its clients. etcd's clients send each request to the next of their connections: a third of all writes
-//! would fail until somebody comes. So their calls are refused by HTTP/2's word that nothing was done for them, and gRPC's
-//! libraries send such a call again at once, by another connection. The same where a group is on other nodes now.
+//! A node whose log or store has failed keeps its connections, so that its operator can ask what is wrong. Unary calls of gRPC's
+//! own libraries are [forwarded](crate::forward) then, and so are those for any group that the node cannot serve. Streams, and
+//! calls that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -20,7 +19,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{HeaderMap, Request, Response, StatusCode, Version, header};
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
 use h2::Reason;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -30,6 +29,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Sleep;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
@@ -44,6 +44,7 @@ use crate::etcd::BackendError;
 use crate::etcd::backend::ELSEWHERE;
 use crate::etcd::route::{Routes, keep_authority};
 use crate::etcd::streamed::RANGE_STREAM;
+use crate::forward::{Credentials, Detour, Forwarder, is_forwardable};
 use crate::meter::Outcome;
 use crate::requests::{Call, Requests, code_in};
 use crate::tenants::Tenants;
@@ -86,6 +87,8 @@ pub(crate) struct Front<K> {
     pub access: Option<Guarded>,
     /// Chooses among the endpoints in a legacy authority.
     pub routes: Option<Routes>,
+    /// `None`: no call is forwarded, and no tunnel accepted.
+    pub forwarder: Option<Arc<Forwarder>>,
 }
 
 impl<K> Front<K>
@@ -98,19 +101,9 @@ where
         > + Clone,
 {
     fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> Answering {
-        let (visitor, from, open) = (&client.visitor, client.from, client.account.open());
-        let known = visitor.identify(&mut request);
-        if known.is_err() || !request.uri().path().starts_with(KEYS_PATH) {
-            request.extensions_mut().insert(from); // for the audit
-        }
-        if known.is_err() {
-            audit_refusal(request.uri().path(), request.extensions());
-        }
-        keep_authority(&mut request);
-        let known = known.and_then(|()| match &self.routes {
-            Some(routes) => authority::restore(&mut request, routes),
-            None => Ok(()),
-        });
+        let open = client.account.open();
+        let bearer = request.headers().get(header::AUTHORIZATION).cloned();
+        let known = self.identify(&mut request, client);
         let path = request.uri().path();
         let is_call = is_grpc(&request);
         let call = is_call.then(|| self.requests.begin(path)).flatten();
@@ -123,19 +116,45 @@ where
             false => Outcome::Failed,
         };
         let goes_on = is_shared && goes_on_elsewhere(request.headers());
-        let is_refused = self.failed.get() != 0 && goes_on;
         let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
+        let is_keys = is_call && path.starts_with(KEYS_PATH) && path != RANGE_STREAM;
         let keys = self.keys.as_ref();
-        let keys = keys.filter(|_| is_call && path.starts_with(KEYS_PATH) && path != RANGE_STREAM);
-        let keys = keys.filter(|_| !uploads::is_compressed(&request));
-        let admitted = known.and_then(|()| Upload::of(request, Arc::clone(&open)));
+        let keys = keys.filter(|_| is_keys && !uploads::is_compressed(&request));
+        let admitted = known.and_then(|()| {
+            let way = self.way(&mut request, client);
+            Ok((Upload::of(request, Arc::clone(&open))?, way))
+        });
+        let is_forwarded = matches!(admitted, Ok((_, Way::Forward(..))));
+        let is_refused = self.failed.get() != 0 && goes_on && !is_forwarded;
+        let for_router = |request| Upload::for_router(request, &client.batches);
         let answer: BoxFuture<_, _> = match (admitted, keys) {
-            (Ok(request), Some(keys)) => keys.clone().call(request),
-            (Ok(request), None) => {
-                let request = Upload::for_router(request, &client.batches);
-                let answer = self.others.clone().call(request);
+            (Ok((request, Way::Local)), Some(keys)) => keys.clone().call(request),
+            (Ok((request, Way::Local)), None) => {
+                let answer = self.others.clone().call(for_router(request));
                 Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
             }
+            (Ok((request, Way::Forward(forwarder, detour))), _) => {
+                let (call, chain) = (
+                    (for_router(request), Arc::clone(&open)),
+                    Arc::clone(&client.chain),
+                );
+                let answer = forwarder.forward(
+                    call,
+                    detour,
+                    Credentials { chain, bearer },
+                    self.others.clone(),
+                );
+                Box::pin(async {
+                    Ok(answer
+                        .await
+                        .map_or_else(Status::into_http, |response| response.map(Body::new)))
+                })
+            }
+            // Frames for a stream that has ended count as errors of its connection, so the request is read first.
+            (Ok((request, Way::Refuse(status))), _) => Box::pin(async {
+                drop(uploads::read_message(axum::body::Body::new(request.into_body())).await);
+                Ok(status.into_http())
+            }),
             (Err(status), _) => {
                 let mut refusal = status.into_http();
                 if !is_call {
@@ -156,12 +175,54 @@ where
             may_go_on,
         }
     }
+
+    /// Gives a request its client's name and address, and its authority.
+    fn identify(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Result<(), Status> {
+        let known = client.visitor.identify(request);
+        if known.is_err() || !request.uri().path().starts_with(KEYS_PATH) {
+            request.extensions_mut().insert(client.from); // for the audit
+        }
+        known.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
+        keep_authority(request);
+        let routes = self.routes.as_ref();
+        routes.map_or(Ok(()), |routes| authority::restore(request, routes))
+    }
+
+    fn way(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Way {
+        let Some(forwarder) = &self.forwarder else {
+            return Way::Local;
+        };
+        let detour = if client.is_tunnel {
+            forwarder.admit(request).map(|()| None)
+        } else if is_grpc(request)
+            && goes_on_elsewhere(request.headers())
+            && is_forwardable(request.uri().path())
+        {
+            forwarder.detour(request)
+        } else {
+            Ok(None)
+        };
+        match detour {
+            Ok(None) => Way::Local,
+            Ok(Some(detour)) => Way::Forward(Arc::clone(forwarder), detour),
+            Err(status) => Way::Refuse(status),
+        }
+    }
 }
 
-/// Whether a client's library sends a refused call again by itself, as gRPC's own ones do.
+/// Where a request is served.
+enum Way {
+    Local,
+    Forward(Arc<Forwarder>, Detour),
+    Refuse(Status),
+}
+
+/// Whether a client's library sends a refused call again by itself, as gRPC's own ones do. A program may prefix its own name.
 fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT);
-    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"grpc-"))
+    let agent = agent.map_or(&[][..], HeaderValue::as_bytes);
+    let mut products = agent.split(|byte| *byte == b' ');
+    products.any(|product| product.starts_with(b"grpc-"))
 }
 
 /// A request on its way.
@@ -230,6 +291,9 @@ struct Client<K> {
     from: SocketAddr,
     account: Arc<Account>,
     batches: Arc<Batches>,
+    chain: Arc<[CertificateDer<'static>]>,
+    /// Each request has a client of its own, whom the forwarder identifies.
+    is_tunnel: bool,
 }
 
 impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
@@ -279,6 +343,7 @@ pub(crate) async fn serve<K>(
         .max_pending_accept_reset_streams(BATCH_FRAMES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .keep_alive_interval(KEEPALIVE);
+    let mut tunnels = front.forwarder.as_deref().map(Forwarder::tunnels);
     let front = Arc::new(front);
     let (stop, stopping) = watch::channel(());
     let mut until = pin!(until);
@@ -288,17 +353,21 @@ pub(crate) async fn serve<K>(
         let (mut connection, place) = tokio::select! {
             () = &mut until => break,
             Some(_) = clients.join_next() => continue,
-            next = port.next() => next,
+            (connection, place) = port.next() => (connection, Some(place)),
+            Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
-        let lapse = port.lapse(&mut connection);
+        let lapse = port.lapse(&connection);
+        let access = front.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
         connection.pace(Arc::clone(&batches));
         let client = Client {
             front: Arc::clone(&front),
-            visitor: Visitor::new(front.access.clone(), connection.certificate.clone()),
+            visitor: Visitor::new(access, connection.certificate.clone()),
             from: connection.from,
             account: budgets.account(holder(connection.from.ip())),
             batches: Arc::clone(&batches),
+            chain: Arc::clone(&connection.chain),
+            is_tunnel: connection.is_tunnel,
         };
         connection.meter(
             Arc::clone(&client.account.balance),
@@ -334,7 +403,7 @@ pub(crate) async fn serve<K>(
         };
         clients.spawn(async move { batches.drive(serving).await });
     }
-    drop(port);
+    drop((port, tunnels));
     drop(stopping);
     stop.send_replace(());
     while clients.join_next().await.is_some() {}
@@ -367,6 +436,7 @@ mod tests {
             tenants: Arc::default(),
             access: None,
             routes: None,
+            forwarder: None,
             failed: failed.clone(),
         };
         serve_front(listener, front);
@@ -396,6 +466,7 @@ mod tests {
             tenants: Arc::default(),
             access: None,
             routes: None,
+            forwarder: None,
             failed: Gauge::default(),
         };
         serve_front(listener, front);

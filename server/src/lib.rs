@@ -17,6 +17,7 @@ pub mod convert;
 pub mod dev;
 pub mod etcd;
 pub mod events;
+mod forward;
 mod front;
 pub mod log_repair;
 pub mod log_tool;

@@ -11,6 +11,7 @@ use multiraft_engine::config::Config as EngineConfig;
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::host::{Host, Parts};
 use multiraft_engine::raft::CommitNotice;
+use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::command::FORMAT;
@@ -159,7 +160,7 @@ impl Node {
         let transport = bind_transport(config, &log, &snapshots, clients.clone()).await?;
         let about = about(config, &log, &clients, transport.local_addr());
         let events = Arc::new(EventHub::new(config.node));
-        events.left_before(left_groups(&log, config.node));
+        events.left_to(left_groups(&log, config.node));
         let mut waking = JoinSet::new();
         waking.spawn(events.waking());
         let parts = Parts {
@@ -403,13 +404,14 @@ fn check_together(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
 }
 
 /// The groups that this node has left, and others have not.
-fn left_groups(log: &LogDb, node: NodeId) -> Vec<GroupId> {
+fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
     let groups = log.descriptions().into_iter();
     let left = groups.filter_map(|(group, meta)| {
         let description = Description::decode(&meta).ok()?; // else the engine says what is wrong
         let mut members = description.membership.members.keys();
         let is_elsewhere = members.any(|member| *member != node);
-        (description.standing == Standing::Left && is_elsewhere).then_some(group)
+        (description.standing == Standing::Left && is_elsewhere)
+            .then_some((group, description.membership))
     });
     left.collect()
 }

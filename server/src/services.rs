@@ -36,6 +36,7 @@ use crate::etcd::lock::LockService;
 use crate::etcd::maintenance::MaintenanceService;
 use crate::etcd::watch::WatchService;
 use crate::etcd::{Backend, pages, streamed};
+use crate::forward::Forwarder;
 use crate::front::{self, Front, is_grpc};
 use crate::metrics_http::Metrics;
 use crate::node::NodeError;
@@ -78,6 +79,7 @@ pub(crate) fn serve(
             .merge(console),
         access: node.gate.backend().access().cloned(),
         routes: Some(node.gate.backend().routes().clone()),
+        forwarder: Some(Forwarder::new(node.clone())),
         requests: figures.requests,
         tenants: Arc::clone(node.gate.tenants()),
         failed,

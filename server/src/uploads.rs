@@ -33,7 +33,7 @@ const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// A flag and a length stand before each message of gRPC.
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// The largest message that a service takes.
-pub(crate) const MESSAGE_BYTES: usize = 4 << 20;
+const MESSAGE_BYTES: usize = 4 << 20;
 /// What a header takes in memory beside its bytes.
 const HEADER_BYTES: usize = 128;
 /// An operator's stream, which is not read ahead: it brings gigabytes, and has to wait for the disk.
@@ -54,10 +54,19 @@ pub(crate) fn is_stream(path: &str) -> bool {
 }
 
 /// The error for a message beyond [`MESSAGE_BYTES`], with the code that etcd returns.
-pub(crate) fn too_large() -> Status {
+fn too_large() -> Status {
     Status::resource_exhausted(format!(
         "multiraft: the request has more than {MESSAGE_BYTES} bytes without compression"
     ))
+}
+
+/// Reads the one message of a call, with its prefix.
+pub(crate) async fn read_message(body: axum::body::Body) -> Result<Bytes, Status> {
+    let read = axum::body::to_bytes(body, PREFIX_BYTES + MESSAGE_BYTES).await;
+    read.map_err(|error| match error.into_inner() {
+        error if error.is::<http_body_util::LengthLimitError>() => too_large(),
+        error => Status::from_error(error),
+    })
 }
 
 /// Whether a request needs [`Upload::for_router`] to decompress it.

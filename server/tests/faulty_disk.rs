@@ -30,12 +30,16 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A node whose log's segments are on a simulated disk, which forgets what a failed sync did not write.
 async fn start(dir: &Path, disk: &Arc<SimDisk>) -> (Node, Channel) {
+    start_node(1, dir, disk).await
+}
+
+async fn start_node(id: u32, dir: &Path, disk: &Arc<SimDisk>) -> (Node, Channel) {
     let config = Config {
         api_port: 0,
         raft_port: 0,
         metrics_port: None,
         data_dir: dir.to_owned(),
-        ..Config::new(NodeId::new(1).unwrap())
+        ..Config::new(NodeId::new(id).unwrap())
     };
     let disk = Arc::<SimDisk>::clone(disk);
     let node = Node::start_on(disk, &config).await.unwrap();
@@ -162,4 +166,48 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     put_until(&channel, Code::Ok).await;
     bootstrap(&channel, 2).await.unwrap();
     node.shut_down().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_node_forwards_writes() {
+    let (dir, mut nodes, mut members) = (tempfile::tempdir().unwrap(), Vec::new(), Vec::new());
+    for node_id in 1..=3 {
+        let disk = SimDisk::new();
+        let (node, channel) =
+            start_node(node_id, &dir.path().join(node_id.to_string()), &disk).await;
+        let (host, port) = node.about().raft_address.rsplit_once(':').unwrap();
+        members.push(MemberConfig {
+            node_id,
+            host: host.to_owned(),
+            port: port.parse().unwrap(),
+            role: Role::Member.into(),
+        });
+        nodes.push((node, channel, disk));
+    }
+    for (_, channel, _) in &nodes {
+        let (group_id, members) = (1, members.clone());
+        let group = Some(GroupConfig { group_id, members });
+        let mut client = NodeClient::new(channel.clone());
+        client.bootstrap(BootstrapRequest { group }).await.unwrap();
+    }
+    let (failing, channel, disk) = &nodes[2];
+    put_until(channel, Code::Ok).await;
+    disk.fail_next_sync();
+    let (mut health, began) = (HealthClient::new(channel.clone()), Instant::now());
+    while is_serving(&mut health).await {
+        assert!(began.elapsed() < PATIENCE);
+        drop(put(channel, "more").await);
+    }
+    put_until(&nodes[0].1, Code::Ok).await;
+    let endpoint = Channel::from_shared(format!("http://{}", failing.about().api_address));
+    let endpoint = endpoint.unwrap().user_agent("grpc-go/1.77.0").unwrap();
+    let forwarded = endpoint.connect().await.unwrap();
+    put_until(&forwarded, Code::Ok).await;
+    for key in 0..20 {
+        put(&forwarded, &key.to_string()).await.unwrap();
+    }
+    assert_eq!(count(&forwarded).await.unwrap(), 21);
+    for (node, ..) in nodes {
+        drop(node.shut_down().await);
+    }
 }

@@ -5,6 +5,8 @@
     reason = "a test may stop where it stands"
 )]
 
+#[path = "peers/forwarding.rs"]
+mod forwarding;
 mod support;
 
 use std::os::unix::fs::PermissionsExt;

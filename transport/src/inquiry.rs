@@ -20,6 +20,7 @@ use crate::handshake;
 use crate::link::Common;
 use crate::slots::Slots;
 use crate::stream::Stream;
+use crate::tunnel;
 
 const QUESTION_BYTES: u32 = 4 << 10;
 const ANSWER_BYTES: u32 = 2 << 20;
@@ -59,24 +60,28 @@ impl Inquiries {
         receiver
     }
 
+    /// Returns the connection if the peer opens a tunnel with it.
     pub async fn serve(
         &self,
         common: &Common,
         from: NodeId,
         mut stream: Stream,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Stream>, Error> {
         let _slot = self
             .slots
             .take(from)
             .ok_or(Error::Refused("too many inquiries"))?;
-        let listener = self
-            .listener
-            .lock()
-            .clone()
-            .ok_or(Error::Refused("this node answers no inquiries"))?;
-        let chain = std::mem::take(&mut stream.chain);
+        let chain = stream.chain.clone();
         let serving = async {
-            let question = read(&mut stream, QUESTION_BYTES).await?;
+            let head = read_head(&mut stream).await?;
+            if head == (tunnel::OPEN, 0) {
+                return Ok(Some(stream));
+            }
+            let Some(listener) = self.listener.lock().clone() else {
+                tracing::debug!(%from, "an inquiry is dropped: the node may still be starting");
+                return Ok(None);
+            };
+            let question = read(&mut stream, head, QUESTION_BYTES).await?;
             let (answer, answered) = oneshot::channel();
             listener
                 .send(Inquiry {
@@ -87,9 +92,10 @@ impl Inquiries {
                 .await
                 .map_err(|_| Error::Closed)?;
             tokio::select! {
-                answer = answered => write(&mut stream, &answer.map_err(|_| Error::Closed)?).await,
-                _ = stream.reader.read_u8() => Ok(()),
+                answer = answered => write(&mut stream, &answer.map_err(|_| Error::Closed)?).await?,
+                _ = stream.reader.read_u8() => {}
             }
+            Ok(None)
         };
         tokio::select! {
             biased;
@@ -107,7 +113,8 @@ pub(crate) async fn inquire(
 ) -> Result<Vec<u8>, Error> {
     let mut stream = handshake::connect_to_inquire(common, peer, address).await?;
     write(&mut stream, question).await?;
-    read(&mut stream, ANSWER_BYTES).await
+    let head = read_head(&mut stream).await?;
+    read(&mut stream, head, ANSWER_BYTES).await
 }
 
 async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
@@ -116,11 +123,13 @@ async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
     Ok(stream.writer.send(&message).await?)
 }
 
-async fn read(stream: &mut Stream, most: u32) -> Result<Vec<u8>, Error> {
-    let (length, crc) = (
-        stream.reader.read_u32_le().await?,
-        stream.reader.read_u32_le().await?,
-    );
+/// Reads a length and a checksum.
+async fn read_head(stream: &mut Stream) -> Result<(u32, u32), Error> {
+    let reader = &mut stream.reader;
+    Ok((reader.read_u32_le().await?, reader.read_u32_le().await?))
+}
+
+async fn read(stream: &mut Stream, (length, crc): (u32, u32), most: u32) -> Result<Vec<u8>, Error> {
     if length > most {
         return Err(Error::Malformed("an inquiry or its answer is too long"));
     }

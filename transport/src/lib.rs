@@ -48,6 +48,7 @@ pub mod snapshot_net;
 pub mod stream;
 pub mod tcp;
 pub mod throttle;
+pub mod tunnel;
 pub mod verifier;
 
 pub use certificates::{CertificateFiles, PemFile};

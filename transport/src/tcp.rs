@@ -10,6 +10,7 @@ use multiraft_engine::snapshot::{SnapshotStore, Travelling};
 use multiraft_engine::traits::{PeerAddress, Transport, TransportObserver, Unsent};
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
+use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -26,6 +27,7 @@ use crate::pending::{Pending, Place};
 use crate::snapshot_net::Snapshots;
 use crate::stream::Stream;
 use crate::throttle::Throttle;
+use crate::tunnel::{self, Tunnel, Tunnels};
 
 /// The way to the other nodes, over TCP.
 pub struct TcpTransport {
@@ -39,6 +41,7 @@ struct Shared {
     links: Arc<Links>,
     snapshots: Snapshots,
     inquiries: Inquiries,
+    tunnels: Tunnels,
 }
 
 impl TcpTransport {
@@ -75,6 +78,7 @@ impl TcpTransport {
             links: Links::new(Arc::clone(&common), runtime.clone()),
             snapshots: Snapshots::new(Arc::clone(&common), snapshots, runtime),
             inquiries: Inquiries::new(),
+            tunnels: Tunnels::new(),
             common,
         });
         let listener = Mutex::new(Some(listener));
@@ -136,6 +140,27 @@ impl TcpTransport {
     /// The questions of other nodes from now on. Without a call of this they are refused.
     pub fn inquiries(&self) -> mpsc::Receiver<Inquiry> {
         self.shared.inquiries.listen()
+    }
+
+    /// Opens a byte stream to a node of the cluster, and waits so long for it to accept.
+    pub async fn tunnel(
+        &self,
+        peer: NodeId,
+        address: &PeerAddress,
+        patience: Duration,
+    ) -> Result<DuplexStream, Error> {
+        let common = Arc::clone(&self.shared.common);
+        let dialled = tokio::time::timeout(patience, tunnel::dial(&common, peer, address)).await;
+        let connection = dialled.unwrap_or(Err(Error::Silent))?;
+        let (own, stream) = tunnel::ends();
+        let carrying = async move { tunnel::carry(&common, peer, connection, own).await };
+        self.shared.links.spawn(carrying);
+        Ok(stream)
+    }
+
+    /// The tunnels that other nodes open from now on. Without a call of this they are refused.
+    pub fn tunnels(&self) -> mpsc::Receiver<Tunnel> {
+        self.shared.tunnels.listen()
     }
 
     /// Its figures.
@@ -240,9 +265,12 @@ impl Shared {
                 self.snapshots.receive(stream, sender).await;
             }
             Purpose::Inquiry => {
-                self.inquiries
-                    .serve(&self.common, node, connection.0)
-                    .await?;
+                let served = self.inquiries.serve(&self.common, node, connection.0);
+                if let Some(stream) = served.await? {
+                    self.tunnels
+                        .serve(&self.common, (node, from), stream)
+                        .await?;
+                }
             }
             Purpose::Introduction(address) => self.links.introduce(node, address)?,
         }

@@ -231,6 +231,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
         tenants: Arc::default(),
         access: None,
         routes: None,
+        forwarder: None,
         failed: Gauge::default(),
     };
     serve_front(listener, front);

@@ -82,7 +82,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// The groups that the host names of a client's certificate stand for.
-    fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<Named>, Status> {
+    pub(crate) fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<Named>, Status> {
         let names = self.client(extensions)?.into_iter();
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
         let groups = hosts.map(|host| self.backend.routes().in_host(host));

@@ -1,0 +1,183 @@
+//! Calls at a node that cannot serve their group.
+
+use std::path::Path;
+use std::time::Instant;
+
+use multiraft_proto::etcdserverpb::PutRequest;
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
+use multiraft_proto::node::GroupConfig;
+use multiraft_proto::node::member_config::Role;
+use tokio::task::JoinSet;
+use tonic::metadata::MetadataValue;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
+use tonic::{Code, Request, Status};
+
+use crate::support::load::{LOOK, put_soon};
+use crate::support::{Cluster, PATIENCE, all, bootstrap, cli};
+use crate::{Secure, done};
+
+const AGENT: &str = "program/1.0 grpc-go/1.77.0";
+
+fn connect(port: u16) -> Channel {
+    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
+    endpoint.user_agent(AGENT).unwrap().connect_lazy()
+}
+
+fn request(group: &str, key: &str, bytes: usize) -> Request<PutRequest> {
+    let mut request = Request::new(PutRequest {
+        key: key.to_owned().into(),
+        value: vec![b'v'; bytes].into(),
+        ..PutRequest::default()
+    });
+    if !group.is_empty() {
+        let group = group.parse().unwrap();
+        request.metadata_mut().insert("multiraft-group", group);
+    }
+    request
+}
+
+/// Returns the member that has served the put.
+async fn put(channel: Channel, request: Request<PutRequest>) -> Result<u64, Status> {
+    let response = KvClient::new(channel).put(request).await?;
+    Ok(response.into_inner().header.unwrap().member_id)
+}
+
+/// Repeats a put until it succeeds: a node may be starting, or a group electing.
+async fn put_eventually(channel: &Channel, group: &str) -> u64 {
+    let began = Instant::now();
+    loop {
+        match put(channel.clone(), request(group, "k", 1)).await {
+            Ok(member) => return member,
+            Err(status) => assert!(began.elapsed() < PATIENCE, "{group}: {status}"),
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_at_a_witness_and_at_a_former_member_are_applied_once() {
+    let mut cluster = Cluster::start(3);
+    cluster.bootstrap(1).await;
+    let mut members = cluster.members();
+    members[2].role = Role::Witness.into();
+    for node in &cluster.nodes {
+        let (group_id, members) = (2, members.clone());
+        let group = GroupConfig { group_id, members };
+        bootstrap(node, group).await.unwrap();
+    }
+    put_soon(&cluster.nodes[0], 2, "k", "v").await;
+    cli::done(&[&cluster.nodes[0]], &["group", "rename", "2", "orders"]);
+    cli::done(&[&cluster.nodes[2]], &["group", "leave", "1"]);
+    for round in 1..=2 {
+        let channel = connect(cluster.nodes[2].api_port);
+        for (id, group) in [(1, ""), (2, "orders")] {
+            assert_ne!(put_eventually(&channel, group).await, 3);
+            let revision = async || {
+                let mut first = KvClient::new(cluster.nodes[0].channel().await);
+                let response = first.put(request(group, "k", 1)).await.unwrap();
+                response.into_inner().header.unwrap().revision
+            };
+            let before = revision().await;
+            let puts = (0..50).map(|key| {
+                let bytes = if key == 0 { 300_000 } else { 1 };
+                put(
+                    channel.clone(),
+                    request(group, &format!("{round} {key}"), bytes),
+                )
+            });
+            for served in puts.collect::<JoinSet<_>>().join_all().await {
+                assert_ne!(served.unwrap(), 3);
+            }
+            assert_eq!(revision().await, before + 51);
+            let keys = all(channel.clone(), id).await.unwrap();
+            assert_eq!(keys.len(), 1 + 50 * round);
+        }
+        let invalid = put(channel.clone(), request("", "", 1)).await.unwrap_err();
+        assert_eq!(invalid.message(), "etcdserver: key is not provided");
+        let unknown = put(channel, request("bills", "k", 1)).await.unwrap_err();
+        assert_eq!(unknown.code(), Code::NotFound, "{unknown}");
+        if round == 1 {
+            cluster.nodes[2].restart_with(&[]);
+        }
+    }
+
+    // Node 2 names node 1 as a member, and node 3 names both. The call must not circle.
+    cli::done(&[&cluster.nodes[1]], &["group", "leave", "1"]);
+    let channel = connect(cluster.nodes[2].api_port);
+    assert_eq!(put_eventually(&channel, "1").await, 1);
+    cluster.nodes[0].kill();
+    let refused = put(channel, request("1", "k", 1)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
+    let mut cluster = Secure::start();
+    let certs = Path::new(&cluster.certs).to_owned();
+    let sign = ["certs", "client", "--dir", &cluster.certs, "--name"];
+    for name in [
+        &["shop", "--host", "orders.localhost"][..],
+        &["near"],
+        &["far"],
+    ] {
+        done(&[&sign[..], name].concat());
+    }
+    for (node, client) in cluster.nodes.iter_mut().zip(["far", "far", "near"]) {
+        node.running = None;
+        node.flags.push(format!("--client={client}"));
+        node.start();
+    }
+    for node in 0..3 {
+        cluster.done(node, &["node", "status"]);
+    }
+    let ports = cluster.nodes.iter().map(|node| node.api_port);
+    let endpoints: Vec<_> = ports.map(|port| format!("localhost:{port}")).collect();
+    for name in ["orders", "bills"] {
+        let created = cluster.ask(&endpoints.join(","), &["group", "create", name]);
+        assert!(created.status.success(), "{created:?}");
+        cluster.done(2, &["kv", "put", "--group", name, "k", "v"]);
+        cluster.done(2, &["group", "leave", name]);
+    }
+    let read = |file: String| std::fs::read(certs.join(file)).unwrap();
+    let connect = |name: &str| {
+        let own = Identity::from_pem(
+            read(format!("client-{name}.pem")),
+            read(format!("client-{name}.key")),
+        );
+        let authority = Certificate::from_pem(read("ca.pem".to_owned()));
+        let tls = ClientTlsConfig::new().ca_certificate(authority);
+        let endpoint = Channel::from_shared(format!("https://{}", endpoints[2])).unwrap();
+        let endpoint = endpoint.user_agent(AGENT).unwrap();
+        endpoint
+            .tls_config(tls.identity(own))
+            .unwrap()
+            .connect_lazy()
+    };
+    assert_ne!(put_eventually(&connect("shop"), "").await, 3);
+    assert_ne!(
+        put_eventually(&connect("multiraft-operator"), "bills").await,
+        3
+    );
+
+    let operator = read("client-multiraft-operator.pem".to_owned());
+    let operator = x509_parser::pem::parse_x509_pem(&operator).unwrap().1;
+    for (name, code) in [
+        ("shop", Code::PermissionDenied),
+        ("far", Code::PermissionDenied), // only the members list it
+        ("near", Code::Unavailable),     // only the forwarding node lists it
+    ] {
+        let mut request = request("bills", name, 1);
+        let claim = MetadataValue::from_bytes(&operator.contents);
+        let metadata = request.metadata_mut();
+        metadata.insert_bin("multiraft-certificate-bin", claim);
+        let refused = put(connect(name), request).await.unwrap_err();
+        assert_eq!(refused.code(), code, "{name}: {refused}");
+    }
+    let keys = cluster.done(0, &["kv", "get", "--group", "bills", "--prefix", ""]);
+    assert!(
+        !["shop", "far", "near"]
+            .iter()
+            .any(|name| keys.contains(name)),
+        "{keys}"
+    );
+}

@@ -1,0 +1,129 @@
+//! A byte stream to a peer, on a connection of its own. The transport does not look into it.
+//!
+//! ```text
+//! hello, kind 4 ─▶ ◀─ hello;   u32 0xffffffff | u32 0 ─▶ ◀─ u8 1;   then bytes in both directions
+//! ```
+//! A tunnel opens as an [inquiry](crate::inquiry) with a reserved length and no checksum, which a version without tunnels refuses.
+//! Both ends are authenticated as for any other connection. A tunnel ends when its peer is refused or revoked.
+
+use std::net::SocketAddr;
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, DuplexStream, copy, duplex, split};
+use tokio::sync::mpsc;
+
+use crate::error::Error;
+use crate::handshake;
+use crate::link::Common;
+use crate::slots::Slots;
+use crate::stream::Stream;
+
+/// Sent in place of the length of an inquiry's question.
+pub(crate) const OPEN: u32 = u32::MAX;
+const ACCEPTED: u8 = 1;
+/// Bytes that are buffered in each direction.
+const BUFFER_BYTES: usize = 64 << 10;
+/// Accepted tunnels, of all peers and of one.
+const MOST_OPEN: usize = 256;
+const MOST_OF_PEER: usize = 4;
+
+/// A tunnel that a peer has opened.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Tunnel {
+    /// The address of the peer's connection.
+    pub from: SocketAddr,
+    /// The bytes. Dropping it closes the tunnel.
+    pub stream: DuplexStream,
+}
+
+pub(crate) struct Tunnels {
+    slots: Slots,
+    listener: Mutex<Option<mpsc::Sender<Tunnel>>>,
+}
+
+impl Tunnels {
+    pub fn new() -> Self {
+        Self {
+            slots: Slots::new(MOST_OPEN, MOST_OF_PEER),
+            listener: Mutex::default(),
+        }
+    }
+
+    pub fn listen(&self) -> mpsc::Receiver<Tunnel> {
+        let (sender, receiver) = mpsc::channel(MOST_OPEN);
+        *self.listener.lock() = Some(sender);
+        receiver
+    }
+
+    /// Hands a tunnel to the listener, and carries its bytes until it ends.
+    pub async fn serve(
+        &self,
+        common: &Common,
+        (peer, from): (NodeId, SocketAddr),
+        mut connection: Stream,
+    ) -> Result<(), Error> {
+        let slot = self.slots.take(peer);
+        let _slot = slot.ok_or(Error::Refused("too many tunnels"))?;
+        let listener = self.listener.lock().clone();
+        let (own, stream) = ends();
+        listener
+            .and_then(|listener| listener.try_send(Tunnel { from, stream }).ok())
+            .ok_or(Error::Refused("this node accepts no tunnels"))?;
+        connection.writer.send(&[ACCEPTED]).await?;
+        carry(common, peer, connection, own).await;
+        Ok(())
+    }
+}
+
+/// Returns when the peer has accepted the tunnel.
+pub(crate) async fn dial(
+    common: &Common,
+    peer: NodeId,
+    address: &PeerAddress,
+) -> Result<Stream, Error> {
+    let mut connection = handshake::connect_to_inquire(common, peer, address).await?;
+    connection
+        .writer
+        .send(&u64::from(OPEN).to_le_bytes())
+        .await?;
+    match connection.reader.read_u8().await? {
+        ACCEPTED => Ok(connection),
+        _ => Err(Error::Malformed("an unknown response to a tunnel")),
+    }
+}
+
+/// The two ends of a tunnel within this process: one for [`carry`], one for its user.
+pub(crate) fn ends() -> (DuplexStream, DuplexStream) {
+    duplex(BUFFER_BYTES)
+}
+
+/// Copies bytes in both directions until either side closes.
+pub(crate) async fn carry(common: &Common, peer: NodeId, connection: Stream, own: DuplexStream) {
+    let Stream {
+        mut reader,
+        mut writer,
+        chain,
+        ..
+    } = connection;
+    let (mut outgoing, mut incoming) = split(own);
+    let sending = async {
+        let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+        while outgoing.read_buf(&mut buffer).await? > 0 {
+            writer.send(&buffer).await?;
+            buffer.clear();
+        }
+        Ok(())
+    };
+    let ended = tokio::select! {
+        biased;
+        error = common.admission.revoked(&common.credentials, peer, &chain) => Err(error),
+        sent = sending => sent,
+        received = copy(&mut reader, &mut incoming) => received.map(drop).map_err(Error::from),
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%peer, %error, "a tunnel has failed");
+    }
+}
