@@ -76,9 +76,12 @@ async fn ask_peers(asked: &mut Asked, leaving: u32, args: &ConnectionArgs) {
             Err(_) => {}
         }
     }
+    // A silent endpoint fails the command already. Its node id is unknown, so it would be listed twice.
+    if !asked.silent.is_empty() {
+        return;
+    }
     let missing = unasked(&asked.statuses)
-        .filter(|peer| peer.node_id != leaving || withheld.contains(&leaving))
-        .filter(|peer| !asked.silent.contains(&peer.api_address));
+        .filter(|peer| peer.node_id != leaving || withheld.contains(&leaving));
     let missing: BTreeSet<u32> = missing.map(|peer| peer.node_id).collect();
     let missing = missing.into_iter().map(|node| format!("node {node}"));
     asked.silent.extend(missing);
