@@ -213,11 +213,6 @@ impl Group {
         unstored.next().map_or(newest, |change| change.revision)
     }
 
-    #[cfg(test)]
-    pub fn settings(&self) -> super::settings::Rows {
-        self.settings.rows().clone()
-    }
-
     /// The digest of the rows that the store has once it has all that is new.
     pub fn digest(&self) -> Digest {
         Digest {

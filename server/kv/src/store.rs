@@ -36,6 +36,7 @@ mod commits;
 mod digests;
 mod reopen;
 mod tables;
+mod verified;
 
 /// Where a batch of many rows is full: the journal is locked while it is written, and other groups'
 /// applies wait for it.

@@ -15,6 +15,7 @@ use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode
 use rustix::process::{Resource, getrlimit, nice};
 
 use super::commits::Commits;
+use super::verified::open_verified;
 use super::{Place, digests};
 use crate::error::StoreError;
 
@@ -93,11 +94,11 @@ impl Tables {
         cache_bytes: u64,
         threads: usize,
     ) -> Result<Self, StoreError> {
-        let database = Database::builder(dir)
+        let builder = Database::builder(dir)
             .cache_size(cache_bytes)
             .worker_threads_unchecked(threads)
-            .max_cached_files(Some(most_files()))
-            .open()?;
+            .max_cached_files(Some(most_files()));
+        let database = open_verified(dir, || builder.open())?;
         let keyspace = |name| database.keyspace(name, KeyspaceCreateOptions::default);
         digests::delete_old_index(&database)?;
         let tables = Self {

@@ -86,6 +86,39 @@ fn a_batch_is_full_by_rows_or_by_bytes() {
     assert!(batch.is_full());
 }
 
+/// The database publishes a number whenever a table is finished, also in the middle of a batch.
+#[test]
+fn a_view_shows_whole_batches_while_tables_are_written() {
+    const ROWS: u32 = 2000;
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(Store::open(dir.path(), CACHE_BYTES).unwrap());
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 0..40_u8 {
+                let mut batch = store.batch();
+                for row in 0..ROWS {
+                    batch.put_setting(GroupId(1), &row.to_be_bytes(), Some(&[round]));
+                }
+                // This table is finished in the background, during the commit.
+                let (_, tables) = store.tables().unwrap();
+                tables.groups.insert(group_key(GroupId(2)), "").unwrap();
+                tables.groups.rotate_memtable().unwrap();
+                batch.commit().unwrap();
+            }
+        });
+        while !writer.is_finished() {
+            let (_, tables) = store.tables().unwrap();
+            let view = store.view();
+            let (_, snapshot) = view.look().unwrap();
+            let round_of = |row: u32| {
+                let key = row_key(GroupId(1), &row.to_be_bytes());
+                snapshot.get(&tables.settings, key).unwrap()
+            };
+            assert_eq!(round_of(0), round_of(ROWS - 1));
+        }
+    });
+}
+
 #[test]
 fn a_write_merges_where_nobody_does() {
     let dir = tempfile::tempdir().unwrap();
