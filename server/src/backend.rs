@@ -143,9 +143,7 @@ impl Backend for HostBackend {
         }
         match self.events.term(group) {
             None => Err(self.placed(BackendError::UnknownGroup(group))),
-            Some(_) => Err(BackendError::Unavailable(format!(
-                "the state of group {group} is on its way to this node: try again, or ask another"
-            ))),
+            Some(_) => Err(without_state(group)),
         }
     }
 
@@ -259,11 +257,20 @@ impl Backend for HostBackend {
     }
 }
 
+/// The refusal of a replica that has no usable state.
+fn without_state(group: GroupId) -> BackendError {
+    BackendError::Unavailable(format!(
+        "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \
+         node, or import a backup if no other member has it (`multiraft group status {group}` shows the cause)"
+    ))
+}
+
 fn propose_error(error: ProposeError) -> BackendError {
     match error {
         ProposeError::UnknownGroup(group) => BackendError::UnknownGroup(group),
         ProposeError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
         ProposeError::Refused(Refusal::Busy) => BackendError::Busy,
+        ProposeError::Stateless(group) => without_state(group),
         ProposeError::DiskFull => BackendError::DiskFull,
         ProposeError::Unknown => BackendError::Timeout,
         ProposeError::Fenced(_) => BackendError::Fenced,
@@ -277,6 +284,7 @@ fn read_error(error: ReadError) -> BackendError {
         ReadError::UnknownGroup(group) => BackendError::UnknownGroup(group),
         ReadError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
         ReadError::Refused(Refusal::Busy) => BackendError::Busy,
+        ReadError::Stateless(group) => without_state(group),
         ReadError::Fenced(_) => BackendError::Fenced,
         ReadError::Stopped => BackendError::Stopped,
         error => BackendError::Unavailable(error.to_string()),

@@ -1,4 +1,5 @@
-//! A member whose data silently became other data: found by the others, refused, and mended where a majority knows better.
+//! A member whose data silently became other data. Its digest finds the damage, and it is refilled. Where the digest fits
+//! the wrong data, the other members find it, and it refuses its clients.
 #![allow(
     missing_docs,
     clippy::unwrap_used,
@@ -13,8 +14,9 @@ use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use multiraft_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, StatusRequest};
-use support::cli::{add, done};
-use support::load::LOOK;
+use support::cli::{add, done, multiraft, until};
+use support::load::{LOOK, put_soon, read};
+use support::pages::until_page;
 use support::{Cluster, PATIENCE, Process, all, put, to_group};
 use tonic::{Code, Status};
 
@@ -23,9 +25,20 @@ const KEY: &str = "a key that is not written again";
 const SOUND: &str = "a sound value";
 const ROTTEN: &str = "a wrong value";
 
+fn store(node: &Process) -> Database {
+    Database::builder(node.data_dir.join("kv")).open().unwrap()
+}
+
+/// Makes a stopped node's store look like one of a version without digests: the next start believes its rows.
+fn forget_digests(node: &Process) {
+    let database = store(node);
+    let guard = database.keyspace("keys", KeyspaceCreateOptions::default);
+    database.delete_keyspace(guard.unwrap()).unwrap();
+}
+
 /// Changes a value in a stopped node's store, into another one that can be read as well.
 fn rot(node: &Process) {
-    let database = Database::builder(node.data_dir.join("kv")).open().unwrap();
+    let database = store(node);
     let revisions = database.keyspace("revisions", KeyspaceCreateOptions::default);
     let revisions = revisions.unwrap();
     let mut hurt = 0;
@@ -43,20 +56,107 @@ fn rot(node: &Process) {
     database.persist(PersistMode::SyncAll).unwrap();
 }
 
-/// Nodes with a group, of which the last one has another value than the others, and which look for that.
-async fn rotten(size: u32) -> Cluster {
+/// Nodes with a group of two keys, which compare their digests each second.
+async fn written(size: u32) -> Cluster {
     let mut cluster = Cluster::start(size);
     cluster.bootstrap(GROUP).await;
     let first = cluster.nodes[0].channel().await;
     put(first.clone(), GROUP, KEY, SOUND).await.unwrap();
     put(first, GROUP, "another", "value").await.unwrap();
     for node in &mut cluster.nodes {
-        assert_eq!(node.stop(), Some(0));
+        read(node, GROUP).await;
         node.arguments = vec!["--corrupt-check-time".to_owned(), "1s".to_owned()];
     }
-    rot(cluster.nodes.last().unwrap());
-    cluster.nodes.iter_mut().for_each(Process::start);
     cluster
+}
+
+/// Stops all nodes, damages the last one, and starts them again.
+fn damage(cluster: &mut Cluster, damage: impl FnOnce(&Process)) {
+    for node in &mut cluster.nodes {
+        assert_eq!(node.stop(), Some(0));
+    }
+    damage(cluster.nodes.last().unwrap());
+    cluster.nodes.iter_mut().for_each(Process::start);
+}
+
+/// The last node has another value than the others and a digest that fits it, and the group was written since.
+async fn rotten(size: u32) -> Cluster {
+    let mut cluster = written(size).await;
+    damage(&mut cluster, |node| {
+        rot(node);
+        forget_digests(node);
+    });
+    put_soon(&cluster.nodes[0], GROUP, "another", "later").await;
+    cluster
+}
+
+/// The node's log no longer has the entries that wrote the keys.
+fn compact_log(node: &Process) {
+    let group = GROUP.to_string();
+    done(&[node], &["group", "snapshot", &group]);
+    done(&[node], &["group", "compact-log", &group]);
+}
+
+fn delete_snapshots(node: &Process) {
+    for file in std::fs::read_dir(node.data_dir.join("snapshots")).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_some_and(|ending| ending == "snap") {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_replica_is_refilled_from_its_log_its_snapshot_or_a_peer() {
+    for (size, is_compacted) in [(1, false), (1, true), (2, true)] {
+        let mut cluster = written(size).await;
+        if is_compacted {
+            compact_log(cluster.nodes.last().unwrap());
+        }
+        damage(&mut cluster, |node| {
+            rot(node);
+            if size > 1 {
+                delete_snapshots(node);
+            }
+        });
+        let hurt = cluster.nodes.last().unwrap();
+        assert_eq!(read(hurt, GROUP).await[KEY], SOUND, "{size} nodes");
+        assert!(
+            hurt.log().contains("do not match its digest"),
+            "{}",
+            hurt.log()
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
+    let lose_store = |node: &Process| std::fs::remove_dir_all(node.data_dir.join("kv")).unwrap();
+    for (hurt, cause) in [
+        (rot as fn(&Process), "do not match its digest"),
+        (lose_store, "the state is missing"),
+    ] {
+        let mut cluster = written(1).await;
+        compact_log(&cluster.nodes[0]);
+        damage(&mut cluster, |node| {
+            hurt(node);
+            delete_snapshots(node);
+        });
+        let node = &cluster.nodes[0];
+        let began = Instant::now();
+        loop {
+            let written = put(node.channel().await, GROUP, "key", "value").await;
+            let refusals = [value(node).await.unwrap_err(), written.unwrap_err()];
+            let says_why = |status: &Status| status.message().contains("it is damaged, missing");
+            if refusals.iter().all(says_why) {
+                break;
+            }
+            assert!(began.elapsed() < PATIENCE, "{refusals:?}: {}", node.log());
+            tokio::time::sleep(LOOK).await;
+        }
+        let (_, status) = multiraft(&[node], &["group", "status", &GROUP.to_string()]);
+        assert!(status.contains(cause), "{status}");
+    }
 }
 
 async fn value(node: &Process) -> Result<String, Status> {
@@ -98,6 +198,12 @@ async fn a_member_that_a_majority_knows_better_refuses_until_it_joins_anew() {
     };
     assert_eq!(alarmed(one, 1).await[0].member_id, 3);
     alarmed(hurt, 1).await;
+    until_page(hurt, "/metrics", "\nmultiraft_groups_corrupt 1\n").await;
+    until("top", || {
+        let (_, shown) = multiraft(&[one], &["top"]);
+        (shown.contains("The data on node 3 differs"), shown)
+    })
+    .await;
     assert_eq!(value(hurt).await.unwrap_err().code(), Code::DataLoss);
     let text = "this member's data is not that of the majority";
     assert!(hurt.log().contains(text), "{}", hurt.log());

@@ -155,7 +155,7 @@ impl<P, R> Replica<P, R> {
         if self.raft.role() == RoleName::Leader && turn.is_overfull {
             return Some(ProposeError::Refused(Refusal::Busy));
         }
-        let is_stateless = self.failure().is_some();
+        let is_stateless = self.shown_failure().is_some();
         is_stateless.then_some(ProposeError::Stateless(self.group))
     }
 
@@ -187,7 +187,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn on_read(&mut self, turn: &mut Turn<P, R>, waiter: R) {
         let error = match self.data_elsewhere() {
             Some(members) => ReadError::Witness(members),
-            None if self.failure().is_some() => ReadError::Stateless(self.group),
+            None if self.shown_failure().is_some() => ReadError::Stateless(self.group),
             None => {
                 self.arrived.push((turn.ticks, waiter));
                 self.touch(turn);
