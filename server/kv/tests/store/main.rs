@@ -1,0 +1,118 @@
+//! The state machine on real files and threads, compared with a model.
+//!
+//! A child process runs two replicas of several groups. In it, applies, flushes, merges, compactions, snapshots, restores,
+//! exports and reads overlap. The parent kills the child, flips single bits in its files, and starts the next one, until
+//! both replicas have applied the whole log. A replica may refuse after damage; it may never answer wrongly.
+//!
+//! The seed fixes the log, the kills and the choice of damage, but not the order of threads.
+//!
+//! | Variable | Meaning |
+//! |---|---|
+//! | `STORE_TEST_SEED` | the first seed |
+//! | `STORE_TEST_MINUTES` | further seeds are run for so long |
+#![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+
+mod check;
+mod damage;
+mod model;
+mod replica;
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs};
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use replica::{PROGRESS, REPLICAS, RESTART};
+
+const TEST: &str = "replicas_match_the_model";
+/// Set in the child: the directory of the replicas.
+const CHILD: &str = "STORE_TEST_CHILD";
+const SEED: &str = "STORE_TEST_SEED";
+/// The last child of a seed is not killed.
+const KILLS: usize = 5;
+/// Each damaged file can ask for one restart.
+const MOST_STARTS: usize = 3 * KILLS;
+
+fn number(variable: &str) -> Option<u64> {
+    env::var(variable).ok().map(|text| text.parse().unwrap())
+}
+
+#[test]
+fn replicas_match_the_model() {
+    let first = number(SEED).unwrap_or(1);
+    if let Some(dir) = env::var_os(CHILD) {
+        replica::run(Path::new(&dir), first);
+        return;
+    }
+    let time = Duration::from_secs(60 * number("STORE_TEST_MINUTES").unwrap_or(0));
+    let began = Instant::now();
+    for seed in first.. {
+        run_seed(seed);
+        if began.elapsed() >= time {
+            break;
+        }
+    }
+}
+
+fn run_seed(seed: u64) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut flips = Vec::new();
+    // Without damage no refusal is allowed either.
+    let is_damaged = !seed.is_multiple_of(3);
+    for start in 0..MOST_STARTS {
+        let mut child = Command::new(env::current_exe().unwrap())
+            .args(["--exact", TEST, "--nocapture"])
+            .env(CHILD, dir.path())
+            .env(SEED, seed.to_string())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        // The first child runs until the store has begun its second journal.
+        let share = if start == 0 { 55..70 } else { 2..25 };
+        let steps = REPLICAS * model::ENTRIES * random.random_range(share) / 100;
+        let kill_at = (start < KILLS).then_some(steps);
+        let flip_at = ((1..KILLS).contains(&start) && random.random_bool(0.3)).then_some(steps / 2);
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let progress = lines.filter(|line| line.as_ref().unwrap().ends_with(PROGRESS));
+        for (step, _) in progress.enumerate() {
+            if is_damaged && Some(step) == flip_at {
+                flips.extend(flip(dir.path(), start % REPLICAS, &mut random));
+            }
+            if Some(step) == kill_at {
+                child.kill().unwrap();
+            }
+        }
+        let status = child.wait().unwrap();
+        let was_killed = std::os::unix::process::ExitStatusExt::signal(&status) == Some(9);
+        if status.success() {
+            println!("seed {seed}: {} starts, flipped {flips:?}", start + 1);
+            return;
+        }
+        assert!(
+            was_killed || status.code() == Some(RESTART),
+            "{SEED}={seed} fails at start {start} with {status}; flipped {flips:?}"
+        );
+        for replica in 0..REPLICAS {
+            if is_damaged && was_killed && random.random_bool(if start == 0 { 0.8 } else { 0.3 }) {
+                flips.extend(flip(dir.path(), replica, &mut random));
+            }
+        }
+    }
+    panic!("{SEED}={seed}: the replicas do not recover; flipped {flips:?}");
+}
+
+/// Damages one replica. From then on that replica may report damage.
+fn flip(dir: &Path, replica: usize, random: &mut StdRng) -> Option<String> {
+    let store = replica::store_of(dir, replica);
+    fs::write(replica::damage_mark(&store), "").unwrap();
+    let (file, bit) = damage::flip_bit(&store, random)?;
+    Some(format!(
+        "{} bit {bit}",
+        file.strip_prefix(dir).unwrap().display()
+    ))
+}
