@@ -29,7 +29,7 @@ const SMALL: [GroupId; 2] = [GroupId(3), GroupId(4)];
 /// Entries of [`CHURN`] from one compaction to the next.
 const CHURN_ROUND: usize = 120;
 /// Entries of [`BULK`] that follow such a compaction: the store writes a table while it deletes the dropped rows.
-const BURST: usize = 40;
+const BURST: usize = 20;
 /// Operations of a transaction at most.
 const TXN_KEYS: usize = 128;
 
