@@ -259,6 +259,25 @@ fn one_self_signed_certificate_is_authority_server_and_client() {
 }
 
 #[test]
+fn a_key_on_the_curve_p521_serves_authority_server_and_client() {
+    for hash in ["-sha256", "-sha512"] {
+        let authority = Authority::new();
+        let files = (authority.path("ca.pem"), authority.path("ca.key"));
+        let mut openssl = Command::new("openssl");
+        openssl.args(["req", "-x509", "-nodes", hash, "-newkey", "ec"]);
+        openssl.args(["-pkeyopt", "ec_paramgen_curve:P-521"]);
+        openssl.args(["-subj", "/CN=multiraft-operator"]);
+        openssl.args(["-addext", "subjectAltName=DNS:localhost"]);
+        openssl.arg("-out").arg(&files.0);
+        let Ok(made) = openssl.arg("-keyout").arg(&files.1).output() else {
+            return skip::skip("P-521", "openssl is missing", &["openssl"]);
+        };
+        assert!(made.status.success(), "{made:?}");
+        Secure::start_with(authority, &files).wait_for(&files);
+    }
+}
+
+#[test]
 fn certificates_let_in_whom_they_are_for() {
     let node = Secure::start();
     let operator = node.operator();

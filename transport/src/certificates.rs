@@ -18,7 +18,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_rustls::rustls::RootCertStore;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, TrustAnchor,
@@ -466,10 +466,6 @@ impl<T: Clone> Renewed<T> {
 }
 
 /// The ciphers.
-#[expect(
-    deprecated,
-    reason = "the successor is a large library in C, that must be built with it"
-)]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    Arc::clone(&crate::p521::PROVIDER)
 }

@@ -39,6 +39,7 @@ pub mod introduce;
 pub mod link;
 pub mod links;
 pub mod metrics;
+mod p521;
 pub mod pending;
 pub mod queue;
 pub mod secret;

@@ -1,0 +1,129 @@
+//! ECDSA with the curve P-521, which etcd accepts and the `ring` provider lacks.
+
+use std::sync::{Arc, LazyLock};
+
+use p521::SecretKey;
+use p521::ecdsa::signature::Signer as _;
+use p521::ecdsa::signature::hazmat::PrehashVerifier;
+use p521::ecdsa::{self, Signature, VerifyingKey};
+use p521::pkcs8::DecodePrivateKey;
+use sha2::{Digest, Sha256, Sha384, Sha512};
+use tokio_rustls::rustls::crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms};
+use tokio_rustls::rustls::pki_types::{
+    AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm,
+    SubjectPublicKeyInfoDer, alg_id,
+};
+use tokio_rustls::rustls::sign::{Signer, SigningKey, public_key_to_spki};
+use tokio_rustls::rustls::{Error as TlsError, SignatureAlgorithm, SignatureScheme};
+
+const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
+/// The first one is that of [`SCHEME`]. An authority may sign with any of them.
+static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] =
+    [&WithHash::Sha512, &WithHash::Sha384, &WithHash::Sha256];
+
+/// The `ring` provider with P-521 added.
+#[expect(
+    deprecated,
+    reason = "the successor is a large library in C, that must be built with it"
+)]
+pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let ring = tokio_rustls::rustls::crypto::ring::default_provider();
+    let WebPkiSupportedAlgorithms { all, mapping } = ring.signature_verification_algorithms;
+    Arc::new(CryptoProvider {
+        signature_verification_algorithms: WebPkiSupportedAlgorithms {
+            all: [all, &ALGORITHMS[..]].concat().leak(),
+            mapping: [mapping, &[(SCHEME, &ALGORITHMS[..1])][..]].concat().leak(),
+        },
+        key_provider: Box::leak(Box::new(Keys(ring.key_provider))),
+        ..ring
+    })
+});
+
+#[derive(Debug)]
+enum WithHash {
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+impl SignatureVerificationAlgorithm for WithHash {
+    fn verify_signature(
+        &self,
+        key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
+        let hash = match self {
+            Self::Sha256 => Sha256::digest(message).to_vec(),
+            Self::Sha384 => Sha384::digest(message).to_vec(),
+            Self::Sha512 => Sha512::digest(message).to_vec(),
+        };
+        VerifyingKey::from_sec1_bytes(key)
+            .and_then(|key| key.verify_prehash(&hash, &Signature::from_der(signature)?))
+            .map_err(|_| InvalidSignature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        alg_id::ECDSA_P521
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        match self {
+            Self::Sha256 => alg_id::ECDSA_SHA256,
+            Self::Sha384 => alg_id::ECDSA_SHA384,
+            Self::Sha512 => alg_id::ECDSA_SHA512,
+        }
+    }
+}
+
+/// Loads the keys of another provider, and those of P-521.
+#[derive(Debug)]
+struct Keys(&'static dyn KeyProvider);
+
+impl KeyProvider for Keys {
+    fn load_private_key(
+        &self,
+        der: PrivateKeyDer<'static>,
+    ) -> Result<Arc<dyn SigningKey>, TlsError> {
+        self.0.load_private_key(der.clone_key()).or_else(|error| {
+            let key = match &der {
+                PrivateKeyDer::Pkcs8(_) => SecretKey::from_pkcs8_der(der.secret_der()).ok(),
+                PrivateKeyDer::Sec1(_) => SecretKey::from_sec1_der(der.secret_der()).ok(),
+                _ => None,
+            };
+            Ok(Arc::new(Key(key.ok_or(error)?.into())) as Arc<dyn SigningKey>)
+        })
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Key(ecdsa::SigningKey);
+
+impl SigningKey for Key {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        offered
+            .contains(&SCHEME)
+            .then(|| Box::new(self.clone()) as Box<dyn Signer>)
+    }
+
+    fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
+        let point = self.0.verifying_key().to_sec1_point(false);
+        Some(public_key_to_spki(&alg_id::ECDSA_P521, point.as_bytes()))
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        SignatureAlgorithm::ECDSA
+    }
+}
+
+impl Signer for Key {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, TlsError> {
+        let signed = self.0.try_sign(message);
+        let signature: Signature = signed.map_err(|error| TlsError::General(error.to_string()))?;
+        Ok(signature.to_der().as_bytes().to_vec())
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        SCHEME
+    }
+}
