@@ -1,7 +1,8 @@
 //! A hundred groups, one of which takes all it can.
 //!
 //! Any build shows that this one is throttled and the others are served. A release build also holds their p99 against twice
-//! its usual value: `cargo test --release --test fairness -- --nocapture`. BENCHMARKS.md has the results.
+//! its usual value: `cargo test --release --test fairness -- --nocapture`. The results are in
+//! `docs/benchmarks/service.md`.
 #![allow(
     missing_docs,
     clippy::unwrap_used,

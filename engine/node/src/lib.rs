@@ -62,7 +62,7 @@ pub mod machine {
     pub use multiraft_engine::types::{GroupId, Index, Term};
 }
 
-/// The Rust code of the README is compiled.
+/// The Rust code of the manual is compiled.
 #[cfg(doctest)]
-#[doc = include_str!("../../../README.md")]
-struct Readme;
+#[doc = include_str!("../../../docs/embedding.md")]
+struct Manual;

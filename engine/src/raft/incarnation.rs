@@ -16,7 +16,7 @@
 //!
 //! A hole is left, and stated: until a leader's change is applied, and for a replica that never heard
 //! of it, a node that is wiped and comes back under its id is taken for the one that it was.
-//! ARCHITECTURE.md has the cases.
+//! `docs/internals/membership.md` has the cases.
 
 use std::collections::BTreeMap;
 

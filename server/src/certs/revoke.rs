@@ -151,7 +151,7 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
 
-    /// The steps of a rotation in OPERATIONS.md.
+    /// The steps of a rotation in `docs/operations/recovery.md`.
     #[test]
     fn no_revocation_is_lost_while_the_authorities_are_rotated() -> Result<(), Box<dyn Error>> {
         let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];

@@ -400,7 +400,7 @@ pub struct RepairArgs {
     /// The log and the form of the output.
     #[command(flatten)]
     pub log: LogDirArgs,
-    /// The groups to give up here: all that are hurt, by name, or `none` if none is. Also groups that the log
+    /// The ids of the groups to quarantine: all affected groups, or `none`. Also groups that the log
     /// does not know any more, if it says that it may hide some.
     #[arg(long, value_name = "GROUP[,GROUP]", value_parser = parse_quarantine)]
     pub quarantine: Option<Quarantine>,

@@ -1,4 +1,4 @@
-//! What work costs, in request units. SECURITY.md has the same as a table.
+//! What work costs, in request units. `docs/limits.md` has the same as a table.
 
 use std::time::Duration;
 

@@ -232,7 +232,7 @@ impl Group<'_> {
         } else if replica.is_corrupt {
             (
                 format!("The data on node {node} differs from that of the other members."),
-                "See \"Members that differ\" in ETCD.md.",
+                "See \"Replicas differ\" in docs/operations/recovery.md.",
             )
         } else {
             return None;

@@ -78,7 +78,7 @@ fn patched(root: &Path) -> Result<Patched, String> {
         return Ok(patched);
     }
     Err(format!(
-        "{}The code around these bugs has changed; “Bugs built in on purpose” in TESTING.md says how to renew a patch.",
+        "{}The code around these bugs has changed; docs/testing/injected-bugs.md says how to renew a patch.",
         misfits.concat()
     ))
 }
