@@ -21,9 +21,9 @@ pub fn is_contained() -> bool {
 
 /// Runs `body`; a panic in it is an error of the group that it works for.
 pub(crate) fn contain<T>(body: impl FnOnce() -> T) -> Result<T, GroupError> {
-    IS_CONTAINED.set(true);
+    let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(body));
-    IS_CONTAINED.set(false);
+    IS_CONTAINED.set(was_contained);
     result.map_err(|panic| GroupError::Damaged(format!("an assertion failed: {}", text(&*panic))))
 }
 
