@@ -18,6 +18,7 @@ use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
 use multiraft_transport::TcpTransport;
 use parking_lot::RwLock;
+use rand::seq::IteratorRandom;
 
 use self::directory::Directory;
 use self::lease_times::Batches;
@@ -175,6 +176,19 @@ impl Backend for HostBackend {
 
     fn report_damage(&self, group: GroupId, what: String) {
         self.host.report_damage(group, what);
+    }
+
+    fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
+        let voters = self.voters(group);
+        let connected = self.events.connected().into_iter();
+        let heirs = connected.filter(|node| {
+            let member = u64::from(node.get());
+            voters.contains(&member) && !not_to.contains(&member)
+        });
+        // At random: the same one might refuse each time.
+        if let Some(heir) = heirs.choose(&mut rand::rng()) {
+            self.host.transfer_leadership(group, heir);
+        }
     }
 
     fn header_info(&self) -> HeaderInfo {

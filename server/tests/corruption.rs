@@ -13,11 +13,13 @@ use std::time::Instant;
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use multiraft_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, StatusRequest};
+use multiraft_proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmType, SnapshotRequest, StatusRequest,
+};
 use support::cli::{add, done, multiraft, until};
-use support::load::{LOOK, put_soon, read};
+use support::load::{LOOK, read};
 use support::pages::until_page;
-use support::{Cluster, PATIENCE, Process, all, put, to_group};
+use support::{Cluster, PATIENCE, Process, all, group_status, put, to_group};
 use tonic::{Code, Status};
 
 const GROUP: u32 = 1;
@@ -79,14 +81,13 @@ fn damage(cluster: &mut Cluster, damage: impl FnOnce(&Process)) {
     cluster.nodes.iter_mut().for_each(Process::start);
 }
 
-/// The last node has another value than the others and a digest that fits it, and the group was written since.
+/// The last node has another value than the others, and a digest that fits it. The group is not written again.
 async fn rotten(size: u32) -> Cluster {
     let mut cluster = written(size).await;
     damage(&mut cluster, |node| {
         rot(node);
         forget_digests(node);
     });
-    put_soon(&cluster.nodes[0], GROUP, "another", "later").await;
     cluster
 }
 
@@ -212,6 +213,43 @@ async fn a_member_that_a_majority_knows_better_refuses_until_it_joins_anew() {
         assert!(!node.log().contains(text), "node {}", node.id);
     }
     let group = GROUP.to_string();
+
+    // It does not stay leader: no lease would end.
+    let began = Instant::now();
+    let term = loop {
+        let status = group_status(one, GROUP).await.unwrap();
+        if [1, 2].contains(&status.leader_id) {
+            break status.term;
+        }
+        assert!(began.elapsed() < PATIENCE, "{status:?}");
+        tokio::time::sleep(LOOK).await;
+    };
+    loop {
+        let status = group_status(one, GROUP).await.unwrap();
+        if status.term >= term + 2 && [1, 2].contains(&status.leader_id) {
+            break;
+        }
+        assert!(began.elapsed() < PATIENCE, "{status:?}");
+        if status.term == term {
+            multiraft(&[one], &["group", "transfer", &group, "--to", "3"]);
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+
+    // A backup passes it over, unless it is the only endpoint.
+    let dir = tempfile::tempdir().unwrap();
+    for (nodes, want) in [(&[hurt, one][..], SOUND), (&[hurt], ROTTEN)] {
+        let file = dir.path().join(want);
+        let (is_done, said) =
+            multiraft(nodes, &["group", "export", &group, file.to_str().unwrap()]);
+        assert!(is_done, "{said}");
+        assert_eq!(said.contains("warning"), want == ROTTEN, "{said}");
+        assert!(String::from_utf8_lossy(&std::fs::read(file).unwrap()).contains(want));
+    }
+    let mut client = MaintenanceClient::new(hurt.channel().await);
+    let refused = client.snapshot(to_group(GROUP, SnapshotRequest {})).await;
+    assert_eq!(refused.unwrap_err().code(), Code::DataLoss);
+
     done(&[hurt], &["group", "leave", &group]);
     add(&[one], GROUP, hurt, "member");
     alarmed(hurt, 0).await;

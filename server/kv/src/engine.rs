@@ -6,12 +6,22 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 use multiraft_engine::block::Entry;
 use multiraft_engine::leading::Leading;
-use multiraft_engine::snapshot::{SnapshotIn, SnapshotView};
+use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
 use multiraft_engine::state_machine::{Outputs, RestoreError, StateError, StateMachine};
 use multiraft_engine::types::{GroupId, Index, Term};
 
 use super::error::KvError;
 use super::machine::{ApplyOutcome, KvMachine};
+
+/// In place of the snapshot of a member with the alarm CORRUPT. A lagging peer that installed its state would outvote the
+/// last good replica. The error is not one of damage: the engine keeps the state and tries again later.
+struct Withheld;
+
+impl SnapshotView for Withheld {
+    fn write_to(&mut self, _: &mut dyn SnapshotOut) -> io::Result<()> {
+        Err(io::Error::other("this member has the alarm CORRUPT"))
+    }
+}
 
 impl StateMachine for KvMachine {
     type Output = ApplyOutcome;
@@ -35,6 +45,9 @@ impl StateMachine for KvMachine {
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
         let view = self.insist(|| self.snapshot_group(group))?;
+        if self.is_corrupt(group) {
+            return Ok(Box::new(Withheld));
+        }
         self.repeat_lease_checkpoint(group);
         Ok(Box::new(view))
     }

@@ -87,7 +87,8 @@ pub(crate) struct Group {
     /// The last key whose value was let go.
     evicted: Option<Box<[u8]>>,
     cached: OwnCached,
-    compared: Version,
+    /// The state at the last comparison with the other members; `None`: there was none since it was loaded.
+    compared: Option<Version>,
 }
 
 /// Changes whenever the state does: the newest revision, the compacted one, and the sum of the settings.
@@ -116,7 +117,7 @@ impl Group {
                 all: cached,
                 bytes: 0,
             },
-            compared: (state.revision, state.compacted, Sum::default()),
+            compared: Some((state.revision, state.compacted, Sum::default())),
         }
     }
 
@@ -232,14 +233,19 @@ impl Group {
         digest.fingerprint(self.state)
     }
 
-    /// Whether the state has changed since it was loaded or last compared with the other members.
+    /// Whether the state has changed since it was last compared with the other members, or is unverified.
     pub fn is_uncompared(&self) -> bool {
-        self.compared != self.version()
+        self.compared != Some(self.version())
+    }
+
+    /// Whether the state came from the store or a snapshot, and was not compared since.
+    pub fn is_unverified(&self) -> bool {
+        self.compared.is_none()
     }
 
     /// The members compare the state as it is now.
     pub fn mark_compared(&mut self) {
-        self.compared = self.version();
+        self.compared = Some(self.version());
     }
 
     fn version(&self) -> Version {

@@ -166,6 +166,8 @@ struct Slot {
     is_corrupt: AtomicBool,
     /// Whether it is in memory, and has changed since it was last compared with the other members.
     is_uncompared: AtomicBool,
+    /// Whether it is in memory, and was not compared since it was loaded.
+    is_unverified: AtomicBool,
     /// Whether it is in memory, and any member has the alarm CORRUPT.
     has_alarm: AtomicBool,
 }
@@ -302,6 +304,8 @@ impl Slot {
         let has_values = matches!(memory, Memory::Loaded(group) if group.has_values());
         let is_uncompared = matches!(memory, Memory::Loaded(group) if group.is_uncompared());
         let has_alarm = matches!(memory, Memory::Loaded(group) if !group.corrupt.is_empty());
+        let is_unverified = matches!(memory, Memory::Loaded(group) if group.is_unverified());
+        self.is_unverified.store(is_unverified, Ordering::Relaxed);
         self.has_alarm.store(has_alarm, Ordering::Relaxed);
         self.is_uncompared.store(is_uncompared, Ordering::Relaxed);
         self.has_values.store(has_values, Ordering::Relaxed);
@@ -333,6 +337,7 @@ impl Inner {
                 member: self.member,
                 is_corrupt: AtomicBool::new(false),
                 is_uncompared: AtomicBool::new(false),
+                is_unverified: AtomicBool::new(false),
                 has_alarm: AtomicBool::new(false),
             })
         };

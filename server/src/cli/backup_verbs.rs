@@ -30,6 +30,7 @@ use super::new_member::own_member;
 use super::output::print_answer;
 use super::source::Source;
 use super::{AddArgs, ExportArgs, Failure, ImportArgs, RoleName, escape};
+use crate::api::admin::CORRUPT_EXPORT;
 use crate::etcd::route::Named;
 
 /// Parts read ahead.
@@ -118,7 +119,21 @@ async fn export_from(client: &Client, group_id: u32, args: &ExportArgs) -> Resul
     let at_target = |source| at_file(&args.file, source);
     let mut admin = client.admin();
     let request = Request::new(ExportRequest { group_id });
-    let mut parts = client.answer("export", admin.export(request)).await?;
+    let mut is_corrupt = false;
+    let export = async {
+        let response = admin.export(request).await?;
+        is_corrupt = response.metadata().contains_key(CORRUPT_EXPORT);
+        Ok(response)
+    };
+    let mut parts = client.answer("export", export).await?;
+    if is_corrupt {
+        let what = "this replica has the alarm CORRUPT, and its data may be wrong";
+        if args.connection.endpoint.len() > 1 {
+            let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
+            return Err(client.failure("export", Status::unavailable(advice)));
+        }
+        eprintln!("warning: {what}");
+    }
     let (file, partial) = partial_file(&args.file).map_err(at_target)?;
     let mut file = BufWriter::new(file);
     // The node reads the whole group before it sends the first part, and that may take minutes.

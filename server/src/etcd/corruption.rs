@@ -1,7 +1,9 @@
 //! Compares the digests of each group's members through the group's log.
 //!
-//! The leader begins one comparison per period for each group that has changed. An idle group gets no entry and stays
-//! quiesced. [`compare`] decides what follows. A member whose state differs from the majority's refuses its clients until
+//! The leader begins one comparison per period for each group that has changed, and any member begins one after it has
+//! loaded the group. An idle group gets no further entry and stays quiesced.
+//!
+//! [`compare`] decides what follows. A member whose state differs from the majority's refuses its clients until
 //! an operator has it join again.
 //!
 //! [`compare`]: multiraft_kv::compare
@@ -111,27 +113,48 @@ impl<B: Backend> Comparing<B> {
         }
     }
 
-    /// Begins a comparison for each group of this phase that this node leads, and that has changed or differs.
+    /// Begins a comparison for each group of this phase that is due, and that this node leads or has just loaded.
+    ///
+    /// In each phase, a leader with the alarm hands over: it ends no lease, and sends no snapshot.
     async fn begin_due(&mut self, phase: u32) {
         let backend = Arc::clone(self.gate.backend());
-        let due = backend.machine().uncompared().into_iter();
+        let machine = backend.machine();
+        let is_now = |group: &GroupId| group.0 % PHASES == phase;
+        let due = machine.uncompared().into_iter();
         let due = due.chain(self.comparisons.differing());
-        let due: BTreeSet<GroupId> = due.filter(|group| group.0 % PHASES == phase).collect();
+        let due = due.filter(|group| is_now(group) || machine.is_corrupt(*group));
+        let due: BTreeSet<GroupId> = due.collect();
         if due.is_empty() {
             return;
         }
-        for group in backend.led().into_iter().filter(|led| due.contains(led)) {
+        let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
+        for group in due {
+            let leads = led.contains(&group);
+            if !leads && !machine.is_unverified(group) {
+                continue;
+            }
             let alarmed = self.alarmed(group).await.unwrap_or_default();
-            for &gone in alarmed.iter().filter(|id| !backend.is_member(group, **id)) {
-                self.alarm_of(gone, group, AlarmAction::Deactivate);
+            if leads && machine.is_corrupt(group) {
+                backend.hand_over(group, &alarmed);
             }
-            // A member alone can only find that its alarm is over.
-            let attendance = backend.attendance(group);
-            let attendance = attendance.filter(|all| all.connected > 1 || !alarmed.is_empty());
-            if let Some(attendance) = attendance {
-                let check = self.comparisons.begin_digests(attendance);
-                self.propose(group, Request::Check(check));
+            if is_now(&group) {
+                self.begin(group, &alarmed, leads);
             }
+        }
+    }
+
+    fn begin(&mut self, group: GroupId, alarmed: &BTreeSet<u64>, leads: bool) {
+        let backend = Arc::clone(self.gate.backend());
+        let is_gone = |member: &&u64| leads && !backend.is_member(group, **member);
+        for &gone in alarmed.iter().filter(is_gone) {
+            self.alarm_of(gone, group, AlarmAction::Deactivate);
+        }
+        // A member alone can only find that its alarm is over.
+        let attendance = backend.attendance(group);
+        let attendance = attendance.filter(|all| all.connected > 1 || !alarmed.is_empty());
+        if let Some(attendance) = attendance {
+            let check = self.comparisons.begin_digests(attendance);
+            self.propose(group, Request::Check(check));
         }
     }
 

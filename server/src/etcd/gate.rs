@@ -194,8 +194,7 @@ impl<B: Backend> Gate<B> {
         };
         self.check_room(group, &request)?;
         let caller = self.caller(group, from).await?;
-        self.load(group).await;
-        if needs_sound_data(&request) && self.backend.machine().is_corrupt(group) {
+        if self.is_corrupt(group).await && needs_sound_data(&request) {
             return Err(refused(Refusal::Corrupt));
         }
         let heavy = match self.backend.machine().reach(group, &request) {
@@ -255,6 +254,12 @@ impl<B: Backend> Gate<B> {
     ) -> Result<T, Status> {
         let turn = self.identifying.take(group).await;
         self.ask_in(turn, None, group, ask).await
+    }
+
+    /// Loads a group, and tells whether this member has the alarm CORRUPT in it.
+    pub(crate) async fn is_corrupt(&self, group: GroupId) -> bool {
+        self.load(group).await;
+        self.backend.machine().is_corrupt(group)
     }
 
     /// Waits until a group whose state is here is in memory: what becomes of entries that come before that, nobody is told.

@@ -9,7 +9,7 @@ use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::auth::Need;
 use multiraft_kv::machine::Hash;
-use multiraft_kv::{Credentials, KvMachine, command};
+use multiraft_kv::{Credentials, KvMachine, Refusal, command};
 use multiraft_proto::etcdserverpb::maintenance_server::Maintenance;
 use multiraft_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -24,6 +24,7 @@ use tonic::{Request, Response as Reply, Status};
 use super::ETCD_VERSION;
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
+use super::status::refused;
 use crate::api::admin::AdminService;
 use crate::tenants::{Cost, Lane};
 
@@ -189,6 +190,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Reply<Self::SnapshotStream>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let index = self.gate.barrier(group, false).await?;
+        if self.gate.is_corrupt(group).await {
+            return Err(refused(Refusal::Corrupt));
+        }
         let tenant = self.gate.tenant(group);
         let paced = self.admin.copy_out(group, index)?.then(move |part| {
             let tenant = Arc::clone(&tenant);

@@ -46,7 +46,9 @@ impl Group {
         for (name, key) in group.keys.range(Span::From(b"")) {
             group.leases.attach(key.lease, name);
         }
-        group.mark_compared();
+        if state != GroupState::EMPTY {
+            group.compared = None;
+        }
         Ok(Loaded::Present(Box::new(group)))
     }
 

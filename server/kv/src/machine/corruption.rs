@@ -47,7 +47,7 @@ impl KvMachine {
             .collect()
     }
 
-    /// The groups in memory that have changed since their last comparison of digests, or in which a member has the alarm
+    /// The groups in memory that were loaded or changed since their last comparison of digests, or in which a member has the alarm
     /// CORRUPT. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
         let slots = self.inner.slots.read();
@@ -55,6 +55,13 @@ impl KvMachine {
             slot.is_uncompared.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
         });
         due.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether a group was not compared since it was loaded here. Its leader cannot know that. Never waits.
+    pub fn is_unverified(&self, group: GroupId) -> bool {
+        let slots = self.inner.slots.read();
+        let slot = slots.get(&group);
+        slot.is_some_and(|slot| slot.is_unverified.load(Ordering::Relaxed))
     }
 
     /// The members with the alarm CORRUPT.

@@ -234,7 +234,6 @@ impl KvMachine {
         let store = &self.inner.store;
         let view = self.inner.look(group, |group| {
             check_applied(group, needed)?;
-            self.inner.check_sound(group)?;
             Ok::<_, KvError>(GroupView::new(store.view(), group))
         })??;
         Backup::new(view, is_wanted).map_err(|error| {

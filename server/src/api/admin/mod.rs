@@ -36,6 +36,7 @@ use multiraft_proto::node::GroupConfig;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::backend::HostBackend;
@@ -47,6 +48,9 @@ use crate::events::EventHub;
 use crate::tls::Certificates;
 use multiraft_kv::KvMachine;
 use multiraft_transport::TcpTransport;
+
+/// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
+pub(crate) const CORRUPT_EXPORT: &str = "multiraft-corrupt";
 
 /// How long a call waits for what it has asked for, if its client does not give up sooner.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -301,7 +305,12 @@ impl Admin for AdminService {
         self.group(group).await?;
         let read = self.node.host.read_index(group).await;
         let index = read.map_err(|error| Status::unavailable(error.to_string()))?;
-        self.copy_out(group, index).map(Response::new)
+        let mut response = Response::new(self.copy_out(group, index)?);
+        if self.node.gate.is_corrupt(group).await {
+            let mark = MetadataValue::from_static("1");
+            response.metadata_mut().insert(CORRUPT_EXPORT, mark);
+        }
+        Ok(response)
     }
 
     async fn import(

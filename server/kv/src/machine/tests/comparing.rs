@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use multiraft_engine::snapshot::SnapshotView;
+use multiraft_engine::state_machine::StateMachine;
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::{AlarmRequest, AlarmType, LeaseGrantRequest};
 use rand::rngs::StdRng;
@@ -142,8 +144,10 @@ impl Replicas {
     /// An operator has a member join anew: a peer sends its state.
     fn replace(&mut self, at: usize) {
         let peer = &self.members[(at + 1) % self.members.len()];
-        let state = state_of(&peer.machine, GROUP);
-        let member = &self.members[at];
+        let mut state = Memory::default();
+        let mut view = peer.machine.snapshot_group(GROUP).unwrap();
+        view.write_to(&mut state).unwrap();
+        let (member, state) = (&self.members[at], state.0);
         restore(&member.machine, GROUP, self.log.last(), Source::new(&state)).unwrap();
     }
 
@@ -278,7 +282,7 @@ fn equal_digests_raise_no_alarm_and_an_idle_group_gets_no_entry() {
 }
 
 #[test]
-fn a_member_with_another_digest_serves_no_read_watch_or_export_until_it_joins_anew() {
+fn a_member_with_another_digest_serves_no_read_watch_or_snapshot_until_it_joins_anew() {
     for (leader, rotten) in [(0, 2), (1, 1)] {
         let mut group = Replicas::new(3);
         group.propose(Request::Put(put("a", "overwritten")));
@@ -288,11 +292,12 @@ fn a_member_with_another_digest_serves_no_read_watch_or_export_until_it_joins_an
         assert_eq!(group.alarms(), [group.members[rotten].id]);
         for (at, member) in group.members.iter().enumerate() {
             let machine = &member.machine;
+            let mut snapshot = StateMachine::snapshot(&**machine, GROUP).unwrap();
             let served = [
                 !group.is_refused(at),
                 machine.changes(GROUP, 2, 1000).is_ok(),
                 machine.changes_now(GROUP, 4).is_some() || machine.changes(GROUP, 4, 1).is_ok(),
-                machine.backup(GROUP, Index::ZERO, &|| true).is_ok(),
+                snapshot.write_to(&mut Memory::default()).is_ok(),
             ];
             assert_eq!(served, [at != rotten; 4]);
         }
