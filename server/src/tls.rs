@@ -196,7 +196,7 @@ impl ClientTls {
             let (name, path) = ("--cacert", path.to_owned());
             PemFile { name, path }.authorities()
         });
-        let verifier = |roots| Arc::new(ServerVerifier::of_hosts(Arc::new(roots)));
+        let verifier = |roots| Arc::new(ServerVerifier::of_hosts(roots));
         Ok(Self {
             verifier: authorities.transpose()?.map(verifier),
             config: client_tls(None, identity)?,

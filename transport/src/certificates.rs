@@ -28,7 +28,7 @@ use webpki::{BorrowedCertRevocationList, CertRevocationList};
 use x509_parser::parse_x509_crl;
 use x509_parser::revocation_list::CertificateRevocationList as RevocationList;
 
-use crate::verifier::client_verifiers;
+use crate::verifier::{Authorities, client_verifiers};
 
 /// How often the files are read.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(2);
@@ -134,17 +134,16 @@ impl PemFile {
     }
 
     /// The authorities in it; there must be one.
-    pub fn authorities(&self) -> Result<RootCertStore, CertificateError> {
+    pub fn authorities(&self) -> Result<Authorities, CertificateError> {
         self.parse_authorities(&self.read_pem()?)
     }
 
-    fn parse_authorities(&self, pem: &[u8]) -> Result<RootCertStore, CertificateError> {
-        let mut roots = RootCertStore::empty();
-        let (usable, _) = roots.add_parsable_certificates(self.certificates(pem)?);
-        if usable == 0 {
+    fn parse_authorities(&self, pem: &[u8]) -> Result<Authorities, CertificateError> {
+        let authorities = Authorities::new(self.certificates(pem)?);
+        if authorities.roots.is_empty() {
             return Err(self.unusable("there is no authority's certificate in it"));
         }
-        Ok(roots)
+        Ok(authorities)
     }
 
     /// All its certificates; there must be one.
@@ -279,7 +278,8 @@ impl CertificateFiles {
         }
         let (mut authorities, mut verifier, mut optional_verifier) = (None, None, None);
         if let (Some(file), Some(pem)) = (&self.authority, &contents.authority) {
-            let roots = file.parse_authorities(pem)?;
+            let trusted = file.parse_authorities(pem)?;
+            let roots = authorities.insert(Arc::clone(&trusted.roots));
             // The list of another authority would take back every revocation.
             let is_ours = roots.roots.iter().any(|root| has_list_of(&lists, root));
             if let Some(crl) = self.crl.as_ref().filter(|_| !is_ours && list == List::Read) {
@@ -288,9 +288,9 @@ impl CertificateFiles {
                     file.path.display()
                 )));
             }
-            let roots = Arc::clone(authorities.insert(Arc::new(roots)));
             let suspect = self.crl.as_ref().unwrap_or(file);
-            let built = client_verifiers(&roots, lists).map_err(|error| suspect.unusable(error))?;
+            let built =
+                client_verifiers(&trusted, lists).map_err(|error| suspect.unusable(error))?;
             [verifier, optional_verifier] = built.map(Some);
         }
         Ok(Certificates {

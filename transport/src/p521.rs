@@ -29,10 +29,20 @@ static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] =
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let ring = tokio_rustls::rustls::crypto::ring::default_provider();
     let WebPkiSupportedAlgorithms { all, mapping } = ring.signature_verification_algorithms;
+    // In TLS 1.2 a scheme names only the hash. TLS 1.3 uses a scheme's first algorithm, which must stay first.
+    let mapping = mapping.iter().map(|&(scheme, usual)| {
+        let added = match scheme {
+            SignatureScheme::ECDSA_NISTP384_SHA384 => &ALGORITHMS[1..2],
+            SignatureScheme::ECDSA_NISTP256_SHA256 => &ALGORITHMS[2..],
+            _ => &[],
+        };
+        (scheme, &*[usual, added].concat().leak())
+    });
+    let mapping: Vec<_> = mapping.chain([(SCHEME, &ALGORITHMS[..1])]).collect();
     Arc::new(CryptoProvider {
         signature_verification_algorithms: WebPkiSupportedAlgorithms {
             all: [all, &ALGORITHMS[..]].concat().leak(),
-            mapping: [mapping, &[(SCHEME, &ALGORITHMS[..1])][..]].concat().leak(),
+            mapping: mapping.leak(),
         },
         key_provider: Box::leak(Box::new(Keys(ring.key_provider))),
         ..ring
@@ -125,5 +135,47 @@ impl Signer for Key {
 
     fn scheme(&self) -> SignatureScheme {
         SCHEME
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use p521::ecdsa::signature::hazmat::PrehashSigner;
+
+    use super::*;
+
+    #[test]
+    fn a_key_may_sign_a_tls12_handshake_with_a_shorter_hash() {
+        let key = ecdsa::SigningKey::from_slice(&[1; 66]).unwrap();
+        let point = key.verifying_key().to_sec1_point(false);
+        for (scheme, hash) in [
+            (
+                SignatureScheme::ECDSA_NISTP256_SHA256,
+                Sha256::digest(b"handshake").to_vec(),
+            ),
+            (
+                SignatureScheme::ECDSA_NISTP384_SHA384,
+                Sha384::digest(b"handshake").to_vec(),
+            ),
+        ] {
+            let signature: Signature = key.sign_prehash(&hash).unwrap();
+            let mut mapping = PROVIDER.signature_verification_algorithms.mapping.iter();
+            let algorithms = mapping.find(|(known, _)| *known == scheme).unwrap().1;
+            let is_p521 = |one: &&dyn SignatureVerificationAlgorithm| {
+                one.public_key_alg_id() == alg_id::ECDSA_P521
+            };
+            let at = algorithms.iter().position(is_p521).unwrap();
+            assert_ne!(at, 0, "TLS 1.3 uses the first one");
+            let verify = |message: &[u8]| {
+                algorithms[at].verify_signature(
+                    point.as_bytes(),
+                    message,
+                    signature.to_der().as_bytes(),
+                )
+            };
+            assert!(verify(b"handshake").is_ok(), "{scheme:?}");
+            assert!(verify(b"another").is_err(), "{scheme:?}");
+        }
     }
 }

@@ -7,6 +7,8 @@
 //!
 //! `webpki` verifies such a leaf in a normalised form, which differs in that one field. The issuer's signature is verified over
 //! the original bytes. Every other check is that of `webpki`: path, validity, usage, name constraints and revocation.
+//!
+//! `webpki` ignores the `pathLenConstraint` of a trust anchor, so [`Authorities`] enforces it.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ use tokio_rustls::rustls::{
 };
 use webpki::{
     CertRevocationList, EndEntityCert, KeyUsage, OwnedCertRevocationList, RevocationOptionsBuilder,
-    UnknownStatusPolicy,
+    UnknownStatusPolicy, VerifiedPath,
 };
 use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
@@ -45,16 +47,55 @@ fn algorithms() -> WebPkiSupportedAlgorithms {
     provider().signature_verification_algorithms
 }
 
+/// Trust anchors with their path length constraints.
+#[derive(Debug, Clone)]
+pub struct Authorities {
+    pub(crate) roots: Arc<RootCertStore>,
+    /// The most intermediate certificates below each of `roots`, in the same order. `None`: any number.
+    path_limits: Vec<Option<usize>>,
+}
+
+impl Authorities {
+    /// Skips certificates that cannot be parsed.
+    pub(crate) fn new(certificates: Vec<CertificateDer<'_>>) -> Self {
+        let (mut roots, mut path_limits) = (RootCertStore::empty(), Vec::new());
+        for certificate in certificates {
+            let limit = path_limit(&certificate);
+            if roots.add(certificate).is_ok() {
+                path_limits.push(limit);
+            }
+        }
+        let roots = Arc::new(roots);
+        Self { roots, path_limits }
+    }
+
+    fn check_length(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
+        let length = path.intermediate_certificates().count();
+        let mut roots = self.roots.roots.iter().zip(&self.path_limits);
+        roots
+            .any(|(root, limit)| root == path.anchor() && limit.is_none_or(|most| length <= most))
+            .then_some(())
+            .ok_or(webpki::Error::PathLenConstraintViolated)
+    }
+}
+
+fn path_limit(certificate: &[u8]) -> Option<usize> {
+    let parsed = X509Certificate::from_der(certificate).ok()?.1;
+    let constraints = parsed.basic_constraints().ok()??;
+    constraints.value.path_len_constraint?.try_into().ok()
+}
+
 /// Two verifiers of clients: the first requires a certificate, the second does not.
 pub(crate) fn client_verifiers(
-    authorities: &Arc<RootCertStore>,
+    authorities: &Authorities,
     lists: Vec<CertificateRevocationListDer<'static>>,
 ) -> Result<[Arc<dyn ClientCertVerifier>; 2], Box<dyn Error + Send + Sync>> {
     let parsed = lists
         .iter()
         .map(|list| OwnedCertRevocationList::from_der(list));
     let parsed: Result<Arc<[_]>, _> = parsed.map(|list| list.map(Into::into)).collect();
-    let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(authorities), provider());
+    let roots = Arc::clone(&authorities.roots);
+    let builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
     // An authority without a list has revoked nothing.
     let builder = builder.with_crls(lists).allow_unknown_revocation_status();
     let usual = [
@@ -65,7 +106,7 @@ pub(crate) fn client_verifiers(
     Ok(usual.map(|usual| {
         Arc::new(ClientVerifier {
             usual,
-            authorities: Arc::clone(authorities),
+            authorities: authorities.clone(),
             lists: Arc::clone(&lists),
         }) as _
     }))
@@ -75,7 +116,7 @@ pub(crate) fn client_verifiers(
 struct ClientVerifier {
     /// The library's verifier for the same authorities and lists.
     usual: Arc<dyn ClientCertVerifier>,
-    authorities: Arc<RootCertStore>,
+    authorities: Authorities,
     lists: Arc<[CertRevocationList<'static>]>,
 }
 
@@ -94,11 +135,15 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        let Some(leaf) = Normalised::of(leaf) else {
-            return self.usual.verify_client_cert(leaf, intermediates, now);
+        let usual = || {
+            self.usual
+                .verify_client_cert(leaf, intermediates, now)
+                .map(drop)
         };
-        let usage = KeyUsage::client_auth();
-        leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
+        if let Some(leaf) = Normalised::after(usual, leaf, intermediates)? {
+            let usage = KeyUsage::client_auth();
+            leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
+        }
         Ok(ClientCertVerified::assertion())
     }
 
@@ -130,7 +175,7 @@ impl ClientCertVerifier for ClientVerifier {
 /// Verifies servers.
 #[derive(Debug)]
 pub struct ServerVerifier {
-    authorities: Arc<RootCertStore>,
+    authorities: Authorities,
     identity: Identity,
 }
 
@@ -144,7 +189,7 @@ enum Identity {
 
 impl ServerVerifier {
     /// Accepts the certificates of these authorities for the host that was dialled.
-    pub fn of_hosts(authorities: Arc<RootCertStore>) -> Self {
+    pub fn of_hosts(authorities: Authorities) -> Self {
         Self {
             authorities,
             identity: Identity::HostName,
@@ -152,11 +197,12 @@ impl ServerVerifier {
     }
 
     pub(crate) fn of_nodes(
-        authorities: Arc<RootCertStore>,
+        roots: Arc<RootCertStore>,
         as_client: Arc<dyn ClientCertVerifier>,
     ) -> Self {
+        let path_limits = vec![None; roots.len()]; // `as_client` enforces them
         Self {
-            authorities,
+            authorities: Authorities { roots, path_limits },
             identity: Identity::Node(as_client),
         }
     }
@@ -171,12 +217,18 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
-        let (parsed, roots) = (ParsedCertificate::try_from(leaf)?, &self.authorities);
-        if let Some(leaf) = Normalised::of(leaf) {
-            leaf.verify(intermediates, roots, &[], KeyUsage::server_auth(), now)?;
-        } else {
-            let all = algorithms().all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
+        let (parsed, authorities) = (ParsedCertificate::try_from(leaf)?, &self.authorities);
+        let (roots, all) = (&authorities.roots, algorithms().all);
+        let usual =
+            || verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all);
+        if let Some(leaf) = Normalised::after(usual, leaf, intermediates)? {
+            leaf.verify(
+                intermediates,
+                authorities,
+                &[],
+                KeyUsage::server_auth(),
+                now,
+            )?;
         }
         match &self.identity {
             Identity::HostName => verify_server_name(&parsed, name)?,
@@ -219,13 +271,32 @@ fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
 #[derive(Debug)]
 struct Normalised {
     certificate: CertificateDer<'static>,
-    /// Its `tbsCertificate`, which nobody has signed.
+    /// Its `tbsCertificate`, which nobody has signed. Empty if the leaf is unchanged.
     body: Vec<u8>,
     /// The `tbsCertificate` of the original.
     signed_body: Vec<u8>,
 }
 
 impl Normalised {
+    /// Runs the library's verifier on a leaf that it understands, and returns what remains for [`Self::verify`].
+    ///
+    /// A chain with intermediate certificates always remains, because the library does not limit its length.
+    fn after(
+        usual: impl FnOnce() -> Result<(), TlsError>,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<Option<Self>, TlsError> {
+        if let changed @ Some(_) = Self::of(leaf) {
+            return Ok(changed);
+        }
+        usual()?;
+        Ok((!intermediates.is_empty()).then(|| Self {
+            certificate: leaf.clone().into_owned(),
+            body: Vec::new(),
+            signed_body: Vec::new(),
+        }))
+    }
+
     /// `None`: the leaf needs no change, or is malformed.
     fn of(leaf: &[u8]) -> Option<Self> {
         let ([], parsed) = X509Certificate::from_der(leaf).ok()? else {
@@ -255,7 +326,7 @@ impl Normalised {
     fn verify(
         &self,
         intermediates: &[CertificateDer<'_>],
-        authorities: &RootCertStore,
+        authorities: &Authorities,
         lists: &[CertRevocationList<'_>],
         usage: KeyUsage,
         now: UnixTime,
@@ -269,9 +340,18 @@ impl Normalised {
         let revocation =
             revocation.map(|lists| lists.with_status_policy(UnknownStatusPolicy::Allow).build());
         let verified = EndEntityCert::try_from(&self.certificate).and_then(|leaf| {
-            let roots = &authorities.roots;
-            leaf.verify_for_usage(&all, roots, intermediates, now, usage, revocation, None)
-                .map(drop)
+            let roots = &authorities.roots.roots;
+            let check = |path: &VerifiedPath<'_>| authorities.check_length(path);
+            leaf.verify_for_usage(
+                &all,
+                roots,
+                intermediates,
+                now,
+                usage,
+                revocation,
+                Some(&check),
+            )
+            .map(drop)
         });
         verified.map_err(|error| match error {
             webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),

@@ -54,10 +54,8 @@ impl Authority {
         [flagged.clone(), old.into()]
     }
 
-    fn roots(&self) -> Arc<RootCertStore> {
-        let mut roots = RootCertStore::empty();
-        roots.add(self.certificate.clone()).unwrap();
-        Arc::new(roots)
+    fn roots(&self) -> Authorities {
+        Authorities::new(vec![self.certificate.clone()])
     }
 
     fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
@@ -139,5 +137,35 @@ fn a_self_signed_server_needs_trust_and_its_host_name() {
         let (name, now) = (host.try_into().unwrap(), UnixTime::now());
         let result = verifier.verify_server_cert(&server.certificate, &[], &name, &[], now);
         assert_eq!(result.is_ok(), passes, "{host}");
+    }
+}
+
+#[test]
+fn the_path_length_constraint_of_a_root_applies() {
+    let root = Authority::new("root", None);
+    let (clients, now) = (root.verifier(), UnixTime::now());
+    let servers = [
+        ServerVerifier::of_hosts(root.roots()),
+        ServerVerifier::of_nodes(root.roots().roots, root.verifier()),
+    ];
+    // The root allows two intermediate certificates. Its own certificate in a chain does not count.
+    let (mut chain, mut issuer) = (vec![root.certificate.clone()], root);
+    for length in 0..=3 {
+        let [flagged, old] = issuer.leaves(|_| {});
+        let [plain, _] = issuer.leaves(|leaf| leaf.is_ca = IsCa::NoCa);
+        for leaf in [&plain, &flagged, &old] {
+            let result = clients.verify_client_cert(leaf, &chain, now);
+            assert_eq!(result.is_ok(), length <= 2, "{length}: {result:?}");
+        }
+        for (verifier, leaf) in servers
+            .iter()
+            .flat_map(|one| [(one, &plain), (one, &flagged)])
+        {
+            let name = "localhost".try_into().unwrap();
+            let result = verifier.verify_server_cert(leaf, &chain, &name, &[], now);
+            assert_eq!(result.is_ok(), length <= 2, "{length}: {result:?}");
+        }
+        issuer = Authority::new(&format!("below {length}"), Some(&issuer));
+        chain.push(issuer.certificate.clone());
     }
 }
