@@ -23,19 +23,27 @@ impl LoggingArgs {
     }
 }
 
-/// The beginnings of the targets that log: this program's and its libraries'.
-const TARGETS: [&str; 11] = [
+/// The crates that log: this program's and its libraries'.
+const TARGETS: [&str; 19] = [
     "multiraft",
+    "multiraft_engine",
+    "multiraft_kv",
+    "multiraft_logdb",
+    "multiraft_server",
+    "multiraft_transport",
     "audit",
     "fjall",
     "lsm_tree",
     "axum",
     "h2",
     "hyper",
+    "hyper_util",
     "rustls",
     "tokio",
+    "tokio_util",
     "tonic",
     "tower",
+    "tower_http",
 ];
 
 /// A level, also by the names that etcd and syslog use.
@@ -56,7 +64,10 @@ fn level(name: &str) -> Option<LevelFilter> {
 fn directives(text: &str) -> Result<String, String> {
     let no_level =
         |word: &str| format!("`{word}` is no level: write error, warn, info, debug, trace or off");
-    let is_known = |target: &str| TARGETS.iter().any(|known| target.starts_with(known));
+    let is_known = |target: &str| {
+        let name = target.split_once("::").map_or(target, |(name, _)| name);
+        TARGETS.contains(&&*name.replace('-', "_"))
+    };
     let (mut all, mut has_effect) = (Vec::new(), false);
     for word in text
         .split(',')
@@ -66,8 +77,7 @@ fn directives(text: &str) -> Result<String, String> {
         let (directive, is_effective) = match (level(word), word.split_once('=')) {
             (Some(level), _) => (level.to_string(), true),
             _ if word.contains('[') => (word.to_owned(), true), // a filter on spans
-            (None, None) if is_known(word) => (word.replace('-', "_"), true),
-            (None, None) => return Err(no_level(word)),
+            (None, None) => (word.replace('-', "_"), is_known(word)),
             (None, Some((target, name))) => {
                 let level = match name {
                     "" => LevelFilter::TRACE,
@@ -80,9 +90,10 @@ fn directives(text: &str) -> Result<String, String> {
         all.push(directive);
         has_effect |= is_effective;
     }
-    match all[..] {
+    match &all[..] {
         [] => Ok(LevelFilter::INFO.to_string()),
         _ if has_effect => Ok(all.join(",")),
+        [word] if !word.contains('=') => Err(no_level(text.trim())),
         _ => Err("no part of the program has that name, so nothing would be logged: add a level, as in info,multiraft_engine=debug".to_owned()),
     }
 }

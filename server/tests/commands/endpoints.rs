@@ -70,6 +70,15 @@ async fn kv_commands_select_the_group_as_other_clients_do() {
     assert!(text.contains("select different groups"), "{text}");
     let text = error(&format!("{},{plain}", host("nosuch.groups")), "kv del key");
     assert!(text.contains("there is no group nosuch"), "{text}");
+    let down = format!("orders.groups.localhost:{}", free_ports(1)[0]);
+    let mixed = format!("{down},{plain}");
+    for line in ["del key", "put k v", "txn", "compact"] {
+        let text = error(&mixed, &format!("kv {line}"));
+        assert!(text.contains("may select another group"), "{text}");
+    }
+    output(&mixed, "kv put key again --group orders");
+    let named = format!("{down},{}", host("orders.groups"));
+    assert_eq!(output(&named, "kv del key"), "deleted 1\n");
     assert!(error(&plain, "kv del key --group=").contains("invalid value"));
     for group in [1, 5] {
         assert_eq!(all(node.channel().await, group).await.unwrap().len(), 1);

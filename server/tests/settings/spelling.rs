@@ -97,7 +97,11 @@ fn spellings_of_one_value_give_one_configuration() {
 fn a_refusal_names_its_cause() {
     for (flag, cause) in [
         ("--log-level=info.", "`info.` is no level"),
-        ("--log-level=warn,debgu", "`debgu` is no level"),
+        ("--log-level=multiraftd", "`multiraftd` is no level"),
+        (
+            "--log-level=multiraft_engin=debug",
+            "nothing would be logged",
+        ),
         ("--log-level=multiraft=loud", "`loud` is no level"),
         ("--log-level=engine=debug", "nothing would be logged"),
         ("--client-timeout=1h30", "unit"),
@@ -238,7 +242,12 @@ async fn a_node_and_its_clients_take_etcds_spellings() {
     std::fs::write(&tokens, "\u{feff}ann a-token-of-ann-0123456789\r\n").unwrap();
     let file = config_flag(node.data_dir.parent().unwrap(), "c.toml", "");
     let tokens = format!("--token-file={}", tokens.display());
-    node.restart_with(&["--log-level=WARNING", "--operator=ben, ann", &tokens, &file]);
+    node.restart_with(&[
+        "--log-level=WARNING,sqlx",
+        "--operator=ben, ann",
+        &tokens,
+        &file,
+    ]);
     node.channel().await;
     done(&[node], &["group", "create", "1", crate::ANN]);
     done(&[node], &["kv", "put", "key", "value"]);

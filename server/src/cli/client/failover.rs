@@ -29,6 +29,11 @@ impl<'a> Failover<'a> {
         !self.remaining.is_empty()
     }
 
+    /// The endpoints that have been tried. The last one is the current one.
+    pub fn tried(&self) -> &'a [String] {
+        &self.args.endpoint[..self.args.endpoint.len() - self.remaining.len()]
+    }
+
     /// Connects to the next reachable endpoint.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Without `--group` no metadata is sent. The node then chooses by certificate, host name or default, as for any client.
 //! - A write goes to a second endpoint only if the first one has stated that it did not accept it.
+//! - Without `--group` a write does not fail over between a dotted host name, which may select a group, and any other host.
 
 use std::net::IpAddr;
 
@@ -78,11 +79,29 @@ impl<'a> KeyClient<'a> {
     ) -> Result<T, Failure> {
         loop {
             self.find_serving(what).await?;
+            self.check_same_group()?;
             let sent = call(self.client.kv(), self.request(message.clone()));
             match self.client.answer(what, sent).await {
                 Err(failure) if was_not_accepted(&failure) => self.fail_over(failure).await?,
                 outcome => return outcome,
             }
+        }
+    }
+
+    /// Refuses the current endpoint if it may select another group than the first one. Only the nodes know the group domains.
+    fn check_same_group(&self) -> Result<(), Failure> {
+        match self.failover.tried() {
+            [first, .., current]
+                if is_unspecified(&self.group)
+                    && may_name_group(first) != may_name_group(current) =>
+            {
+                Err(Failure::Usage {
+                    message: format!(
+                        "{first} is unavailable, and {current} may select another group: nothing was written; give --group"
+                    ),
+                })
+            }
+            _ => Ok(()),
         }
     }
 
