@@ -144,7 +144,7 @@ impl Connection {
     /// Passes frames of HTTP/2 on in batches, and escapes legacy authorities. Nothing may have been read yet.
     pub fn pace(&mut self, batches: Arc<Batches>) {
         if self.is_http2 {
-            self.pace = Some(Pace::new(batches, PREFACE.len()));
+            self.pace = Some(Pace::new(batches, PREFACE.len(), self.is_tunnel));
             self.escaper = Some(Escaper::new(PREFACE.len()));
             let head = std::mem::take(&mut self.head);
             self.escape(&head);

@@ -251,12 +251,22 @@ impl EventHub {
     /// The members that store the data of any group that this node has left, or has no state of.
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let present = self.present.lock();
-        let stateless = present.groups.values().filter(|group| {
-            let own = group.membership.members.get(&self.node);
-            !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
-        });
+        let groups = present.groups.values();
+        let stateless = groups.filter(|group| self.is_stateless(group));
         let stateless = stateless.map(|group| &group.membership);
         self.with_data(present.left.values().chain(stateless))
+    }
+
+    /// Whether any replica here is a witness or awaits its state.
+    pub(crate) fn has_stateless(&self) -> bool {
+        let present = self.present.lock();
+        let mut groups = present.groups.values();
+        groups.any(|group| self.is_stateless(group))
+    }
+
+    fn is_stateless(&self, group: &PresentGroup) -> bool {
+        let own = group.membership.members.get(&self.node);
+        !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
     }
 
     /// The other nodes that store data in these memberships. A node's last address counts.

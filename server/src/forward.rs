@@ -17,6 +17,7 @@
 
 mod links;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -64,6 +65,8 @@ const TOKENS: [&str; 2] = ["authorization", "token"];
 const CERTIFICATE: &str = "multiraft-certificate-bin";
 /// In the response of a member that has done nothing for a forwarded call.
 const DECLINED: &str = "multiraft-declined";
+/// In the response of a member that has declined only because it reaches no leader. In a request: no member reaches one.
+const LEADERLESS: &str = "multiraft-leaderless";
 /// How long the list of members for unknown names is used.
 const LIST_TIME: Duration = Duration::from_secs(1);
 
@@ -127,21 +130,39 @@ impl Forwarder {
     /// Where a call of an identified client is to go, if not to this node. An error is this node's refusal of the call.
     pub fn detour<B>(&self, request: &mut Request<B>) -> Result<Option<Detour>, Status> {
         with_metadata(request, |metadata, extensions| {
-            let mut members = match self.node.gate.group_of(metadata, extensions) {
+            let (mut members, id) = match self.node.gate.group_of(metadata, extensions) {
                 Ok(group) if self.serves(group) => return Ok(None),
-                Ok(group) => self.node.events.other_data_members(group),
+                Ok(group) => (self.node.events.other_data_members(group), Some(group)),
                 // Names are part of a group's data, which a witness never has.
-                Err(status) if status.code() == Code::NotFound => self.of_any_group(),
+                Err(status) if status.code() == Code::NotFound => (self.of_any_group(), None),
                 Err(status) => return Err(status),
             };
-            if members.is_empty() {
+            // Without an id, nothing has checked that a request is for the group in its client's certificate.
+            let group = self.sole_name(metadata, extensions)?.or(id.map(Named::Id));
+            let Some(group) = group.filter(|_| !members.is_empty()) else {
                 return Ok(None);
-            }
+            };
             let connected = self.node.events.connected();
-            members.sort_by_key(|(node, _)| !connected.contains(node));
-            let group = self.named(metadata, extensions)?;
+            members.sort_by_cached_key(|(node, _)| {
+                (self.links.state(*node), !connected.contains(node))
+            });
             Ok(Some(Detour { group, members }))
         })
+    }
+
+    /// Refuses a stream with UNAVAILABLE if its unknown name may be that of a replica without state.
+    ///
+    /// etcd's clients then reopen the stream at another endpoint. `NOT_FOUND` would end it for good.
+    pub fn check_stream<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+        let gate = &self.node.gate;
+        match with_metadata(request, |metadata, known| gate.group_of(metadata, known)) {
+            Err(status) if status.code() == Code::NotFound && self.node.events.has_stateless() => {
+                Err(Status::unavailable(
+                    "multiraft: the group's name is unknown on this node, which has replicas without names: ask another node",
+                ))
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     fn of_any_group(&self) -> Members {
@@ -151,15 +172,24 @@ impl Forwarder {
         list.get_or_insert_with(make).1.clone()
     }
 
-    /// The group of a request by this node's routes. The member may have another default group, and other domains.
-    fn named(&self, metadata: &MetadataMap, extensions: &Extensions) -> Result<Named, Status> {
+    /// The id or name that a request and its client's certificate agree on. `None`: they give different ones, or none.
+    ///
+    /// This node's routes apply. The member may have another default group, and other domains.
+    fn sole_name(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<Option<Named>, Status> {
         let routes = self.node.gate.backend().routes();
-        let certified = self.node.gate.in_certificate(extensions)?.pop();
-        let named = routes.named(metadata, extensions)?.or(certified);
-        Ok(named.unwrap_or(Named::Id(routes.default)))
+        let mut names = self.node.gate.in_certificate(extensions)?;
+        names.extend(routes.named(metadata, extensions)?);
+        names.dedup();
+        Ok(names.pop().filter(|_| names.is_empty()))
     }
 
     /// Returns the response of the first member that takes the call, or else that of `local`.
+    ///
+    /// Members that reach no leader are asked again after all others, because the group may be electing one.
     pub async fn forward(
         self: Arc<Self>,
         (request, call): (Request<Body>, Arc<OpenCall>),
@@ -173,10 +203,20 @@ impl Forwarder {
         let is_secret = head.uri.path().starts_with(AUTH_PATH)
             || TOKENS.iter().any(|name| headers.contains_key(*name));
         if self.has_peer_tls || !(is_secret && self.node.about.has_tls) {
-            for (peer, address) in &detour.members {
-                let request = outgoing(&head, headers.clone(), message.clone())?;
+            let members = detour.members.iter();
+            let mut turns: VecDeque<_> = members.map(|member| (member, false)).collect();
+            while let Some((member @ (peer, address), is_second)) = turns.pop_front() {
+                let mut request = outgoing(&head, headers.clone(), message.clone())?;
+                if is_second {
+                    let mark = header::HeaderValue::from_static("1");
+                    request.headers_mut().insert(LEADERLESS, mark);
+                }
                 match self.links.call(*peer, address, request).await {
-                    Ok(response) if response.headers().contains_key(DECLINED) => {}
+                    Ok(response) if response.headers().contains_key(DECLINED) => {
+                        if !is_second && response.headers().contains_key(LEADERLESS) {
+                            turns.push_back((member, true));
+                        }
+                    }
                     Ok(response) => return buffered(response, &call).await,
                     Err(Unanswered::NotSent) => {}
                     Err(Unanswered::Lost) => return Err(BackendError::Timeout.into()),
@@ -213,6 +253,10 @@ impl Forwarder {
             let verified = certificates.verify(&chain);
             verified.map_err(|error| Status::unauthenticated(error.to_string()))?;
             certificate = chain.first().map(|own| ClientCertificate::read(own));
+        } else if !chain.is_empty() {
+            return Err(Status::unauthenticated(
+                "this node has no authority to verify the client's certificate",
+            ));
         }
         let gate = &self.node.gate;
         Visitor::new(gate.backend().access().cloned(), certificate).identify(request)?;
@@ -220,7 +264,18 @@ impl Forwarder {
         if !self.serves(group) {
             return Err(BackendError::Elsewhere(group).into());
         }
+        if !self.reaches_leader(group) && !request.headers().contains_key(LEADERLESS) {
+            return Err(marked(BackendError::NoLeader.into(), LEADERLESS));
+        }
         Ok(())
+    }
+
+    /// A quiesced replica may still name a leader from which it is cut off.
+    fn reaches_leader(&self, group: GroupId) -> bool {
+        let events = &self.node.events;
+        let is_near =
+            |leader| leader == self.node.about.node || events.connected().contains(&leader);
+        events.leader(group).is_some_and(is_near)
     }
 }
 

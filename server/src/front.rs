@@ -109,7 +109,7 @@ where
         let call = is_call.then(|| self.requests.begin(path)).flatten();
         let timeout = convert::timeout(request.headers()).filter(|_| is_call);
         let is_own = path.starts_with(OWN_PATH);
-        let is_shared = SHARED_PATHS.iter().any(|shared| path.starts_with(shared));
+        let is_shared = is_shared(path);
         let outcome = match is_call {
             true if is_shared && !uploads::is_stream(path) => Outcome::Paid,
             true => Outcome::Served,
@@ -121,7 +121,7 @@ where
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_keys && !uploads::is_compressed(&request));
         let admitted = known.and_then(|()| {
-            let way = self.way(&mut request, client);
+            let way = self.way(&mut request, client)?;
             Ok((Upload::of(request, Arc::clone(&open))?, way))
         });
         let is_forwarded = matches!(admitted, Ok((_, Way::Forward(..))));
@@ -188,26 +188,34 @@ where
         routes.map_or(Ok(()), |routes| authority::restore(request, routes))
     }
 
-    fn way(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Way {
+    /// An error is returned at once, before the request is read.
+    fn way(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Result<Way, Status> {
         let Some(forwarder) = &self.forwarder else {
-            return Way::Local;
+            return Ok(Way::Local);
         };
+        let path = request.uri().path();
         let detour = if client.is_tunnel {
             forwarder.admit(request).map(|()| None)
-        } else if is_grpc(request)
-            && goes_on_elsewhere(request.headers())
-            && is_forwardable(request.uri().path())
-        {
+        } else if !is_grpc(request) || !goes_on_elsewhere(request.headers()) {
+            Ok(None)
+        } else if is_forwardable(path) {
             forwarder.detour(request)
         } else {
+            if is_shared(path) {
+                forwarder.check_stream(request)?;
+            }
             Ok(None)
         };
-        match detour {
+        Ok(match detour {
             Ok(None) => Way::Local,
             Ok(Some(detour)) => Way::Forward(Arc::clone(forwarder), detour),
             Err(status) => Way::Refuse(status),
-        }
+        })
     }
+}
+
+fn is_shared(path: &str) -> bool {
+    SHARED_PATHS.iter().any(|shared| path.starts_with(shared))
 }
 
 /// Where a request is served.
@@ -343,6 +351,12 @@ pub(crate) async fn serve<K>(
         .max_pending_accept_reset_streams(BATCH_FRAMES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .keep_alive_interval(KEEPALIVE);
+    // Many clients share a tunnel, and the peer applies these limits to each of them.
+    let mut for_tunnels = builder.clone();
+    for_tunnels
+        .http2()
+        .max_concurrent_streams(u32::MAX)
+        .max_local_error_reset_streams(None);
     let mut tunnels = front.forwarder.as_deref().map(Forwarder::tunnels);
     let front = Arc::new(front);
     let (stop, stopping) = watch::channel(());
@@ -376,6 +390,11 @@ pub(crate) async fn serve<K>(
         let unwelcome = Arc::clone(&client.visitor).lapse();
         let judged =
             Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
+        let builder = if client.is_tunnel {
+            &for_tunnels
+        } else {
+            &builder
+        };
         let (builder, mut stopping) = (builder.clone(), stopping.clone());
         let serving = async move {
             let _place = place;

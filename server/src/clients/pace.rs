@@ -64,15 +64,18 @@ pub(super) struct Pace {
     /// The start of the current period, and its resets.
     since: Instant,
     resets: usize,
+    /// A tunnel carries the resets of many clients, each of which has its own limit at the peer.
+    is_tunnel: bool,
 }
 
 impl Pace {
-    pub fn new(batches: Arc<Batches>, preface_bytes: usize) -> Self {
+    pub fn new(batches: Arc<Batches>, preface_bytes: usize, is_tunnel: bool) -> Self {
         Self {
             batches,
             frames: Scanner::after(preface_bytes),
             since: Instant::now(),
             resets: 0,
+            is_tunnel,
         }
     }
 
@@ -94,7 +97,7 @@ impl Pace {
         while left > 0
             && let Some(head) = self.frames.next(&mut rest)
         {
-            if head.kind == RST_STREAM {
+            if head.kind == RST_STREAM && !self.is_tunnel {
                 if self.resets == 0 {
                     self.since = Instant::now();
                 }

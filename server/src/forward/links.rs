@@ -32,6 +32,15 @@ pub(super) enum Unanswered {
     Lost,
 }
 
+/// The state of a peer's tunnel, in the order in which peers are tried.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum State {
+    Open,
+    Closed,
+    Dialling,
+    Failed,
+}
+
 pub(super) struct Links {
     transport: Arc<TcpTransport>,
     links: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Link>>>>,
@@ -50,6 +59,19 @@ impl Links {
         Self {
             transport,
             links: Mutex::default(),
+        }
+    }
+
+    pub fn state(&self, peer: NodeId) -> State {
+        let links = self.links.lock();
+        let Some(link) = links.get(&peer) else {
+            return State::Closed;
+        };
+        match link.try_lock().as_deref() {
+            Ok(Link::Open(sender)) if !sender.is_closed() => State::Open,
+            Ok(Link::Open(_) | Link::Unused) => State::Closed,
+            Ok(Link::Failed(_)) => State::Failed,
+            Err(_) => State::Dialling,
         }
     }
 
@@ -104,6 +126,8 @@ async fn dial(
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .initial_connection_window_size(WINDOW_BYTES)
+        // A late response to a cancelled call counts as such a reset, and the count never falls.
+        .max_local_error_reset_streams(None)
         .handshake(TokioIo::new(stream))
         .await?;
     tokio::spawn(connection);

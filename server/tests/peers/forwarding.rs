@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Instant;
 
-use multiraft_proto::etcdserverpb::PutRequest;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
+use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+use multiraft_proto::etcdserverpb::{PutRequest, WatchRequest};
 use multiraft_proto::node::GroupConfig;
 use multiraft_proto::node::member_config::Role;
 use tokio::task::JoinSet;
@@ -94,6 +95,9 @@ async fn writes_at_a_witness_and_at_a_former_member_are_applied_once() {
         }
         let invalid = put(channel.clone(), request("", "", 1)).await.unwrap_err();
         assert_eq!(invalid.message(), "etcdserver: key is not provided");
+        let opening = request("orders", "", 0).map(|_| tokio_stream::pending::<WatchRequest>());
+        let watch = WatchClient::new(channel.clone()).watch(opening).await;
+        assert_eq!(watch.unwrap_err().code(), Code::Unavailable);
         let unknown = put(channel, request("bills", "k", 1)).await.unwrap_err();
         assert_eq!(unknown.code(), Code::NotFound, "{unknown}");
         if round == 1 {
@@ -117,6 +121,7 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
     let sign = ["certs", "client", "--dir", &cluster.certs, "--name"];
     for name in [
         &["shop", "--host", "orders.localhost"][..],
+        &["gone", "--host", "gone.localhost"],
         &["near"],
         &["far"],
     ] {
@@ -163,8 +168,9 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
     let operator = x509_parser::pem::parse_x509_pem(&operator).unwrap().1;
     for (name, code) in [
         ("shop", Code::PermissionDenied),
+        ("gone", Code::NotFound), // the node's own refusal: a member would decline
         ("far", Code::PermissionDenied), // only the members list it
-        ("near", Code::Unavailable),     // only the forwarding node lists it
+        ("near", Code::Unavailable), // only the forwarding node lists it
     ] {
         let mut request = request("bills", name, 1);
         let claim = MetadataValue::from_bytes(&operator.contents);
@@ -175,9 +181,47 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
     }
     let keys = cluster.done(0, &["kv", "get", "--group", "bills", "--prefix", ""]);
     assert!(
-        !["shop", "far", "near"]
+        !["shop", "gone", "far", "near"]
             .iter()
             .any(|name| keys.contains(name)),
         "{keys}"
     );
+
+    // Members whose API has no authority cannot check a certificate.
+    for node in &mut cluster.nodes[..2] {
+        node.running = None;
+        node.flags.retain(|flag| flag != "--client=far");
+        let at = node
+            .flags
+            .iter()
+            .position(|flag| flag == "--trusted-ca-file");
+        node.flags.drain(at.unwrap()..at.unwrap() + 2);
+        node.start();
+    }
+    for node in 0..2 {
+        cluster.done(node, &["kv", "put", "--group", "bills", "k", "v"]);
+    }
+    for (name, code) in [
+        ("gone", Code::NotFound),
+        ("multiraft-operator", Code::Unavailable),
+    ] {
+        let refused = put(connect(name), request("bills", name, 1)).await;
+        assert_eq!(refused.unwrap_err().code(), code, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_without_a_quorum_is_passed_over() {
+    let mut cluster = Cluster::start(4);
+    cluster.bootstrap(1).await;
+    put_soon(&cluster.nodes[0], 1, "k", "v").await;
+    cli::done(&[&cluster.nodes[3]], &["group", "leave", "1"]);
+    cluster.nodes[0].restart_with(&["--refuse-node=2", "--refuse-node=3"]);
+    cluster.nodes[0].channel().await;
+    // Without connections, node 4 tries the members in the order of their ids.
+    cluster.nodes[3].restart_with(&[]);
+    let channel = connect(cluster.nodes[3].api_port);
+    for _ in 0..10 {
+        assert_ne!(put_eventually(&channel, "1").await, 1);
+    }
 }
