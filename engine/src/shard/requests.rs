@@ -155,8 +155,14 @@ impl<P, R> Replica<P, R> {
         if self.raft.role() == RoleName::Leader && turn.is_overfull {
             return Some(ProposeError::Refused(Refusal::Busy));
         }
-        let is_stateless = self.shown_failure().is_some();
+        let is_stateless = self.refuses_clients();
         is_stateless.then_some(ProposeError::Stateless(self.group))
+    }
+
+    /// Whether the state has failed, or is missing and no other member can send it.
+    fn refuses_clients(&self) -> bool {
+        let is_missing = self.raft.log().is_state_missing() && !self.raft.is_joining();
+        self.failure().is_some() || (is_missing && !self.has_heirs())
     }
 
     /// Peers' clients propose. A leader whose log has no room, or whose node leads more than it can hold,
@@ -187,7 +193,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn on_read(&mut self, turn: &mut Turn<P, R>, waiter: R) {
         let error = match self.data_elsewhere() {
             Some(members) => ReadError::Witness(members),
-            None if self.shown_failure().is_some() => ReadError::Stateless(self.group),
+            None if self.refuses_clients() => ReadError::Stateless(self.group),
             None => {
                 self.arrived.push((turn.ticks, waiter));
                 self.touch(turn);

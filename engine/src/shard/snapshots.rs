@@ -164,7 +164,7 @@ impl<P, R> Replica<P, R> {
 
     /// Whether somebody else has the data too. The only one who has it makes snapshots all the same: they are what is
     /// left when its state fails.
-    fn has_heirs(&self) -> bool {
+    pub(super) fn has_heirs(&self) -> bool {
         let configuration = self.raft.configuration();
         let mut others = configuration.halves().into_iter().flatten();
         others.any(|&id| id != self.raft.node() && configuration.may_lead(id))

@@ -90,7 +90,7 @@ pub struct GroupSummary {
 
 impl<P, R> Replica<P, R> {
     /// A state that was missing at the start is a failure too, while no leader can send one.
-    pub(super) fn shown_failure(&self) -> Option<GroupError> {
+    fn shown_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         let is_lost = raft.log().is_state_missing()
             && !raft.is_joining()
