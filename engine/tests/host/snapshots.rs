@@ -400,10 +400,7 @@ async fn a_machine_behind_its_log_waits_for_another_s_snapshot_if_its_own_is_dam
     let status = host.status(&[]).await.remove(0);
     assert_eq!((status.first, status.snapshot), (Index(21), Index::ZERO));
     let refused = propose(&host).await;
-    assert!(matches!(
-        refused,
-        Err(ProposeError::Refused(Refusal::NoLeader))
-    ));
+    assert!(matches!(refused, Err(ProposeError::Stateless(GROUP))));
     assert_eq!(host.machine().applied.lock()[&GROUP], Index(3));
     world.store.damaged.lock().clear();
     arrived(&world, GROUP);

@@ -30,6 +30,9 @@ const READ_PAUSE: Duration = Duration::from_millis(20);
 /// Between two looks for new tables: far shorter than a large batch.
 const TABLE_POLL: Duration = Duration::from_millis(1);
 
+/// Rounds of refills after the last entry: each group may be damaged, and more than once.
+const MOST_REFILLS: usize = 20;
+
 pub fn store_of(dir: &Path, replica: usize) -> PathBuf {
     dir.join(format!("kv-{replica}"))
 }
@@ -118,9 +121,13 @@ impl<'a> Replica<'a> {
             self.is_done.store(true, Ordering::Relaxed);
         });
         let mut random = random(3);
-        while !self.is_complete() {
+        for _ in 0..MOST_REFILLS {
+            if self.is_complete() {
+                return;
+            }
             self.apply_all(&mut random);
         }
+        panic!("the replica does not recover");
     }
 
     /// Begins a snapshot whenever the store has finished a table, which it may do in the middle of a batch.
@@ -218,6 +225,7 @@ impl<'a> Replica<'a> {
         let is_complete = |(&id, model): (&GroupId, &Group)| {
             let subject = self.subject(id);
             let all = || {
+                StateMachine::flush(&*self.machine)?; // only a write tells that the store has stopped for good
                 subject.range(0)?;
                 subject.history(model.now().compacted)?;
                 subject.export()?;
