@@ -1,19 +1,12 @@
 //! A token of one node is good on all of them, as long as the group lives.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-mod support;
-
+use crate::support::{Cluster, Process, to_group};
 use multiraft_proto::etcdserverpb::auth_client::AuthClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
     AuthenticateRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
-use support::{Cluster, Process, to_group};
 use tonic::{Code, Request, Status};
 
 const GROUP: u32 = 7;
@@ -141,7 +134,7 @@ async fn a_group_does_not_pay_for_work_that_its_client_may_not_ask_for() {
     let (channel, value) = (node.channel().await, "v".repeat(1 << 20));
     for &key in KEYS {
         let key = char::from(key).to_string();
-        support::put(channel.clone(), GROUP, &key, &value)
+        crate::support::put(channel.clone(), GROUP, &key, &value)
             .await
             .unwrap();
     }

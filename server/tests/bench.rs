@@ -1,12 +1,4 @@
 //! The benchmarks as their users run them: short runs, their figures, and what they leave behind.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-#[path = "support/skip.rs"]
-mod skip;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+use crate::support::skip;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_multiraft");
 /// Seconds of a run: its figures are there, whatever they are.

@@ -1,19 +1,12 @@
 //! Clients in other languages than etcd's own work on a group, also when its leader dies.
 //!
 //! The judges are `tests/rust_client`, on the crate `etcd-client`, and `tests/python_client`, on the package `aetcd`.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::path::PathBuf;
 use std::process::Command;
 
-use support::judge::{endpoints, holds, output, source, succeeds};
-use support::{Cluster, skip};
+use crate::support::judge::{endpoints, holds, output, source, succeeds};
+use crate::support::{Cluster, skip};
 
 /// Not the default group: a host name leads to it.
 const GROUP: u32 = 7;

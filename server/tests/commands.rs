@@ -1,25 +1,16 @@
 //! The command line as its users run it: each verb, for people and for scripts, and the metrics page.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-#[path = "commands/aliases.rs"]
 mod aliases;
-#[path = "commands/endpoints.rs"]
 mod endpoints;
-#[path = "commands/imports.rs"]
 mod imports;
-mod support;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Output, Stdio};
 
-use support::lines::Lines;
-use support::running::Running;
-use support::{Cluster, Process, free_ports, put};
+use crate::support::lines::Lines;
+use crate::support::running::Running;
+use crate::support::{Cluster, Process, free_ports, put};
 
 fn multiraft(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_multiraft"))

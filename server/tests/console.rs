@@ -1,27 +1,20 @@
 //! The console, in a browser and in a terminal, on a cluster with a killed node, a lagging member and a group without a leader.
 //!
 //! A release build has 10,000 groups, and also measures frames and the node's processor time.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-#[path = "console/conflicts.rs"]
 mod conflicts;
-mod support;
 
 use std::io::{Read, Write};
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::cli::{done, multiraft, until};
+use crate::support::judge::{output, source, succeeds};
+use crate::support::running::Running;
+use crate::support::{Cluster, Process, all, put, skip, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
-use support::cli::{done, multiraft, until};
-use support::judge::{output, source, succeeds};
-use support::running::Running;
-use support::{Cluster, Process, all, put, skip, to_group};
 use tokio::task::JoinSet;
 
 const IS_MEASURED: bool = !cfg!(debug_assertions);

@@ -1,23 +1,16 @@
 //! Kubernetes' own programs run two clusters whose data is in a group each. An API server has a certificate that leads it
 //! there, and takes the nodes for an etcd.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::certificates::Authority;
+use crate::support::load::LOOK;
+use crate::support::running::Running;
+use crate::support::{Cluster, free_ports, skip};
 use rcgen::KeyPair;
-use support::certificates::Authority;
-use support::load::LOOK;
-use support::running::Running;
-use support::{Cluster, free_ports, skip};
 
 /// Long beyond anything that works: five programs of Kubernetes begin on what processors there are.
 const PATIENCE: Duration = Duration::from_secs(300);

@@ -1,25 +1,18 @@
 //! A member whose data silently became other data. Its digest finds the damage, and it is refilled. Where the digest fits
 //! the wrong data, the other members find it, and it refuses its clients.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::Instant;
 
+use crate::support::cli::{add, done, multiraft, until};
+use crate::support::load::{LOOK, read};
+use crate::support::pages::until_page;
+use crate::support::{Cluster, PATIENCE, Process, all, group_status, put, to_group};
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use multiraft_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, SnapshotRequest, StatusRequest,
 };
-use support::cli::{add, done, multiraft, until};
-use support::load::{LOOK, read};
-use support::pages::until_page;
-use support::{Cluster, PATIENCE, Process, all, group_status, put, to_group};
 use tonic::{Code, Status};
 
 const GROUP: u32 = 1;

@@ -1,21 +1,14 @@
 //! A node whose snapshot is damaged, and whose store is lost, gets the group's state from a peer: it serves
 //! nothing wrong and needs no hand.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::support::cli::{bootstrap, done};
+use crate::support::load::read;
+use crate::support::watching::Watcher;
+use crate::support::{Cluster, put};
 use multiraft_proto::node::event::Event as Kind;
-use support::cli::{bootstrap, done};
-use support::load::read;
-use support::watching::Watcher;
-use support::{Cluster, put};
 
 const KEYS: usize = 40;
 

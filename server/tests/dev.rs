@@ -1,25 +1,12 @@
 //! `multiraft dev` as a newcomer uses it: start, paste what it prints, stop, start again.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-#[path = "support/lines.rs"]
-mod lines;
-#[path = "support/ports.rs"]
-#[expect(dead_code, reason = "shared")]
-mod ports;
-#[path = "support/running.rs"]
-mod running;
 
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use lines::Lines;
-use ports::free_base;
-use running::Running;
+use crate::support::lines::Lines;
+use crate::support::ports::free_base;
+use crate::support::running::Running;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_multiraft");
 

@@ -1,21 +1,14 @@
 //! etcd's own clients cannot tell a group from an etcd: its library, what is built on it, and its command line.
 //!
 //! The judge is `tests/etcd_clients`, a program in Go with an etcd in it.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use support::judge::{build_go, end, endpoints, holds, start};
-use support::lines::Lines;
-use support::running::Running;
-use support::{Cluster, skip};
+use crate::support::judge::{build_go, end, endpoints, holds, start};
+use crate::support::lines::Lines;
+use crate::support::running::Running;
+use crate::support::{Cluster, skip};
 
 const DEFAULT_GROUP: u32 = 1;
 const GROUP: u32 = 7;

@@ -1,23 +1,16 @@
 //! Who belongs to a group, as an operator of an etcd changes it; and where clients are sent that a group has left behind.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-#[path = "etcd_members/leases.rs"]
 mod leases;
-mod support;
 
 use std::time::Instant;
 
+use crate::support::cli::{bootstrap, done};
+use crate::support::load::LOOK;
+use crate::support::{Cluster, PATIENCE, Process, all, put, to_group};
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberUpdateRequest,
 };
-use support::cli::{bootstrap, done};
-use support::load::LOOK;
-use support::{Cluster, PATIENCE, Process, all, put, to_group};
 use tonic::{Code, Status};
 
 const GROUP: u32 = 7;

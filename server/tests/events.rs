@@ -1,22 +1,15 @@
 //! The fourteen kinds of events, each from its natural cause, on five nodes: fields and order as it really was.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use crate::support::cli::{add, bootstrap, done};
+use crate::support::load::LOOK;
+use crate::support::proxy::Proxy;
+use crate::support::watching::Watcher;
+use crate::support::{Cluster, PATIENCE, Process, group_status, put};
 use multiraft_proto::node::Event;
 use multiraft_proto::node::event::Event as Kind;
-use support::cli::{add, bootstrap, done};
-use support::load::LOOK;
-use support::proxy::Proxy;
-use support::watching::Watcher;
-use support::{Cluster, PATIENCE, Process, group_status, put};
 
 const GROUP: u32 = 1;
 /// Entries after which the log is compacted, and that are kept then.
@@ -195,7 +188,7 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
         let asked = format!("127.0.0.1:{}", first.api_port);
         tokio::task::spawn_blocking(move || {
             let add = ["group", "add", "1", "--new", &new];
-            support::cli::multiraft_within("60s", &asked, &add)
+            crate::support::cli::multiraft_within("60s", &asked, &add)
         })
     };
     let (what, first_sent) = watchers[0].first("a transfer", sending(4)).await;

@@ -3,22 +3,15 @@
 //! Any build shows that this one is throttled and the others are served. A release build also holds their p99 against twice
 //! its usual value: `cargo test --release --test fairness -- --nocapture`. The results are in
 //! `docs/benchmarks/service.md`.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use crate::support::{Cluster, PATIENCE, Process, all, overview, put, to_group};
 use multiraft_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
-use support::{Cluster, PATIENCE, Process, all, overview, put, to_group};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tonic::Status;

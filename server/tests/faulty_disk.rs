@@ -1,9 +1,4 @@
 //! A node whose disk fails or fills up: it says so, promises nothing, and loses nothing.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
 use std::path::Path;
 use std::sync::Arc;

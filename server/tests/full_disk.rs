@@ -1,23 +1,16 @@
 //! Disks that are really full, under load: of one node, of two, of all three. The nodes say so, lose nothing, and go on
 //! by themselves when there is room again.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::load::{LOOK, Load, put_soon};
+use crate::support::{Cluster, PATIENCE, Process, group_status, put};
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
-use support::load::{LOOK, Load, put_soon};
-use support::{Cluster, PATIENCE, Process, group_status, put};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -139,7 +132,7 @@ async fn all_take_writes(nodes: &[Process]) {
 async fn full_disks_of_one_two_and_all_nodes_are_survived_without_a_hand() {
     let disks = match Disks::mount(3) {
         Ok(disks) => disks,
-        Err(reason) => return support::skip::skip("full disks", &reason, &["mount"]),
+        Err(reason) => return crate::support::skip::skip("full disks", &reason, &["mount"]),
     };
     let cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
     for group in 1..=GROUPS {

@@ -1,32 +1,21 @@
 //! Clients that take all they can: the node stays small, and serves the others.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-#[path = "hostile/multiplied.rs"]
 mod multiplied;
-#[path = "hostile/ordinary.rs"]
 mod ordinary;
-#[path = "hostile/random.rs"]
 mod random;
-#[path = "hostile/streams.rs"]
 mod streams;
-mod support;
-#[path = "hostile/unpaid.rs"]
 mod unpaid;
 
 use std::future::poll_fn;
 use std::time::Duration;
 
+use crate::support::cli::done;
+use crate::support::{Cluster, PATIENCE, Process, all, put};
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use support::cli::done;
-use support::{Cluster, PATIENCE, Process, all, put};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
@@ -261,7 +250,7 @@ async fn a_client_that_does_not_read_loses_its_connection() {
 #[tokio::test]
 async fn ten_thousand_connections_are_served_and_leave_the_node_small() {
     if multiraft_logdb::raise_open_files().unwrap() < 18_000 {
-        return support::skip::skip("10,000 connections", "too few files may be open", &[]);
+        return crate::support::skip::skip("10,000 connections", "too few files may be open", &[]);
     }
     let cluster = start(&[]).await;
     let mut held = Vec::new();

@@ -1,20 +1,13 @@
 //! What one group of one node has lost on its disk hurts that replica alone: the node starts, its other groups
 //! serve, and the hurt ones come back from snapshots and peers without a hand.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::fs;
 
+use crate::support::cli::bootstrap;
+use crate::support::damage::rot_log;
+use crate::support::load::{put_soon, read};
+use crate::support::{Cluster, Process};
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
-use support::cli::bootstrap;
-use support::damage::rot_log;
-use support::load::{put_soon, read};
-use support::{Cluster, Process};
 
 const GROUPS: u32 = 4;
 const KEYS: usize = 20;

@@ -1,16 +1,9 @@
 //! kill -9 under writes: what was acknowledged is never lost, and the others go on.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::{Duration, Instant};
 
-use support::load::Load;
-use support::{Cluster, PATIENCE, put};
+use crate::support::load::Load;
+use crate::support::{Cluster, PATIENCE, put};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 

@@ -5,19 +5,12 @@
 //! ```sh
 //! MULTIRAFT_TEST_KUBERNETES=1 cargo test -p multiraft-server --test kubernetes -- --nocapture
 //! ```
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::fs::File;
 use std::process::Command;
 
-use support::Cluster;
-use support::judge::{build_go, endpoints, holds, output};
+use crate::support::Cluster;
+use crate::support::judge::{build_go, endpoints, holds, output};
 
 /// Not the default group: a host name leads to it.
 const GROUP: u32 = 7;

@@ -1,21 +1,14 @@
 //! What a lone request costs, beside what its parts cost in the same run: no timer may hide in its path.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use crate::support::{Cluster, PATIENCE};
 use h2::client::SendRequest;
 use h2::{Ping, PingPong};
 use multiraft_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use prost::Message;
 use prost::bytes::{BufMut, Bytes, BytesMut};
-use support::{Cluster, PATIENCE};
 use tokio::net::TcpStream;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;

@@ -1,20 +1,13 @@
 //! A cluster's whole life under clients that never stop writing: it grows, loses nodes and disks, shrinks,
 //! loses its quorum and is recovered, backed up and restored. No acknowledged write is ever gone.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::{Duration, Instant};
 
+use crate::support::cli::{add, bootstrap, done, multiraft, refused, until};
+use crate::support::load::{Load, holds, read};
+use crate::support::{Cluster, PATIENCE, Process, group_status};
 use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::admin::group_status::Role;
-use support::cli::{add, bootstrap, done, multiraft, refused, until};
-use support::load::{Load, holds, read};
-use support::{Cluster, PATIENCE, Process, group_status};
 
 const GROUPS: u32 = 3;
 /// What each client waits between two writes: the data stays small enough to be read whole again and again.
@@ -169,7 +162,7 @@ async fn leader(node: &Process, group: u32) -> u32 {
             return leader;
         }
         assert!(began.elapsed() < PATIENCE, "group {group} has no leader");
-        tokio::time::sleep(support::load::LOOK).await;
+        tokio::time::sleep(crate::support::load::LOOK).await;
     }
 }
 

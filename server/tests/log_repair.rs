@@ -1,12 +1,5 @@
 //! A byte rots in one node's log: the start refuses and names it, the operator gives the hurt group up, and the
 //! group comes back from its peers while the others serve.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
+use crate::support::cli::bootstrap;
+use crate::support::damage::rot_log;
+use crate::support::load::{LOOK, put_soon, read};
+use crate::support::{Cluster, PATIENCE, Process, group_status, put};
 use multiraft_proto::admin::group_status::Role;
 use multiraft_proto::node::member_config::Role as MemberRole;
-use support::cli::bootstrap;
-use support::damage::rot_log;
-use support::load::{LOOK, put_soon, read};
-use support::{Cluster, PATIENCE, Process, group_status, put};
 
 const GROUPS: u32 = 3;
 const HURT: u32 = 2;

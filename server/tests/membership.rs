@@ -1,12 +1,6 @@
 //! Nodes that join groups and leave them, as processes.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-mod support;
-
+use crate::support::{Cluster, PATIENCE, Process, all, bootstrap, free_ports, group_status, put};
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::group_status::Role as Shown;
 use multiraft_proto::admin::{
@@ -16,7 +10,6 @@ use multiraft_proto::admin::{
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{GroupConfig, JoinRequest, LeaveRequest, MemberConfig};
-use support::{Cluster, PATIENCE, Process, all, bootstrap, free_ports, group_status, put};
 use tonic::{Code, Status};
 
 const GROUP: u32 = 1;

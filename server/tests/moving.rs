@@ -1,21 +1,14 @@
 //! A group takes over another one, which stands in for an etcd, from outside the processes. The judge with a real etcd is in
 //! `etcd_clients.rs`.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use support::cli::{done, refused};
-use support::load::{LOOK, put_soon};
-use support::ports::free_ports;
-use support::running::Running;
-use support::{Cluster, PATIENCE, all};
+use crate::support::cli::{done, refused};
+use crate::support::load::{LOOK, put_soon};
+use crate::support::ports::free_ports;
+use crate::support::running::Running;
+use crate::support::{Cluster, PATIENCE, all};
 
 /// The group that a node means if none is named: an etcd for whoever knows no groups.
 const ETCD: u32 = 1;
@@ -26,7 +19,7 @@ async fn a_group_follows_also_without_a_reader_and_without_all_its_nodes() {
     let cluster = Cluster::start(2);
     cluster.ready().await;
     let [old, new] = [0, 1].map(|at| &cluster.nodes[at]);
-    support::cli::bootstrap(&[old], &ETCD.to_string());
+    crate::support::cli::bootstrap(&[old], &ETCD.to_string());
     put_soon(old, ETCD, "before", "value").await;
     let [nobody] = free_ports(1)[..] else {
         panic!("one port")

@@ -1,26 +1,18 @@
 //! Groups by name: made, found and deleted as their users do it.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-#[path = "names/member_urls.rs"]
 mod member_urls;
-#[path = "names/streams.rs"]
 mod streams;
-mod support;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use crate::support::cli::{add, bootstrap, done, member, refused, until};
+use crate::support::{Cluster, Process, free_ports};
 use multiraft_proto::admin::NameGroupRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{MemberListRequest, RangeRequest};
-use support::cli::{add, bootstrap, done, member, refused, until};
-use support::{Cluster, Process, free_ports};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
@@ -323,5 +315,5 @@ async fn a_repeated_create_does_not_found_a_group_again_on_wiped_nodes() {
         let refusal = refused(&all, &[&["group", "create"], arguments].concat());
         assert!(refusal.contains("has data already"), "{refusal}");
     }
-    assert!(support::group_status(all[1], 7).await.is_none());
+    assert!(crate::support::group_status(all[1], 7).await.is_none());
 }

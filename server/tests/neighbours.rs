@@ -1,16 +1,10 @@
 //! A quiet group goes on being served while its neighbour does one odd thing after the other. Nothing is measured but
 //! against what the same node does in quiet: that an answer comes at all while the odd thing is still under way.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::support::{Cluster, PATIENCE, put, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::request_op::Request as Op;
@@ -20,7 +14,6 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_proto::v3lockpb::LockRequest;
 use multiraft_proto::v3lockpb::lock_client::LockClient;
-use support::{Cluster, PATIENCE, put, to_group};
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;

@@ -1,12 +1,9 @@
 //! The Node API and the key-value API of a running node: every refusal, and that it goes on after.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-mod support;
-
+use crate::support::lines::Lines;
+use crate::support::running::Running;
+use crate::support::watching::next;
+use crate::support::{Cluster, all, bootstrap, put};
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{BootstrapGroupsRequest, StatusRequest as AdminStatusRequest};
 use multiraft_proto::etcdserverpb::StatusRequest;
@@ -17,10 +14,6 @@ use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{
     BootstrapRequest, GroupConfig, JoinRequest, LeaveRequest, MemberConfig, WatchRequest,
 };
-use support::lines::Lines;
-use support::running::Running;
-use support::watching::next;
-use support::{Cluster, all, bootstrap, put};
 use tonic::Code;
 
 fn member(node_id: u32, host: &str, port: i32, role: Role) -> MemberConfig {
@@ -98,7 +91,7 @@ async fn each_wrong_bootstrap_is_refused_with_words_and_the_node_goes_on() {
 }
 
 /// Group 1, of this node alone.
-fn alone(node: &support::Process) -> GroupConfig {
+fn alone(node: &crate::support::Process) -> GroupConfig {
     let port = i32::from(node.raft_port);
     GroupConfig {
         group_id: 1,
@@ -147,7 +140,7 @@ async fn a_group_without_keys_has_a_size() {
 }
 
 /// The node serves: a group starts, takes a write and gives it back.
-async fn put_and_read(node: &support::Process) {
+async fn put_and_read(node: &crate::support::Process) {
     bootstrap(node, alone(node)).await.unwrap();
     let channel = node.channel().await;
     put(channel.clone(), 1, "k", "v").await.unwrap();

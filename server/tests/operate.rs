@@ -1,21 +1,14 @@
 //! What operators do to groups and nodes, with the command line, on nodes in processes of their own.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Instant;
 
+use crate::support::cli::{bootstrap, done, member, multiraft, multiraft_within, refused, until};
+use crate::support::load::{LOOK, put_soon};
+use crate::support::{Cluster, PATIENCE, all};
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{ExportRequest, ImportRequest, import_request};
 use multiraft_proto::node::GroupConfig;
-use support::cli::{bootstrap, done, member, multiraft, multiraft_within, refused, until};
-use support::load::{LOOK, put_soon};
-use support::{Cluster, PATIENCE, all};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_stream::StreamExt;

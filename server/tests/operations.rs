@@ -1,21 +1,14 @@
 //! Upgrades, packages, monitoring and the manual. Each test is a program in `tests/operations`.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
 // A change that keeps this module from compiling breaks the public API of that release.
 #[rustfmt::skip]
-#[path = "operations/api_09a7341.rs"]
 mod api_09a7341;
-mod support;
 
 use std::process::Command;
 
-use support::judge::{output, source};
-use support::ports::free_base;
-use support::skip::skip;
+use crate::support::judge::{output, source};
+use crate::support::ports::free_base;
+use crate::support::skip::skip;
 
 /// The exit code of a program that cannot run on this machine. The program prints the reason.
 const SKIPPED: i32 = 77;

@@ -1,22 +1,15 @@
 //! Nodes that know each other by certificates of `multiraft certs`, or by a secret.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-#[path = "peers/forwarding.rs"]
 mod forwarding;
-mod support;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Instant;
 
-use support::load::LOOK;
-use support::running::Running;
-use support::{PATIENCE, free_ports};
+use crate::support::load::LOOK;
+use crate::support::running::Running;
+use crate::support::{PATIENCE, free_ports};
 
 fn multiraft(arguments: &[&str]) -> Output {
     let mut program = Command::new(env!("CARGO_BIN_EXE_multiraft"));

@@ -1,15 +1,9 @@
 //! What clients get from nodes that cannot answer: a word where to go, and never an empty store.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::support::{Cluster, PATIENCE, Process, bootstrap, put, to_group};
 use multiraft_proto::admin::DrainRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::etcdserverpb::RangeRequest;
@@ -18,7 +12,6 @@ use multiraft_proto::etcdserverpb::watch_client::WatchClient;
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{GroupConfig, JoinRequest, LeaveRequest, MemberConfig};
-use support::{Cluster, PATIENCE, Process, bootstrap, put, to_group};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

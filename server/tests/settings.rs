@@ -1,21 +1,16 @@
 //! Settings, their reload, tokens, quotas, and what a node tells systemd and a collector of traces.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-#[path = "settings/spelling.rs"]
 mod spelling;
-#[path = "settings/starting.rs"]
 mod starting;
-mod support;
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::cli::{done, refused, until};
+use crate::support::running::Running;
+use crate::support::{Cluster, PATIENCE, Process, put};
 use multiraft_proto::node::{WatchRequest, node_client::NodeClient};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
@@ -24,9 +19,6 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use opentelemetry_proto::tonic::trace::v1::Span;
-use support::cli::{done, refused, until};
-use support::running::Running;
-use support::{Cluster, PATIENCE, Process, put};
 use tokio::sync::mpsc;
 use tonic::transport::{Server, server::TcpIncoming};
 use tonic::{Request, Response, Status};

@@ -3,26 +3,19 @@
 //!
 //! Sizes are from the environment: `MULTIRAFT_TEST_SNAPSHOT_MIB` (64) and `MULTIRAFT_TEST_LINK_MB` (20, in
 //! millions of bytes a second).
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::{Duration, Instant};
 
+use crate::support::cli::{bootstrap, done, multiraft_within};
+use crate::support::load::LOOK;
+use crate::support::proxy::Proxy;
+use crate::support::watching::Watcher;
+use crate::support::{Cluster, Process, group_status, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest};
 use multiraft_proto::node::event::Event as Kind;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng};
-use support::cli::{bootstrap, done, multiraft_within};
-use support::load::LOOK;
-use support::proxy::Proxy;
-use support::watching::Watcher;
-use support::{Cluster, Process, group_status, to_group};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 

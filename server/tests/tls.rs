@@ -1,11 +1,4 @@
 //! The API with certificates, as etcd's clients and operators come to it.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -14,17 +7,17 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use crate::support::certificates::Authority;
+use crate::support::judge::build_go;
+use crate::support::load::LOOK;
+use crate::support::running::Running;
+use crate::support::{PATIENCE, free_ports, skip};
 use multiraft_proto::descriptor_pool;
 use multiraft_proto::etcdserverpb::MemberAddRequest;
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::node::WatchRequest;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_server::etcd::certificate::TENANT_URI;
-use support::certificates::Authority;
-use support::judge::build_go;
-use support::load::LOOK;
-use support::running::Running;
-use support::{PATIENCE, free_ports, skip};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -532,7 +525,7 @@ async fn a_revoked_client_is_cut_off_and_a_token_stands_in_for_a_certificate() {
          --trusted-ca-file certs/ca.pem --client-crl-file certs/ca.crl --token-file tokens --client * --log-level error",
         ports[0], ports[1]
     )));
-    support::cli::until("a group", || {
+    crate::support::cli::until("a group", || {
         run(&format!("group create 1 --token {token}"))
     })
     .await;

@@ -1,18 +1,11 @@
 //! A watcher that does not read is cut off, and nobody else notices.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-mod support;
-
+use crate::support::watching::next;
+use crate::support::{Cluster, PATIENCE, put};
 use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, WatchRequest};
 use multiraft_server::events::feed::RING_EVENTS;
-use support::watching::next;
-use support::{Cluster, PATIENCE, put};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};

@@ -7,8 +7,7 @@
     reason = "a test fails by panicking"
 )]
 
-#[path = "../../server/tests/support/skip.rs"]
-mod skip;
+use crate::skip;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,7 @@
 //! A few power cuts of real file systems, where that is possible.
 #![allow(missing_docs, reason = "a test")]
 
-#[path = "../../server/tests/support/skip.rs"]
-mod skip;
+use crate::skip;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;

@@ -1,10 +1,5 @@
 //! What fuzzing found, and what it began with: `fuzz/regressions` and `fuzz/seeds`, a directory for
 //! each target, replayed.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
 use std::path::Path;
 

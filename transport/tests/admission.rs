@@ -1,14 +1,11 @@
 //! A peer loses its connections when it is no longer trusted, and a copy of a connected peer gets none.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::Duration;
 
+use crate::support::certificates::{Age, Authority};
+use crate::support::node::{End, end, local};
+use crate::support::raw::{self, Hello, Place, call, rest};
+use crate::support::{PATIENCE, Seen, file, id, install};
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
 use multiraft_engine::traits::{ConnectionKind, Transport};
 use multiraft_transport::certificates::Renewed;
@@ -17,10 +14,6 @@ use multiraft_transport::handshake::{connect_for_messages, connect_for_snapshot}
 use multiraft_transport::link::Common;
 use multiraft_transport::stream::Stream;
 use multiraft_transport::{Authentication, CertificateFiles, Config, Error};
-use support::certificates::{Age, Authority};
-use support::node::{End, end, local};
-use support::raw::{self, Hello, Place, call, rest};
-use support::{PATIENCE, Seen, file, id, install};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
@@ -233,7 +226,8 @@ async fn a_copy_of_a_dialled_node_cannot_introduce_itself() {
     assert_eq!(one.next(), messages(2, Established));
     let copy = end(2, |config| config.introduce_after = Duration::ZERO).await;
     copy.transport.set_peer(id(1), vec![local(one.port())]);
-    support::node::wait_until("noticed", || one.transport.metrics().duplicates.get() > 0).await;
+    crate::support::node::wait_until("noticed", || one.transport.metrics().duplicates.get() > 0)
+        .await;
     assert!(copy.seen.try_recv().is_err());
 }
 

@@ -1,12 +1,9 @@
 //! Nodes with certificates: who is let in, who is believed, and what changes while they run.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-mod support;
-
+use crate::support::certificates::{Age, Authority, dial, show};
+use crate::support::node::{End, arrived, end, local, wait_until};
+use crate::support::raw::{Hello, MESSAGES};
+use crate::support::{Seen, file, id};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::snapshot::SnapshotSending;
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress, Transport};
@@ -16,10 +13,6 @@ use multiraft_transport::credentials::{Credentials, node_uri};
 use multiraft_transport::handshake::connect_for_messages;
 use multiraft_transport::link::Common;
 use multiraft_transport::{Authentication, CertificateFiles, Config, Error};
-use support::certificates::{Age, Authority, dial, show};
-use support::node::{End, arrived, end, local, wait_until};
-use support::raw::{Hello, MESSAGES};
-use support::{Seen, file, id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A node of cluster 1 with a certificate of this authority.
@@ -82,7 +75,8 @@ async fn messages_introductions_and_snapshots_travel_within_tls() {
     // Larger than all buffers on the way.
     let bytes = 20 << 20;
     two.store.put(1, 7, file(bytes));
-    two.transport.send_snapshot(support::install(1, 2, 1, 7));
+    two.transport
+        .send_snapshot(crate::support::install(1, 2, 1, 7));
     assert_eq!(one.wait_received(), arrived(1, 2, 1));
     assert_eq!(one.store.get(1, 7), Some(file(bytes)));
     let told = two.wait_ended(1);
@@ -196,7 +190,7 @@ async fn a_message_is_from_and_for_the_ends_of_its_connection() {
     one.store.put(1, 7, file(100));
     one.transport.send_snapshot(Envelope {
         from: id(3),
-        ..support::install(1, 1, 2, 7)
+        ..crate::support::install(1, 1, 2, 7)
     });
     assert_eq!(two.wait_received(), arrived(1, 1, 2));
 }
@@ -266,7 +260,7 @@ async fn where_others_reach_a_node_it_needs_certificates_or_a_word() {
         };
         change(&mut config);
         let (store, runtime) = (
-            support::store::MemoryStore::default(),
+            crate::support::store::MemoryStore::default(),
             tokio::runtime::Handle::current(),
         );
         multiraft_transport::TcpTransport::bind(config, store.shared(), runtime)

@@ -1,14 +1,10 @@
 //! Real connections on loopback, and frames that are not what they seem.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::sync::{Arc, mpsc};
 
+use crate::support::messages::{decode, every_item, frame};
+use crate::support::store::MemoryStore;
+use crate::support::{Observer, PATIENCE, Seen, id};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::message::{Envelope, Message};
@@ -17,9 +13,6 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_transport::codec::{self, Item};
 use multiraft_transport::frame::decode_header;
 use multiraft_transport::{Config, Error, TcpTransport};
-use support::messages::{decode, every_item, frame};
-use support::store::MemoryStore;
-use support::{Observer, PATIENCE, Seen, id};
 use tokio::runtime::Handle;
 
 struct End {

@@ -1,14 +1,11 @@
 //! The peer protocol against the bytes in `golden/`. A failure means that a cluster of mixed versions would break.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::Duration;
 
+use crate::support::messages::{decode, every_item, frame};
+use crate::support::node::{End, arrived, end, local};
+use crate::support::raw::{Place, rest};
+use crate::support::{PATIENCE, Seen, described, file, id, install};
 use multiraft_engine::traits::Transport;
 use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::Config;
@@ -17,10 +14,6 @@ use multiraft_transport::credentials::Credentials;
 use multiraft_transport::handshake::connect_for_messages;
 use multiraft_transport::link::Common;
 use multiraft_transport::snapshot::{Frame, Offer, Refusal, wire};
-use support::messages::{decode, every_item, frame};
-use support::node::{End, arrived, end, local};
-use support::raw::{Place, rest};
-use support::{PATIENCE, Seen, described, file, id, install};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -1,25 +1,18 @@
 //! Ends that break the rules: none of them is believed, none of them costs more than itself.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use crate::support::messages::{decode, every_item, frame};
+use crate::support::raw::rest;
+use crate::support::store::MemoryStore;
+use crate::support::{Observer, PATIENCE, Seen, id};
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress, Transport};
 use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::{Config, TcpTransport};
-use support::messages::{decode, every_item, frame};
-use support::raw::rest;
-use support::store::MemoryStore;
-use support::{Observer, PATIENCE, Seen, id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
@@ -380,6 +373,6 @@ async fn only_so_many_peers_connect_that_no_group_names() {
     third.write_all(&hello(2, 1, 3, 5, MESSAGES)).await.unwrap();
     five.wait_refused(1).await;
     five.transport
-        .set_peer(id(3), vec![support::node::local(1)]);
+        .set_peer(id(3), vec![crate::support::node::local(1)]);
     five.met(3).await;
 }

@@ -1,23 +1,16 @@
 //! Nodes that only the one finds which may not dial.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use crate::support::node::{End, end, local, wait_until};
+use crate::support::raw::{self, Hello, INTRODUCTION, MESSAGES, Place, call, introduce, rest};
+use crate::support::{Seen, id};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
 use multiraft_engine::traits::{ConnectionKind, PeerAddress, Transport};
 use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::{Config, Error, introduce as wire};
-use support::node::{End, end, local, wait_until};
-use support::raw::{self, Hello, INTRODUCTION, MESSAGES, Place, call, introduce, rest};
-use support::{Seen, id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 

@@ -1,21 +1,14 @@
 //! Introductions that are none, or are too many.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::Duration;
 
+use crate::support::node::{End, end, local, wait_until};
+use crate::support::raw::{Hello, INTRODUCTION, Place, call, introduce, told};
+use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
 use multiraft_engine::traits::{ConnectionKind, Transport};
 use multiraft_transport::Config;
 use prometheus_client::registry::Registry;
-use support::node::{End, end, local, wait_until};
-use support::raw::{Hello, INTRODUCTION, Place, call, introduce, told};
-use support::{PATIENCE, Seen, id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

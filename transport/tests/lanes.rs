@@ -1,12 +1,8 @@
 //! What leaves first, and what never leaves: queues and frames towards one peer.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
-mod support;
-
+use crate::support::node::{End, end, local};
+use crate::support::raw::{Hello, MESSAGES, call, told};
+use crate::support::{PATIENCE, Seen, id};
 use bytes::Bytes;
 use multiraft_engine::raft::message::{AppendResponse, Envelope, Message};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, Transport};
@@ -14,9 +10,6 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_transport::frame::{HEADER_BYTES, decode_body, decode_header};
 use multiraft_transport::introduce;
 use multiraft_transport::metrics::label;
-use support::node::{End, end, local};
-use support::raw::{Hello, MESSAGES, call, told};
-use support::{PATIENCE, Seen, id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

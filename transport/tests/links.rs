@@ -1,16 +1,12 @@
 //! One link for each peer: which addresses are tried, and which connection counts.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use crate::support::node::{End, end, local, wait_until};
+use crate::support::raw::{Hello, MESSAGES, Place, call, told};
+use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::snapshot::{SnapshotSending, Travelling};
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established};
@@ -20,9 +16,6 @@ use multiraft_transport::config::Config;
 use multiraft_transport::frame::{HEADER_BYTES, decode_header};
 use multiraft_transport::introduce;
 use prometheus_client::registry::Registry;
-use support::node::{End, end, local, wait_until};
-use support::raw::{Hello, MESSAGES, Place, call, told};
-use support::{PATIENCE, Seen, id};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 fn connection(node: u32, state: ConnectionState) -> Seen {

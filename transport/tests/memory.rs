@@ -1,5 +1,4 @@
 //! What a received frame costs as long as somebody keeps a part of it.
-#![allow(missing_docs, reason = "a test is told by its name")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

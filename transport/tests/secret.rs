@@ -1,21 +1,14 @@
 //! Nodes of a cluster with a secret: a stranger does not join, whatever he has heard.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::support::node::{End, arrived, end, local, wait_until};
+use crate::support::raw::{Hello, MESSAGES, Place};
+use crate::support::{Seen, file, id, install};
 use multiraft_engine::snapshot::SnapshotSending;
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, Transport};
 use multiraft_transport::{Authentication, Secret};
-use support::node::{End, arrived, end, local, wait_until};
-use support::raw::{Hello, MESSAGES, Place};
-use support::{Seen, file, id, install};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -83,7 +76,7 @@ async fn an_acceptor_has_to_prove_it_too() {
     stream.read_exact(&mut proof).await.unwrap();
     // What the dialler has proved proves nothing here.
     stream.write_all(&proof[32..]).await.unwrap();
-    assert_eq!(support::raw::rest(stream).await, []);
+    assert_eq!(crate::support::raw::rest(stream).await, []);
     let failed = ConnectionState::Failed;
     let failed = Seen::Connection(id(2), ConnectionKind::Messages, failed);
     assert_eq!(one.next(), failed);

@@ -1,15 +1,11 @@
 //! The protocol of snapshots without sockets: every break, every race, every broken rule.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::support::pair::{CHUNK, Eager, Pair, chunk, ends, limits, offer, offer_of, say, sender};
+use crate::support::store::{Disk, Hangs, MemoryStore};
+use crate::support::{file, install};
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::snapshot::SnapshotSending::{
     self, Aborted, Completed, Postponed, Started, Suspect,
@@ -17,9 +13,6 @@ use multiraft_engine::snapshot::SnapshotSending::{
 use multiraft_transport::Error;
 use multiraft_transport::snapshot::sender::MAX_RESTARTS;
 use multiraft_transport::snapshot::{Frame, Receiver, Refusal, SendingSnapshot};
-use support::pair::{CHUNK, Eager, Pair, chunk, ends, limits, offer, offer_of, say, sender};
-use support::store::{Disk, Hangs, MemoryStore};
-use support::{file, install};
 
 /// Neither a multiple of the chunk nor of the window.
 const FILE_BYTES: usize = 8 * CHUNK + 3;
@@ -499,7 +492,7 @@ fn an_unreadable_file_is_given_up_before_or_after_the_start() {
 
 #[test]
 fn refusals_end_the_transfer_but_busy_does_not() {
-    let ends_with = |prepare: fn(&mut support::store::Inner), events: &[SnapshotSending]| {
+    let ends_with = |prepare: fn(&mut crate::support::store::Inner), events: &[SnapshotSending]| {
         let (mut pair, _, to) = pair();
         prepare(&mut to.inner());
         pair.run();

@@ -1,14 +1,10 @@
 //! What the frames of snapshots may say, and what becomes of ends that say something else.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::Duration;
 
+use crate::support::pair::{chunk, ends, limits, offer, offer_of, say, sender};
+use crate::support::store::MemoryStore;
+use crate::support::{file, install};
 use bytes::BytesMut;
 use multiraft_engine::raft::message::Message;
 use multiraft_engine::snapshot::SnapshotSending::Suspect;
@@ -18,9 +14,6 @@ use multiraft_transport::snapshot::rate::RateLimit;
 use multiraft_transport::snapshot::wire::{self, HEADER_BYTES, MAX_CHUNK_BYTES, Taken};
 use multiraft_transport::snapshot::{Frame, Offer, Receiver, Refusal, SendingSnapshot, hostile};
 use multiraft_transport::{Error, SnapshotLimits};
-use support::pair::{chunk, ends, limits, offer, offer_of, say, sender};
-use support::store::MemoryStore;
-use support::{file, install};
 
 fn store() -> MemoryStore {
     MemoryStore::with(4, 7, file(83))
@@ -272,7 +265,7 @@ fn limits_that_could_not_work_are_refused() {
         |limits| limits.partial_retention = Duration::from_secs(29),
         |limits| limits.bytes_per_second = 200 << 10,
     ];
-    let config = || multiraft_transport::Config::new(1, support::id(1), 1);
+    let config = || multiraft_transport::Config::new(1, crate::support::id(1), 1);
     for (case, change) in wrong.iter().enumerate() {
         let mut config = config();
         change(&mut config.snapshots);

@@ -1,15 +1,12 @@
 //! Snapshots over real connections on loopback.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use crate::support::node::{CHUNK, arrived, end, local, two_nodes, wait_until};
+use crate::support::proxy::Proxy;
+use crate::support::store::Hangs;
+use crate::support::{Seen, file, id, install};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::snapshot::SnapshotSending::{
     Aborted, Completed, Postponed, Started, Suspect,
@@ -19,10 +16,6 @@ use multiraft_engine::traits::{ConnectionKind, Transport};
 use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::Config;
 use multiraft_transport::metrics::PeerLabel;
-use support::node::{CHUNK, arrived, end, local, two_nodes, wait_until};
-use support::proxy::Proxy;
-use support::store::Hangs;
-use support::{Seen, file, id, install};
 use tokio::net::TcpListener;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,14 +1,10 @@
 //! Ends of connections for snapshots that break the rules, or say nothing.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
-
-mod support;
 
 use std::time::Duration;
 
+use crate::support::node::{CHUNK, End, arrived, end, local, two_nodes, wait_until};
+use crate::support::raw::rest;
+use crate::support::{CLOSED_GROUP, PATIENCE, file, id, install};
 use bytes::{BufMut, BytesMut};
 use multiraft_engine::raft::message::Message;
 use multiraft_engine::snapshot::SnapshotSending::{Aborted, Completed, Started};
@@ -17,9 +13,6 @@ use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::Config;
 use multiraft_transport::metrics::PeerLabel;
 use multiraft_transport::snapshot::{Frame, Offer, Refusal, wire};
-use support::node::{CHUNK, End, arrived, end, local, two_nodes, wait_until};
-use support::raw::rest;
-use support::{CLOSED_GROUP, PATIENCE, file, id, install};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

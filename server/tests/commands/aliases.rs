@@ -4,13 +4,13 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::imports::LEGACY;
+use super::imports::LEGACY;
+use super::text;
 use crate::support::cli::{member, multiraft, until};
 use crate::support::lines::Lines;
 use crate::support::load::put_soon;
 use crate::support::running::Running;
 use crate::support::{Cluster, Process, free_ports};
-use crate::text;
 
 const ALIASES: &str = "bootstrap join leave transfer add promote demote remove snapshot compact drain decommission \
     recover-quorum export import watch status put get del range";
@@ -22,7 +22,7 @@ fn address(node: &Process) -> String {
 /// The standard output of a command line that must succeed.
 fn out(endpoints: &str, line: &str) -> String {
     let line = format!("{line} --endpoint {endpoints} --timeout 60s");
-    let output = crate::multiraft(&line.split(' ').collect::<Vec<_>>());
+    let output = super::multiraft(&line.split(' ').collect::<Vec<_>>());
     assert!(output.status.success(), "{line}: {:?}", text(&output));
     text(&output).0
 }
@@ -47,7 +47,7 @@ fn fields(object: &Value) -> String {
 
 #[test]
 fn aliases_are_hidden_and_name_their_replacement() {
-    let (help, _) = text(&crate::multiraft(&["--help"]));
+    let (help, _) = text(&super::multiraft(&["--help"]));
     assert!(help.starts_with("A storage node"), "{help}");
     let listed: Vec<_> = help
         .lines()
@@ -57,7 +57,7 @@ fn aliases_are_hidden_and_name_their_replacement() {
     assert_eq!(ALIASES.split(' ').count(), 21);
     for alias in ALIASES.split(' ') {
         assert!(!listed.contains(&alias), "{alias}: {help}");
-        let (own, _) = text(&crate::multiraft(&[alias, "--help"]));
+        let (own, _) = text(&super::multiraft(&[alias, "--help"]));
         assert!(own.starts_with("Replaced by `"), "{alias}: {own}");
     }
 }
@@ -75,7 +75,7 @@ async fn put_get_range_and_del() {
     assert_eq!(out(at, "get a"), "1\n");
     assert_eq!(out(at, "get b"), "\\u{1b}\n");
     assert_eq!(json(at, "get a")["kvs"][0]["value"], "MQ==");
-    let missing = crate::multiraft(&["get", "z", "--endpoint", at]);
+    let missing = super::multiraft(&["get", "z", "--endpoint", at]);
     assert_eq!(missing.status.code(), Some(1));
     assert!(text(&missing).1.contains("there is no key z in group 1"));
 

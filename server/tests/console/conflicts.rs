@@ -6,10 +6,10 @@ use multiraft_proto::console::GroupRequest;
 use multiraft_proto::console::console_client::ConsoleClient;
 use multiraft_proto::node::GroupConfig;
 
+use super::top_shows;
 use crate::support::cli::{add, done};
 use crate::support::load::LOOK;
 use crate::support::{Cluster, PATIENCE, Process, bootstrap, group_status, overview, put};
-use crate::top_shows;
 
 async fn titles_of_group(node: &Process, group: &str) -> Vec<String> {
     let group = group.to_owned();

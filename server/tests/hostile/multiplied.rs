@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
+use super::{Deaf, request, serves, start, stranger};
 use crate::support::{PATIENCE, Process, overview, put, to_group};
-use crate::{Deaf, request, serves, start, stranger};
 
 const TENANT: u32 = 2;
 

@@ -20,8 +20,8 @@ use tokio::time::timeout;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Code, Status};
 
+use super::{Deaf, OPENING, frame, request, stranger};
 use crate::support::{Cluster, PATIENCE, all};
-use crate::{Deaf, OPENING, frame, request, stranger};
 
 async fn start() -> Cluster {
     let cluster = Cluster::start(1);

@@ -11,8 +11,8 @@ use rand::prelude::*;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
+use super::{Deaf, request, start};
 use crate::support::{all, put};
-use crate::{Deaf, request, start};
 
 const CALLS: usize = 400;
 /// Few values, so that calls meet each other's keys, leases and users.

@@ -13,9 +13,9 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::{Code, Status, Streaming};
 
+use super::{Deaf, RANGE_K, request, start};
 use crate::support::cli::{done, until};
 use crate::support::{Process, all, put, to_group};
-use crate::{Deaf, RANGE_K, request, start};
 
 fn everything() -> RangeRequest {
     RangeRequest {

@@ -7,8 +7,8 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::{Deaf, RANGE_K, connect_from, request, start};
 use crate::support::{Cluster, PATIENCE, put};
-use crate::{Deaf, RANGE_K, connect_from, request, start};
 
 #[tokio::test]
 async fn a_padded_request_is_refused_and_a_few_unknown_fields_are_not() {

@@ -13,9 +13,9 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 use tonic::{Code, Request, Status};
 
+use super::{Secure, done};
 use crate::support::load::{LOOK, put_soon};
 use crate::support::{Cluster, PATIENCE, all, bootstrap, cli};
-use crate::{Secure, done};
 
 const AGENT: &str = "program/1.0 grpc-go/1.77.0";
 

@@ -249,7 +249,7 @@ async fn a_node_and_its_clients_take_etcds_spellings() {
         &file,
     ]);
     node.channel().await;
-    done(&[node], &["group", "create", "1", crate::ANN]);
+    done(&[node], &["group", "create", "1", super::ANN]);
     done(&[node], &["kv", "put", "key", "value"]);
     let endpoints = format!("--endpoints= 127.0.0.1:{}", node.api_port);
     let get = [
@@ -266,7 +266,7 @@ async fn a_node_and_its_clients_take_etcds_spellings() {
     std::fs::write(&file[9..], "max-calls = 'many'").unwrap();
     node.signal("-HUP");
     let log = || (node.log().contains("stay as they were"), node.log());
-    crate::until("an error is logged", log).await;
+    super::until("an error is logged", log).await;
     assert!(!node.log().contains("ready node="), "{}", node.log());
 }
 

@@ -1,0 +1,40 @@
+//! Tests of the `multiraft` program, in one executable: linking and the support code are paid for once.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod auth;
+mod clients;
+mod commands;
+mod console;
+mod control_plane;
+mod corruption;
+mod damaged_snapshot;
+mod dev;
+mod etcd_clients;
+mod etcd_members;
+mod events;
+mod faulty_disk;
+mod full_disk;
+mod hostile;
+mod isolation;
+mod kill;
+mod kubernetes;
+mod life;
+mod log_repair;
+mod membership;
+mod moving;
+mod names;
+mod neighbours;
+mod node_api;
+mod operate;
+mod operations;
+mod peers;
+mod requests;
+mod settings;
+mod slow_link;
+mod support;
+mod tls;
+mod watch;

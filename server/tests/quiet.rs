@@ -1,0 +1,11 @@
+//! Tests that compare rates or latencies. They have an executable of their own, so that no other test runs beside them.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod bench;
+mod fairness;
+mod latency;
+mod support;

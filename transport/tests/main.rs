@@ -1,0 +1,23 @@
+//! Tests of the transport on real sockets, in one executable.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod admission;
+mod certificates;
+mod exchange;
+mod golden;
+mod hostile;
+mod introductions;
+mod introductions_hostile;
+mod lanes;
+mod links;
+mod memory;
+mod secret;
+mod snapshot_protocol;
+mod snapshot_rules;
+mod snapshots;
+mod snapshots_hostile;
+mod support;
