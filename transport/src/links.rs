@@ -13,6 +13,7 @@ use multiraft_engine::traits::{PeerAddress, Unsent};
 use multiraft_engine::types::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
+use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 
 use crate::connection;
@@ -28,6 +29,9 @@ pub struct Links {
     /// Held while a link gets an address or a connection, so that it is not removed meanwhile.
     known: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     runtime: Handle,
+    /// No peer is looked for before this is set: 1. a restarting node names its peers while it loads its groups; 2. a
+    /// connection comes up before there is an observer; 3. the node counts that peer as down while the connection lasts.
+    started: SetOnce<()>,
     /// `None` after the end: nothing is begun then.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
@@ -39,8 +43,14 @@ impl Links {
             common,
             known: Mutex::default(),
             runtime,
+            started: SetOnce::new(),
             tasks: Mutex::new(Some(JoinSet::new())),
         })
+    }
+
+    /// Lets the tasks look for their peers. The transport has an observer now.
+    pub fn start(&self) {
+        self.started.set(()).ok(); // a second observer changes nothing
     }
 
     /// Runs a task until the end of the transport.
@@ -123,6 +133,7 @@ impl Links {
 
     /// Looks for a peer as long as there is an address to try.
     async fn seek(self: Arc<Self>, link: Arc<Link>) {
+        self.started.wait().await;
         if link.node > self.common.config.node {
             dial_forever(&link).await;
         } else {

@@ -198,6 +198,7 @@ impl Transport for TcpTransport {
 
     fn set_observer(&self, observer: Arc<dyn TransportObserver>) {
         *self.shared.common.observer.lock() = Some(observer);
+        self.shared.links.start();
         if let Some(listener) = self.listener.lock().take() {
             let shared = Arc::clone(&self.shared);
             self.shared.links.spawn(accept_forever(shared, listener));

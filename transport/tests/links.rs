@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::support::node::{End, end, local, wait_until};
+use crate::support::node::{End, end, local, unobserved, wait_until};
 use crate::support::raw::{Hello, MESSAGES, Place, call, told};
 use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::raft::message::{Envelope, Message};
@@ -151,6 +151,25 @@ async fn a_peer_that_has_dialled_is_named_by_where_it_listens() {
     two.transport.set_peer(id(1), vec![local(77)]);
     let _older = call(&two, hello(1)).await;
     assert_eq!(told.recv_timeout(PATIENCE).unwrap(), local(77));
+}
+
+/// A restarted node names its peers while it loads its groups, before it has an observer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_is_named_before_the_start_is_reported_as_connected() {
+    let ((one, observer), three) = (unobserved(1, |_| {}).await, end(3, |_| {}).await);
+    one.transport.set_peer(id(3), vec![local(three.port())]);
+    // Each of these handshakes gives node 1 the time for one of its own.
+    let mut others = Vec::new();
+    for peer in 4..8 {
+        let other = end(peer, |_| {}).await;
+        three
+            .transport
+            .set_peer(id(peer), vec![local(other.port())]);
+        assert_eq!(three.next(), connection(peer, Established));
+        others.push(other);
+    }
+    one.transport.set_observer(observer);
+    assert_eq!(one.next(), connection(3, Established));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

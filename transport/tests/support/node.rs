@@ -25,6 +25,13 @@ pub struct End {
 
 /// A node of cluster 1 with short chunks, which does not introduce itself.
 pub async fn end(node: u32, change: impl FnOnce(&mut Config)) -> End {
+    let (end, observer) = unobserved(node, change).await;
+    end.transport.set_observer(observer);
+    end
+}
+
+/// The same node before its start, and the observer that starts it.
+pub async fn unobserved(node: u32, change: impl FnOnce(&mut Config)) -> (End, Arc<Observer>) {
     let mut config = Config::new(1, id(node), 70 + u64::from(node));
     config.snapshots.chunk_bytes = CHUNK;
     config.snapshots.window_chunks = 2;
@@ -34,12 +41,12 @@ pub async fn end(node: u32, change: impl FnOnce(&mut Config)) -> End {
     let bound = TcpTransport::bind(config, store.shared(), Handle::current()).await;
     let transport = bound.unwrap();
     let (sender, seen) = mpsc::channel();
-    transport.set_observer(Arc::new(Observer(sender)));
-    End {
+    let end = End {
         transport,
         store,
         seen,
-    }
+    };
+    (end, Arc::new(Observer(sender)))
 }
 
 pub fn local(port: u16) -> PeerAddress {
