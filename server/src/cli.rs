@@ -9,7 +9,6 @@ mod aliases;
 mod backup_verbs;
 mod bench_args;
 mod certs_args;
-mod client;
 mod client_args;
 mod create_verb;
 mod event_line;
@@ -17,6 +16,7 @@ mod failure;
 mod follow;
 mod group_args;
 mod invocation;
+mod key_client;
 mod kv_args;
 mod kv_verbs;
 mod limit_args;
@@ -39,10 +39,6 @@ mod values;
 mod version_verb;
 mod watch_verb;
 
-use clap::{Parser, Subcommand};
-
-use crate::config::Given;
-
 pub use bench_args::{
     AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, BenchPlaceArgs, CompactBenchArgs,
     GroupsBenchArgs, GroupsCommand, GroupsWorkload, LoadArgs, LoadBenchArgs, LogWorkload,
@@ -51,9 +47,9 @@ pub use bench_args::{
 pub use certs_args::{
     CertsArgs, CertsCommand, ClientCertArgs, InitCertsArgs, NodeCertArgs, RevokeArgs,
 };
-pub use client::ANSWER_BYTES;
+use clap::{Parser, Subcommand};
 pub use client_args::{ConnectionArgs, NodeArgs};
-pub use event_line::{EventText, Tone, coloured_line, describe, plain_line};
+pub use event_line::{coloured_line, plain_line};
 pub use failure::Failure;
 pub use group_args::{
     CreateArgs, DeleteArgs, GroupCommand, GroupListArgs, GroupStatusArgs, JoinArgs, LeaveArgs,
@@ -64,6 +60,9 @@ pub use kv_args::{
     DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, KvCommand, PutArgs, TxnArgs,
 };
 pub use logging::{Logging, start_logging};
+pub use multiraft_server_client::ANSWER_BYTES;
+pub use multiraft_server_client::event::{EventText, Tone, describe};
+pub use multiraft_server_client::text::escape;
 pub use new_member::NewMember;
 pub use node_args::{
     DevArgs, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, LogFormat, LoggingArgs, Quarantine,
@@ -73,13 +72,14 @@ pub use operator_args::{
     AddArgs, DecommissionArgs, DrainArgs, ExportArgs, ImportArgs, MemberArgs, NodeCommand,
     NodeStatusArgs, RecoverArgs, ReplicaArgs, RoleName, TransferArgs,
 };
-pub use output::{escape, json_line, print_line, printable};
+pub use output::{json_line, print_line, printable};
 pub use source::SourceArgs;
 pub use status_table::{node_table, summary_table};
 pub use tls_args::{PeerArgs, TlsArgs};
 pub use top_verb::TopArgs;
-pub(crate) use values::parse_host;
 pub use watch_verb::WatchArgs;
+
+use crate::config::Given;
 
 /// A storage node for thousands of Raft groups over one shared log.
 #[derive(Debug, Parser)]

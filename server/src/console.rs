@@ -27,6 +27,8 @@ use multiraft_proto::console::{
     GroupRequest, GroupResponse, IdentitiesRequest, Inquiry, Node, OverviewRequest,
     OverviewResponse, Replica, Report, UpkeepRequest, UpkeepResponse,
 };
+use multiraft_server_client::Named;
+use multiraft_server_client::address::parse_host;
 use multiraft_transport::inquiry::INQUIRY_TIME;
 use prost::Message;
 use tokio::sync::{Mutex, Semaphore};
@@ -38,8 +40,6 @@ use self::identity::Conflict;
 use self::report::Reporter;
 use crate::access::Role;
 use crate::api::admin::AdminService;
-use crate::cli::parse_host;
-use crate::etcd::route::Named;
 
 /// How long an overview is shown again.
 const FRESH: Duration = Duration::from_secs(1);

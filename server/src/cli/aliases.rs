@@ -11,22 +11,22 @@ use indicatif::HumanBytes;
 use multiraft_proto::admin::{Backup, ImportResponse, StatusResponse};
 use multiraft_proto::etcdserverpb::RangeRequest;
 use multiraft_proto::node::{BootstrapResponse, GroupConfig, MemberConfig};
+use multiraft_server_client::address::parse_member;
+use multiraft_server_client::groups::bootstrap_each;
+use multiraft_server_client::{Client, Named};
 
 use super::backup_verbs::{BumpArgs, hex};
-use super::client::{Client, may_name_group};
-use super::kv_args::is_unspecified;
+use super::key_client::may_name_group;
 use super::output::print_answer;
 use super::status_table::{node_rows, replica_rows};
-use super::values::parse_member;
 use super::{
     AddArgs, ConnectionArgs, DecommissionArgs, DelArgs, DrainArgs, ExportArgs, Failure, GetArgs,
     ImportArgs, JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs,
-    ReplicaArgs, RoleName, SourceArgs, TransferArgs, WatchArgs, backup_verbs, create_verb, escape,
-    json_line, kv_verbs, member_verbs, print_line, printable, recover_verb, status_verbs,
-    upkeep_verbs, watch_verb,
+    ReplicaArgs, RoleName, SourceArgs, TransferArgs, WatchArgs, backup_verbs, escape, json_line,
+    kv_verbs, member_verbs, print_line, printable, recover_verb, status_verbs, upkeep_verbs,
+    watch_verb,
 };
 use crate::config::DEFAULT_GROUP;
-use crate::etcd::route::Named;
 
 /// The aliases. [`Invocation`](super::Invocation) hides them.
 #[derive(Debug, Subcommand)]
@@ -242,7 +242,7 @@ async fn replica(group: Group) -> Result<ReplicaArgs, Failure> {
 /// The first release had no `--node`: a command about one node used the first reachable endpoint.
 async fn first_reachable(mut connection: ConnectionArgs) -> Result<NodeArgs, Failure> {
     if connection.endpoint.len() > 1 {
-        let client = Client::connect_any(&connection).await?;
+        let client = Client::connect_any(&connection.options()).await?;
         connection.endpoint = vec![client.endpoint().to_owned()];
     }
     Ok(NodeArgs {
@@ -256,7 +256,7 @@ async fn first_reachable(mut connection: ConnectionArgs) -> Result<NodeArgs, Fai
 fn default_to_group_1(keys: &mut KeyArgs) {
     let ConnectionArgs { endpoint, cert, .. } = &keys.connection;
     let may_select = cert.is_some() || endpoint.iter().any(|endpoint| may_name_group(endpoint));
-    if is_unspecified(&keys.group) && !may_select {
+    if keys.group.is_unspecified() && !may_select {
         keys.group = DEFAULT_GROUP.into();
     }
 }
@@ -267,7 +267,12 @@ async fn bootstrap(Members { members, group }: Members) -> Result<(), Failure> {
         let text = format!("group {group_id} runs at {endpoint}");
         print_answer("bootstrap", connection.json, &BootstrapResponse {}, &text)
     };
-    create_verb::begin_at_each(&GroupConfig { group_id, members }, &connection, started).await
+    bootstrap_each(
+        &GroupConfig { group_id, members },
+        &connection.options(),
+        started,
+    )
+    .await
 }
 
 /// The file is an etcd snapshot, because the old format has no place for leases and users.

@@ -14,7 +14,10 @@ use multiraft_engine::types::GroupId;
 use multiraft_kv::check::MAX_REQUEST_BYTES;
 use multiraft_proto::admin::import_request::Part;
 use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportRequest, ImportResponse};
+use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, MemberConfig};
+use multiraft_server_client::groups::{add, name_group, new_id, own_member};
+use multiraft_server_client::{Client, Error, Failover, Named, Options};
 use tempfile::TempPath;
 use tokio::fs::File;
 use tokio::io::{AsyncWriteExt, BufWriter};
@@ -22,16 +25,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::client::{Client, Failover};
-use super::create_verb::{name_group, new_id};
 use super::follow::{Follower, Leases, Target};
-use super::member_verbs::join_as;
-use super::new_member::own_member;
 use super::output::print_answer;
 use super::source::Source;
-use super::{AddArgs, ExportArgs, Failure, ImportArgs, RoleName, escape};
+use super::{ExportArgs, Failure, ImportArgs, escape};
 use crate::api::admin::CORRUPT_EXPORT;
-use crate::etcd::route::Named;
 
 /// Parts read ahead.
 const PARTS_QUEUED: usize = 4;
@@ -105,12 +103,12 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
 /// Writes the file from the first endpoint that delivers a whole snapshot.
 pub(super) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
     check_absent(args)?;
-    let mut failover = Failover::new(&args.connection);
+    let mut failover = Failover::new(&args.connection.options());
     loop {
         let (client, group_id) = failover.connect_to_replica(&args.group).await?;
         match export_from(&client, group_id, args).await {
             Ok(backup) => return Ok(backup),
-            Err(failure) => failover.skip(failure)?,
+            Err(failure) => failover.skip(failure.into_call_error()?)?,
         }
     }
 }
@@ -130,7 +128,7 @@ async fn export_from(client: &Client, group_id: u32, args: &ExportArgs) -> Resul
         let what = "this replica has the alarm CORRUPT, and its data may be wrong";
         if args.connection.endpoint.len() > 1 {
             let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
-            return Err(client.failure("export", Status::unavailable(advice)));
+            return Err(client.failure("export", Status::unavailable(advice)).into());
         }
         eprintln!("warning: {what}");
     }
@@ -153,7 +151,7 @@ async fn export_from(client: &Client, group_id: u32, args: &ExportArgs) -> Resul
     }
     if backup.sha256.is_empty() {
         let status = Status::unavailable("the node ended the copy too early: try again");
-        return Err(client.failure("export", status));
+        return Err(client.failure("export", status).into());
     }
     let durable = async {
         file.flush().await?;
@@ -238,9 +236,11 @@ async fn import_and_follow(
             message: "--endpoint is empty".to_owned(),
         });
     };
-    let client = Client::connect(first, &args.connection).await?.for_work();
+    let client = Client::connect(first, &args.connection.options())
+        .await?
+        .for_work();
     let source = Source::new(&args.source)?;
-    let group_id = new_id(&client, &args.group, &args.connection).await?;
+    let group_id = new_id(&client, &args.group, &args.connection.options()).await?;
     let options = ImportOptions {
         name: match &args.group {
             Named::Name(name) => name.clone(),
@@ -330,14 +330,7 @@ fn warn_of_oversized(response: &ImportResponse) {
 /// Has the nodes at the endpoints in `missing` join a group of which `member` is one. Takes those out that have done so.
 async fn join_all(args: &ImportArgs, member: &Client, group_id: u32, missing: &mut Vec<String>) {
     for endpoint in missing.clone() {
-        let add = AddArgs {
-            group: args.group.clone(),
-            new: endpoint.clone(),
-            role: RoleName::Member,
-            raft_address: None,
-            connection: args.connection.clone(),
-        };
-        match join_at_last(&add, member, group_id).await {
+        match join_at_last(member, group_id, &endpoint, &args.connection.options()).await {
             Ok(new) => {
                 missing.retain(|missing| *missing != endpoint);
                 if !args.connection.json {
@@ -345,21 +338,22 @@ async fn join_all(args: &ImportArgs, member: &Client, group_id: u32, missing: &m
                     super::print_line(&text).ok(); // the others join also when nobody reads this
                 }
             }
-            Err(failure) => failure.report(),
+            Err(error) => Failure::from(error).report(),
         }
     }
 }
 
 /// However long it takes to send the group there.
 async fn join_at_last(
-    add: &AddArgs,
     member: &Client,
     group_id: u32,
-) -> Result<MemberConfig, Failure> {
+    endpoint: &str,
+    options: &Options,
+) -> Result<MemberConfig, Error> {
     loop {
-        match join_as(add, member, group_id).await {
+        match add(member, group_id, endpoint, None, Role::Member, options).await {
             // The node goes on catching up, and asks to be called again.
-            Err(Failure::Status { status, .. }) if status.code() == Code::DeadlineExceeded => {}
+            Err(error) if error.code() == Some(Code::DeadlineExceeded) => {}
             joined => return joined,
         }
     }
@@ -446,7 +440,7 @@ async fn import_at<S: Future<Output = Result<(), Failure>>>(
                 message: "the node is too old for --bump-revision: upgrade it first".to_owned(),
             };
         }
-        client.failure("import", status)
+        client.failure("import", status).into()
     })
 }
 

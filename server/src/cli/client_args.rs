@@ -1,10 +1,13 @@
 //! How the verbs reach running nodes.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use multiraft_server_client::{Client, Error, Options};
 
+use super::failure::report_warning;
 use super::values::parse_duration;
 
 /// How to reach a node, and how to print what it says.
@@ -64,6 +67,20 @@ pub struct ConnectionArgs {
     pub json: bool,
 }
 
+impl ConnectionArgs {
+    /// The same for the client library. Its warnings go to standard error.
+    pub(super) fn options(&self) -> Options {
+        let mut options = Options::default();
+        options.endpoints.clone_from(&self.endpoint);
+        options.timeout = self.timeout;
+        options.cacert.clone_from(&self.cacert);
+        options.identity = self.cert.clone().zip(self.cert_key.clone());
+        options.token.clone_from(&self.token);
+        options.on_warning = Some(Arc::new(report_warning));
+        options
+    }
+}
+
 /// How to reach the one node that a verb is about.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
@@ -74,4 +91,11 @@ pub struct NodeArgs {
     /// How to reach the node.
     #[command(flatten)]
     pub connection: ConnectionArgs,
+}
+
+impl NodeArgs {
+    /// Connects to that node.
+    pub(super) async fn connect(&self, what: &'static str) -> Result<Client, Error> {
+        Client::connect_to(what, self.id, &self.connection.options()).await
+    }
 }

@@ -5,13 +5,11 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use multiraft_server_client::{Error as ClientError, Named, Warning, text};
 use tonic::{Code, Status};
 
-use super::kv_args::is_unspecified;
-use super::output::escape;
 use crate::config::ConfigError;
 use crate::etcd::BackendError;
-use crate::etcd::route::Named;
 
 /// Why a verb did not do what it was told.
 #[derive(Debug, thiserror::Error)]
@@ -23,19 +21,19 @@ pub enum Failure {
     Usage { message: String },
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
-    #[error("connect to {endpoint} (UNAVAILABLE): {}", root_cause(source))]
+    #[error("{}", text::connect_failure(endpoint, source))]
     Connect {
         endpoint: String,
         source: tonic::transport::Error,
     },
     /// The node said no.
-    #[error("{what} at {endpoint} ({}): {}", code_name(status.code()), status_text(status))]
+    #[error("{}", text::call_failure(what, endpoint, status))]
     Status {
         what: &'static str,
         endpoint: String,
         status: Box<Status>,
     },
-    #[error("{what} at {endpoint} (DEADLINE_EXCEEDED): no answer within {timeout:?}")]
+    #[error("{}", text::call_timeout(what, endpoint, *timeout))]
     Timeout {
         what: &'static str,
         endpoint: String,
@@ -69,7 +67,73 @@ pub enum Failure {
     },
 }
 
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Usage { message } => Self::Usage { message },
+            ClientError::Connect { endpoint, source } => Self::Connect { endpoint, source },
+            ClientError::Status {
+                what,
+                endpoint,
+                status,
+            } => Self::Status {
+                what,
+                endpoint,
+                status,
+            },
+            ClientError::Timeout {
+                what,
+                endpoint,
+                timeout,
+            } => Self::Timeout {
+                what,
+                endpoint,
+                timeout,
+            },
+            ClientError::Incomplete { what, left } => Self::Incomplete { what, left },
+            ClientError::Refused { what, message } => Self::Refused { what, message },
+            ClientError::Tls(source) => Self::node("connect", source),
+            other => Self::node("client", other),
+        }
+    }
+}
+
+/// Writes a warning of the client library to standard error.
+pub(super) fn report_warning(warning: Warning) {
+    match warning {
+        Warning::Failed(error) => Failure::from(error).report(),
+        // A closed standard error cannot be reported.
+        Warning::Skipped(error) => drop(writeln!(io::stderr(), "error: {}", Failure::from(error))),
+        other => drop(writeln!(io::stderr(), "{other}")),
+    }
+}
+
 impl Failure {
+    /// The failure of a call as the client library reported it. Any other failure is returned as the error.
+    pub(super) fn into_call_error(self) -> Result<ClientError, Self> {
+        match self {
+            Self::Status {
+                what,
+                endpoint,
+                status,
+            } => Ok(ClientError::Status {
+                what,
+                endpoint,
+                status,
+            }),
+            Self::Timeout {
+                what,
+                endpoint,
+                timeout,
+            } => Ok(ClientError::Timeout {
+                what,
+                endpoint,
+                timeout,
+            }),
+            other => Err(other),
+        }
+    }
+
     /// A failure of a node in this process.
     pub fn node(what: &'static str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Node {
@@ -156,7 +220,7 @@ impl Failure {
 }
 
 fn group_text(group: &Named) -> String {
-    if is_unspecified(group) {
+    if group.is_unspecified() {
         "the group".to_owned()
     } else {
         format!("group {group}")
@@ -199,47 +263,6 @@ fn advice_for(code: Code) -> &'static str {
         | Code::DataLoss
         | Code::Unauthenticated => "",
     }
-}
-
-/// The code's name in the gRPC specification.
-fn code_name(code: Code) -> &'static str {
-    match code {
-        Code::Ok => "OK",
-        Code::Cancelled => "CANCELLED",
-        Code::Unknown => "UNKNOWN",
-        Code::InvalidArgument => "INVALID_ARGUMENT",
-        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
-        Code::NotFound => "NOT_FOUND",
-        Code::AlreadyExists => "ALREADY_EXISTS",
-        Code::PermissionDenied => "PERMISSION_DENIED",
-        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
-        Code::FailedPrecondition => "FAILED_PRECONDITION",
-        Code::Aborted => "ABORTED",
-        Code::OutOfRange => "OUT_OF_RANGE",
-        Code::Unimplemented => "UNIMPLEMENTED",
-        Code::Internal => "INTERNAL",
-        Code::Unavailable => "UNAVAILABLE",
-        Code::DataLoss => "DATA_LOSS",
-        Code::Unauthenticated => "UNAUTHENTICATED",
-    }
-}
-
-/// The status's message, and the cause if the call did not even reach the node.
-fn status_text(status: &Status) -> String {
-    let message = escape(status.message().as_bytes());
-    match status.source() {
-        Some(source) => format!("{message}: {}", root_cause(source)),
-        None => message,
-    }
-}
-
-/// The error that all others follow from.
-fn root_cause(error: &dyn Error) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }
 
 /// The error and all its causes.

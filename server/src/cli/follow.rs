@@ -19,16 +19,15 @@ use multiraft_proto::etcdserverpb::{
     LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
 use multiraft_proto::mvccpb::Event;
+use multiraft_server_client::{Client, Named};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use self::replay::{is_deletion, key_of, leases_of};
 use self::watch::{Changes, Watch};
-use super::client::Client;
 use super::output::print_answer;
 use super::source::{Link, Source};
 use super::{ConnectionArgs, Failure, print_line};
-use crate::etcd::route::Named;
 use crate::stop::StopSignals;
 
 mod beside;
@@ -71,7 +70,7 @@ impl Target {
     }
 
     async fn connect(&self) -> Result<Client, Failure> {
-        let mut client = Client::connect_any(&self.connection).await?;
+        let mut client = Client::connect_any(&self.connection.options()).await?;
         if let Some(user) = self.user.clone() {
             client.log_in(&self.group, user).await?;
         }
@@ -413,7 +412,7 @@ impl Follower {
             match ask(&self.client, &self.target.group).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) if passes(&status) => self.pause(&status).await?,
-                Err(status) => return Err(self.client.failure("import", status)),
+                Err(status) => return Err(self.client.failure("import", status).into()),
             }
         }
     }

@@ -2,13 +2,14 @@
 
 use clap::{Args, Subcommand};
 use multiraft_proto::node::MemberConfig;
+use multiraft_server_client::Named;
+use multiraft_server_client::address::parse_member;
 
-use super::values::{parse_group, parse_member};
+use super::values::parse_group;
 use super::{
     AddArgs, ConnectionArgs, ExportArgs, ImportArgs, MemberArgs, NodeArgs, RecoverArgs,
     ReplicaArgs, TransferArgs,
 };
-use crate::etcd::route::Named;
 
 /// The verbs about one group.
 #[derive(Debug, Subcommand)]

@@ -4,10 +4,10 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 use multiraft_proto::etcdserverpb::{Compare, RequestOp};
+use multiraft_server_client::Named;
 
 use super::ConnectionArgs;
 use super::values::{parse_group, parse_user};
-use crate::etcd::route::Named;
 
 /// The verbs about a group's keys.
 #[derive(Debug, Subcommand)]
@@ -56,11 +56,6 @@ fn parse_optional_group(text: &str) -> Result<Named, String> {
         NO_GROUP => Ok(Named::Name(String::new())),
         text => parse_group(text),
     }
-}
-
-/// Whether [`KeyArgs::group`] leaves the choice to the node. The empty name, which no group has, stands for that.
-pub(super) fn is_unspecified(group: &Named) -> bool {
-    matches!(group, Named::Name(name) if name.is_empty())
 }
 
 /// The arguments of `multiraft kv put`.

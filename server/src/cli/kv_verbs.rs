@@ -13,7 +13,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use multiraft_proto::mvccpb::event::EventType;
 use tokio_stream::StreamExt;
 
-use super::client::{KeyClient, revision_request};
+use super::key_client::{KeyClient, revision_request};
 use super::output::{print_answer, print_value};
 use super::{
     DelArgs, Failure, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, escape, json_line,
@@ -156,7 +156,7 @@ pub(super) async fn read(
     keys: &KeyArgs,
     request: RangeRequest,
 ) -> Result<RangeResponse, Failure> {
-    KeyClient::connect(keys).await?.read(what, request).await
+    Ok(KeyClient::connect(keys).await?.read(what, request).await?)
 }
 
 pub(super) async fn del(args: DelArgs) -> Result<(), Failure> {

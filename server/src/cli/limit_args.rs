@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::Args;
+use multiraft_server_client::Named;
 
 use super::values::{parse_duration, parse_of_group};
 use crate::config::{ClientLimits, Quota, Quotas};
-use crate::etcd::route::Named;
 
 /// What clients and groups may take.
 #[derive(Debug, Clone, Args)]

@@ -1,24 +1,18 @@
 //! The verbs that change who belongs to a group.
 
 use multiraft_proto::admin::{
-    DemoteMemberRequest, PromoteMemberRequest, RemoveMemberRequest, StatusResponse,
+    DemoteMemberRequest, PromoteMemberRequest, RemoveMemberRequest, RemoveMemberResponse,
 };
 use multiraft_proto::node::{GroupConfig, JoinRequest, JoinResponse, LeaveRequest, MemberConfig};
-use tonic::Code;
+use multiraft_server_client::text::{self, members_text};
+use multiraft_server_client::{Client, Named, groups};
 
-use super::client::Client;
-use super::new_member::NewMember;
-use super::output::print_answer;
-use super::status_table::members_text;
-use super::{AddArgs, ConnectionArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
-use crate::etcd::route::Named;
-
-mod decommission;
-
-pub(super) use decommission::decommission;
+use super::output::{print_answer, print_line};
+use super::{AddArgs, DecommissionArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
 
 pub(super) async fn promote(args: MemberArgs) -> Result<(), Failure> {
-    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(PromoteMemberRequest {
         group_id,
@@ -32,7 +26,8 @@ pub(super) async fn promote(args: MemberArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn demote(args: MemberArgs) -> Result<(), Failure> {
-    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(DemoteMemberRequest {
         group_id,
@@ -46,7 +41,8 @@ pub(super) async fn demote(args: MemberArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn remove(args: MemberArgs) -> Result<(), Failure> {
-    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(RemoveMemberRequest {
         group_id,
@@ -64,28 +60,17 @@ fn members_are(group: &Named, members: &[MemberConfig]) -> String {
 }
 
 pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
-    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
-    let new = join_as(&args, &client, group_id).await?;
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let (raft_address, role) = (args.raft_address.as_deref(), args.role.into());
+    let options = args.connection.options();
+    let new = groups::add(&client, group_id, &args.new, raft_address, role, &options).await?;
     let text = format!("node {} is in group {}", new.node_id, args.group);
     print_answer("add", args.connection.json, &JoinResponse {}, &text)
 }
 
-/// Has the node at `args.new` join a group of which `member` is one; returns what it is there.
-pub(super) async fn join_as(
-    args: &AddArgs,
-    member: &Client,
-    group_id: u32,
-) -> Result<MemberConfig, Failure> {
-    let status = status_of(member, group_id).await?;
-    let members = status.groups.into_iter().flat_map(|group| group.members);
-    let (raft_address, role) = (args.raft_address.as_deref(), args.role.into());
-    let new = NewMember::meet(&args.new, &args.connection, raft_address, role).await?;
-    new.join(group_id, members.collect()).await?;
-    Ok(new.member)
-}
-
 pub(super) async fn join(args: JoinArgs) -> Result<(), Failure> {
-    let client = Client::connect_to("join", &args.node).await?;
+    let client = args.node.connect("join").await?;
     let mut node = client.node();
     let request = client.request(JoinRequest {
         group: Some(GroupConfig {
@@ -98,31 +83,11 @@ pub(super) async fn join(args: JoinArgs) -> Result<(), Failure> {
     print_answer("join", args.node.connection.json, &answer, &text)
 }
 
-/// The last member takes all data of the group with it.
-async fn check_not_last(client: &Client, group: u32) -> Result<(), Failure> {
-    let groups = match status_of(client, group).await {
-        Ok(status) => status.groups,
-        // A node that has left already may be told to leave again.
-        Err(Failure::Status { status, .. }) if status.code() == Code::NotFound => return Ok(()),
-        Err(failure) => return Err(failure),
-    };
-    if groups.iter().all(|group| group.members.len() != 1) {
-        return Ok(());
-    }
-    Err(Failure::Refused {
-        what: "leave",
-        message: format!(
-            "this node is the last member of group {group}: the group and its data would be gone. `multiraft \
-             group export` makes a copy; --delete-group leaves all the same"
-        ),
-    })
-}
-
 pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
-    let client = Client::connect_to("leave", &args.node).await?;
+    let client = args.node.connect("leave").await?;
     let group_id = client.group_id_or_left(&args.group).await?;
     if !args.delete_group {
-        check_not_last(&client, group_id).await?;
+        groups::check_not_last(&client, group_id).await?;
     }
     let mut node = client.node();
     let request = client.request(LeaveRequest { group_id });
@@ -131,53 +96,22 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     print_answer("leave", args.node.connection.json, &answer, &text)
 }
 
-pub(super) async fn status_of(client: &Client, group: u32) -> Result<StatusResponse, Failure> {
-    client.status(&[Named::from(group)]).await
-}
-
-/// What came of asking the nodes at all endpoints.
-pub(super) struct Asked {
-    /// Those that have answered, to have them work.
-    pub clients: Vec<Client>,
-    /// What each of them says, in the same order.
-    pub statuses: Vec<StatusResponse>,
-    /// The endpoints of the others.
-    pub silent: Vec<String>,
-}
-
-/// Asks the nodes at all endpoints. Those that do not answer are reported.
-///
-/// # Errors
-/// The last failure, if nobody answers.
-pub(super) async fn all_statuses(args: &ConnectionArgs) -> Result<Asked, Failure> {
-    let (mut clients, mut statuses) = (Vec::new(), Vec::new());
-    let (mut silent, mut failures) = (Vec::new(), Vec::new());
-    for endpoint in &args.endpoint {
-        let asked = async {
-            let client = Client::connect(endpoint, args).await?;
-            let status = client.status(&[]).await?;
-            Ok((client.for_work(), status))
-        };
-        match asked.await {
-            Ok((client, status)) => {
-                clients.push(client);
-                statuses.push(status);
-            }
-            Err(failure) => {
-                silent.push(endpoint.clone());
-                failures.push(failure);
-            }
-        }
+pub(super) async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
+    let DecommissionArgs { node, connection } = args;
+    let mut unprinted = None; // a closed pipe does not stop the removals
+    let on_removed = |group_id: u32, response: RemoveMemberResponse| {
+        let text = members_are(&group_id.into(), &response.members);
+        let printed = print_answer("decommission", connection.json, &response, &text);
+        unprinted = unprinted.take().or(printed.err());
+    };
+    let outcome = groups::decommission(node, &connection.options(), on_removed).await?;
+    if !connection.json {
+        let text = format!(
+            "node {node} was taken out of {}",
+            text::groups(outcome.removed)
+        );
+        unprinted = unprinted.or(print_line(&text).err());
     }
-    if clients.is_empty()
-        && let Some(failure) = failures.pop()
-    {
-        return Err(failure);
-    }
-    failures.iter().for_each(Failure::report);
-    Ok(Asked {
-        clients,
-        statuses,
-        silent,
-    })
+    outcome.check_complete()?;
+    unprinted.map_or(Ok(()), Err)
 }

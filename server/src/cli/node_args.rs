@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use multiraft_logdb::{Compression, DEFAULT_SPARES};
+use multiraft_server_client::address::parse_host;
 
 use super::limit_args::LimitArgs;
 use super::tls_args::{PeerArgs, TlsArgs};
 use super::values::{
-    parse_duration, parse_election_timeout, parse_host, parse_listen_host, parse_period, parse_url,
+    parse_duration, parse_election_timeout, parse_listen_host, parse_period, parse_url,
 };
 use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
 use crate::etcd::auto_compaction::Retention;

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::Named;
 
 use super::values::parse_group;
 use super::{ConnectionArgs, NodeArgs, SourceArgs, WatchArgs};
-use crate::etcd::route::Named;
 
 /// The arguments of `multiraft group transfer`.
 #[derive(Debug, Clone, Args)]

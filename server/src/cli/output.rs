@@ -1,13 +1,12 @@
 //! Standard output: lines, bytes as text, messages as JSON.
 
-use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 
 use multiraft_proto::descriptor_pool;
 use prost::{Message, Name};
 use prost_reflect::DynamicMessage;
 
-use super::Failure;
+use super::{Failure, escape};
 
 /// Writes the text and a line end to standard output.
 ///
@@ -59,24 +58,6 @@ pub fn json_line<M: Message + Name>(what: &'static str, message: &M) -> Result<S
         .transcode_from(message)
         .expect("the descriptor is the type's own");
     serde_json::to_string(&dynamic).map_err(|source| Failure::Json { what, source })
-}
-
-/// The bytes on one line: control characters, backslashes and what is not UTF-8 are escaped.
-pub fn escape(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            if c.is_control() || c == '\\' {
-                text.extend(c.escape_default());
-            } else {
-                text.push(c);
-            }
-        }
-        for byte in chunk.invalid() {
-            write!(text, "\\x{byte:02x}").expect("a String takes all");
-        }
-    }
-    text
 }
 
 /// The bytes as they are if they are plain text, with its line ends and tabs; escaped otherwise,

@@ -20,6 +20,8 @@ use multiraft_proto::etcdserverpb::{
     LeaseTimeToLiveResponse, RangeRequest, ResponseHeader, SnapshotRequest, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
+use multiraft_server_client::dial;
+use multiraft_server_client::tls::ClientTls;
 use tokio_stream::StreamExt;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
@@ -27,9 +29,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use super::Failure;
 use super::backup_verbs::Parts;
-use super::client::dial;
 use super::values::parse_user;
-use crate::tls::ClientTls;
 
 /// How long a member may take to answer what it answers at once.
 const PATIENCE: Duration = Duration::from_secs(5);

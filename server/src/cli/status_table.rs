@@ -8,8 +8,7 @@ use indicatif::HumanBytes;
 use multiraft_proto::admin::follower_status::State;
 use multiraft_proto::admin::group_status::Role;
 use multiraft_proto::admin::{GroupStatus, LogStatus, NodeCondition, StatusResponse};
-use multiraft_proto::node::MemberConfig;
-use multiraft_proto::node::member_config::Role as MemberRole;
+use multiraft_server_client::text::members_text;
 
 use super::escape;
 
@@ -169,11 +168,6 @@ fn leader_text(group: &GroupStatus) -> String {
     }
 }
 
-pub(super) fn members_text(members: &[MemberConfig]) -> String {
-    let members: Vec<String> = members.iter().map(member_text).collect();
-    members.join(" ")
-}
-
 /// An unknown role, of a newer node, as its number.
 pub(super) fn role_text(group: &GroupStatus) -> String {
     match Role::try_from(group.role) {
@@ -245,19 +239,11 @@ fn log_text(group: &GroupStatus) -> String {
     format!("{} to {}", group.first_index, group.last_index)
 }
 
-/// A node id, with the role if it is not the usual one.
-fn member_text(member: &MemberConfig) -> String {
-    match MemberRole::try_from(member.role) {
-        Ok(MemberRole::Member) => member.node_id.to_string(),
-        Ok(MemberRole::Observer) => format!("{}:observer", member.node_id),
-        Ok(MemberRole::Witness) => format!("{}:witness", member.node_id),
-        Ok(MemberRole::Unknown) | Err(_) => format!("{}:role-{}", member.node_id, member.role),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use multiraft_proto::admin::{FollowerStatus, PeerStatus};
+    use multiraft_proto::node::MemberConfig;
+    use multiraft_proto::node::member_config::Role as MemberRole;
 
     use super::*;
 

@@ -1,12 +1,11 @@
 //! The verbs that show nodes and groups.
 
 use multiraft_proto::admin::StatusResponse;
+use multiraft_server_client::{Client, Named};
 
-use super::client::Client;
 use super::output::{json_line, print_line};
 use super::status_table::{group_table, list_table, node_table};
 use super::{ConnectionArgs, Failure, GroupListArgs, GroupStatusArgs, NodeStatusArgs};
-use crate::etcd::route::Named;
 
 pub(super) async fn nodes(args: NodeStatusArgs) -> Result<(), Failure> {
     show(&args.connection, &[], node_table).await
@@ -39,11 +38,16 @@ pub(super) async fn show_as(
     let mut answers = Vec::new();
     let mut failed: Option<Failure> = None;
     for endpoint in &args.endpoint {
-        let asked = async { Client::connect(endpoint, args).await?.status(groups).await };
+        let asked = async {
+            Client::connect(endpoint, &args.options())
+                .await?
+                .status(groups)
+                .await
+        };
         match asked.await {
             Ok(answer) => answers.push(select(answer)),
             Err(failure) => {
-                if let Some(earlier) = failed.replace(failure) {
+                if let Some(earlier) = failed.replace(failure.into()) {
                     earlier.report();
                 }
             }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser};
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::Named;
 
 use super::*;
-use crate::etcd::route::Named;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(line.split_whitespace())

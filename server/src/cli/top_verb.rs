@@ -9,9 +9,9 @@ use crossterm::{cursor, execute, queue, terminal};
 use multiraft_proto::console::{
     Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
+use multiraft_server_client::Client;
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
-use super::client::Client;
 use super::output::print_answer;
 use super::{ConnectionArgs, Failure, escape};
 use crate::console::merge::unpack;
@@ -79,10 +79,11 @@ pub(super) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
 }
 
 async fn look(args: &ConnectionArgs) -> Result<OverviewResponse, Failure> {
-    let client = Client::connect_any(args).await?;
-    client
-        .answer("top", client.console().overview(OverviewRequest {}))
-        .await
+    let client = Client::connect_any(&args.options()).await?;
+    let mut console = client.console();
+    Ok(client
+        .answer("top", console.overview(OverviewRequest {}))
+        .await?)
 }
 
 fn draw(seen: &Result<OverviewResponse, Failure>) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
 };
 
-use super::client::KeyClient;
+use super::key_client::KeyClient;
 use super::kv_verbs::key_and_value;
 use super::output::{json_line, print_line};
 use super::{Failure, TxnArgs};

@@ -3,13 +3,15 @@
 use multiraft_proto::admin::{
     CompactLogRequest, DrainRequest, MakeSnapshotRequest, TransferLeadershipRequest,
 };
+use multiraft_server_client::Client;
+use multiraft_server_client::text::groups;
 
-use super::client::Client;
 use super::output::print_answer;
 use super::{DrainArgs, Failure, ReplicaArgs, TransferArgs};
 
 pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
-    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let mut admin = client.admin();
     let request = client.request(TransferLeadershipRequest {
         group_id,
@@ -25,7 +27,7 @@ pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
-    let client = Client::connect_to("snapshot", &args.node).await?;
+    let client = args.node.connect("snapshot").await?;
     let group_id = client.group_id(&args.group).await?;
     let mut admin = client.admin();
     let request = client.request(MakeSnapshotRequest { group_id });
@@ -40,7 +42,7 @@ pub(super) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
-    let client = Client::connect_to("compact-log", &args.node).await?;
+    let client = args.node.connect("compact-log").await?;
     let group_id = client.group_id(&args.group).await?;
     let mut admin = client.admin();
     let request = client.request(CompactLogRequest { group_id });
@@ -56,7 +58,7 @@ pub(super) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
 
 /// Fails if the node still leads something: a script that goes on to stop it should not.
 pub(super) async fn drain(args: DrainArgs) -> Result<(), Failure> {
-    let client = Client::connect_to("drain", &args.node).await?;
+    let client = args.node.connect("drain").await?;
     let mut admin = client.admin();
     let answer = admin.drain(client.request(DrainRequest {}));
     let answer = client.answer("drain", answer).await?;
@@ -71,13 +73,5 @@ pub(super) async fn drain(args: DrainArgs) -> Result<(), Failure> {
             what: "drain",
             left: format!("the node still leads {}", groups(count)),
         }),
-    }
-}
-
-/// A number of groups, in words.
-pub(super) fn groups(count: usize) -> String {
-    match count {
-        1 => "1 group".to_owned(),
-        count => format!("{count} groups"),
     }
 }

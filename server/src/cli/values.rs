@@ -4,11 +4,9 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use multiraft_proto::node::MemberConfig;
-use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::Named;
+use multiraft_server_client::address::parse_host;
 use tonic::Status;
-
-use crate::etcd::route::Named;
 
 /// Seconds in each unit of time: Go's units, and days.
 const UNITS: [(&str, f64); 9] = [
@@ -102,46 +100,6 @@ pub(super) fn parse_user(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), password.to_owned()))
 }
 
-/// A member such as `1=127.0.0.1:5000` or `2=[::1]:5000:witness`. Brackets are left out of the
-/// host, as the API wants it.
-pub(super) fn parse_member(text: &str) -> Result<MemberConfig, String> {
-    let (id, rest) = text
-        .split_once('=')
-        .ok_or("write ID=HOST:PORT or ID=HOST:PORT:ROLE, as in 1=10.0.0.1:5000")?;
-    let node_id = id.trim().parse().ok().filter(|id| *id > 0);
-    let node_id: u32 = node_id.ok_or_else(|| format!("`{id}` is no node id: use 1 or more"))?;
-    let (address, role) = split_role(without_scheme(rest)?)?;
-    let (host, port) = address.rsplit_once(':').ok_or("the port is missing")?;
-    let port: u16 = port.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
-        format!("`{port}` is neither a port from 1 to 65535, nor one of member, observer, witness")
-    })?;
-    Ok(MemberConfig {
-        node_id,
-        host: checked_host(host)?,
-        port: port.into(),
-        role: role.into(),
-    })
-}
-
-/// A host with or without a port, such as `node1.example:5000`, `10.0.0.1`, `[::1]:5000` or `https://node1.example:5000`.
-pub(crate) fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
-    let address = without_scheme(text)?;
-    // An address of version 6 has colons of its own.
-    let (host, port) = match address.rsplit_once(':') {
-        Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
-        _ => (address, None),
-    };
-    let host = checked_host(host)?;
-    if port.is_none() && text.contains("://") {
-        return Err("a URL needs its port, as in http://node1.example:8080".to_owned());
-    }
-    let port = port.map(|port| {
-        let number = port.parse().ok().filter(|port: &u16| *port > 0);
-        number.ok_or_else(|| format!("`{port}` is no port from 1 to 65535"))
-    });
-    Ok((host, port.transpose()?))
-}
-
 /// A host to listen on. Its port is a setting of its own.
 pub(super) fn parse_listen_host(text: &str) -> Result<String, String> {
     match parse_host(text)? {
@@ -149,24 +107,6 @@ pub(super) fn parse_listen_host(text: &str) -> Result<String, String> {
         (host, Some(port)) => Err(format!(
             "write the host alone, `{host}`, and give {port} with --api-port or --raft-port"
         )),
-    }
-}
-
-/// The `HOST:PORT` of one HTTP URL. Text that is no URL is only trimmed.
-fn without_scheme(text: &str) -> Result<&str, String> {
-    let text = text.trim();
-    if text.contains(',') {
-        return Err("give one address, not a list".to_owned());
-    }
-    let Some((scheme, rest)) = text.split_once("://") else {
-        return Ok(text);
-    };
-    let address = rest.trim_end_matches('/');
-    match &*scheme.to_ascii_lowercase() {
-        "http" | "https" if address.contains('/') => Err("the URL must have no path".to_owned()),
-        "http" | "https" => Ok(address),
-        "unix" | "unixs" => Err("Unix sockets are not supported: give a TCP address".to_owned()),
-        _ => Err(format!("the scheme `{scheme}` is neither http nor https")),
     }
 }
 
@@ -196,29 +136,4 @@ pub(super) fn parse_file_name(text: &str) -> Result<String, String> {
     } else {
         Err("write letters, digits and any of - _ . @".to_owned())
     }
-}
-
-/// A host name or an IP address, without the brackets of IPv6.
-fn checked_host(host: &str) -> Result<String, String> {
-    let inner = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
-    let host = inner.unwrap_or(host);
-    let without_zone = host.split_once('%').map_or(host, |(address, _)| address);
-    let is_name = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if host.is_empty() {
-        Err("the host is missing".to_owned())
-    } else if without_zone.parse::<IpAddr>().is_ok() || host.chars().all(is_name) {
-        Ok(host.to_owned())
-    } else {
-        Err(format!("`{host}` is neither a host name nor an IP address"))
-    }
-}
-
-fn split_role(text: &str) -> Result<(&str, Role), String> {
-    let (address, last) = text.rsplit_once(':').ok_or("the port is missing")?;
-    Ok(match &*last.to_ascii_lowercase() {
-        "member" => (address, Role::Member),
-        "observer" => (address, Role::Observer),
-        "witness" => (address, Role::Witness),
-        _ => (text, Role::Member),
-    })
 }

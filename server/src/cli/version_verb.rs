@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::admin::StatusResponse;
+use multiraft_server_client::Client;
 use serde_json::json;
 
-use super::client::Client;
 use super::status_table::table;
 use super::{ConnectionArgs, Failure, escape, print_line};
 
@@ -23,7 +23,7 @@ pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
             continue;
         }
         match async {
-            Client::connect_named(&endpoint, args)
+            Client::connect_named(&endpoint, &args.options())
                 .await?
                 .status(&[])
                 .await
@@ -40,8 +40,8 @@ pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
                 open.extend(reached.map(|peer| (peer.node_id, peer.api_address.clone())));
                 nodes.insert(node.node_id, node);
             }
-            Err(failure) if nodes.is_empty() && open.is_empty() => return Err(failure),
-            Err(failure) => failure.report(),
+            Err(failure) if nodes.is_empty() && open.is_empty() => return Err(failure.into()),
+            Err(failure) => Failure::from(failure).report(),
         }
     }
     silent.retain(|id| !nodes.contains_key(id));

@@ -5,13 +5,14 @@ use std::time::SystemTime;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use multiraft_proto::node::{Event, WatchRequest};
+use multiraft_server_client::Client;
+use multiraft_server_client::event::{KINDS, describe};
 use prost_types::Timestamp;
 use tonic::Request;
 
 use super::Failure;
-use super::client::Client;
 use super::client_args::ConnectionArgs;
-use super::event_line::{KINDS, coloured_line, describe};
+use super::event_line::coloured_line;
 use super::output::{json_line, print_line};
 use super::values::parse_duration;
 
@@ -74,7 +75,7 @@ fn parse_since(text: &str) -> Result<Timestamp, String> {
 
 /// Prints events until the node ends the stream; the timeout is only for its beginning.
 pub(super) async fn watch(args: WatchArgs) -> Result<(), Failure> {
-    let client = Client::connect_any(&args.connection).await?;
+    let client = Client::connect_any(&args.connection.options()).await?;
     let mut node = client.node();
     let mut events = client
         .answer("watch", node.watch(Request::new(WatchRequest {})))

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
-
-use crate::etcd::route::Named;
+use multiraft_server_client::Named;
 
 /// The budgets that all clients share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

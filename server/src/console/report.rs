@@ -14,6 +14,7 @@ use multiraft_proto::console::{
     Activity, Event, GroupLoad, Health, Identities, LeaseLoad, Node, Replica, Report, SlowRequest,
     Transfer,
 };
+use multiraft_server_client::event::describe;
 use tokio::sync::Mutex;
 use tonic::{Request, Status};
 
@@ -22,7 +23,6 @@ use super::history::History;
 use super::identity;
 use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, pack};
 use crate::api::admin::{AdminService, NodeParts};
-use crate::cli::describe;
 use crate::condition::condition;
 use crate::config::is_near_quota;
 use crate::etcd::Backend;

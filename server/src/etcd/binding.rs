@@ -5,11 +5,11 @@
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
+use multiraft_server_client::Named;
 use tonic::{Request, Status};
 
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
-use super::route::Named;
 
 /// A call's group, and the name by which the client chose it.
 pub(super) struct Binding<B> {

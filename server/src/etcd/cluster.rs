@@ -16,13 +16,14 @@ use multiraft_proto::etcdserverpb::{
     MemberUpdateRequest, MemberUpdateResponse,
 };
 use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::GROUP_METADATA;
 use tonic::codegen::http::Uri;
 use tonic::{Request, Response as Reply, Status};
 
 use self::reach::Choice;
 use super::backend::{Backend, BackendError};
 use super::gate::Gate;
-use super::route::{Authority, GROUP_METADATA, host_of};
+use super::route::{Authority, host_of};
 use crate::api::admin::{AdminService, url_exists};
 use crate::backend::directory::Entry;
 

@@ -7,28 +7,14 @@
 //! ```
 
 use multiraft_engine::types::GroupId;
-use multiraft_kv::name::check_name;
+pub use multiraft_server_client::{GROUP_METADATA, Named};
 use tonic::codegen::http;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Status};
 
-use super::status::refused;
-
-/// The metadata that chooses a group: its id, decimal, or its name.
-pub const GROUP_METADATA: &str = "multiraft-group";
-
 /// The host name that a request was sent to, perhaps with a port; kept by [`keep_authority`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority(pub String);
-
-/// The group that somebody names.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Named {
-    /// By its id.
-    Id(GroupId),
-    /// By its name.
-    Name(String),
-}
 
 /// How a node tells from a request which group is meant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,8 +60,7 @@ impl Routes {
     /// 7 on a node that was not told of the domain.
     fn check_stranger(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();
-        let digits = label.strip_prefix(['g', 'G']);
-        let is_group = digits.is_some_and(is_number) && !domain.is_empty();
+        let is_group = Named::digits_of_label(label).is_some() && !domain.is_empty();
         if !is_group || host.eq_ignore_ascii_case(&self.own) {
             return Ok(());
         }
@@ -94,12 +79,7 @@ impl Routes {
         let Some(name) = domains.find_map(|domain| below(host, domain)) else {
             return self.check_stranger(host).map(|()| None);
         };
-        let name = name.to_ascii_lowercase();
-        if let Some(digits) = name.strip_prefix('g').filter(|text| is_number(text)) {
-            return id(digits).map(|group| Some(Named::Id(group)));
-        }
-        check_name(&name).map_err(refused)?;
-        Ok(Some(Named::Name(name)))
+        Named::from_label(name).map(Some)
     }
 }
 
@@ -114,48 +94,6 @@ fn below<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     let (name, end) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
     let name = name.strip_suffix('.')?;
     end.eq_ignore_ascii_case(domain).then_some(name)
-}
-
-impl From<u32> for Named {
-    fn from(id: u32) -> Self {
-        Self::Id(GroupId(id))
-    }
-}
-
-impl std::fmt::Display for Named {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Id(group) => group.fmt(f),
-            Self::Name(name) => f.write_str(name),
-        }
-    }
-}
-
-impl std::str::FromStr for Named {
-    type Err = Status;
-
-    /// An id, decimal, or a name.
-    fn from_str(text: &str) -> Result<Self, Status> {
-        if is_number(text) {
-            return id(text).map(Self::Id);
-        }
-        check_name(text).map_err(refused)?;
-        Ok(Self::Name(text.to_owned()))
-    }
-}
-
-fn is_number(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
-}
-
-fn id(digits: &str) -> Result<GroupId, Status> {
-    let id = digits.parse().ok().filter(|id| *id > 0);
-    id.map(GroupId).ok_or_else(|| {
-        Status::invalid_argument(format!(
-            "{digits} is no group: ids go from 1 to {}",
-            u32::MAX
-        ))
-    })
 }
 
 /// Keeps a request's host name for [`Routes::named`]: `:authority` of HTTP/2, or the `host` header. A service sees

@@ -5,10 +5,11 @@ use std::time::Duration;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::groups::NewMember;
+use multiraft_server_client::{Error, Options};
 use tonic::{Code, Status};
 
 use super::AdminService;
-use crate::cli::{ConnectionArgs, Failure, NewMember};
 use crate::convert;
 use crate::etcd::Backend;
 
@@ -35,16 +36,7 @@ impl AdminService {
         let known = self.node.events.node_at(address);
         let clients = self.node.transport.client_addresses();
         let api = known.and_then(|node| clients.get(&node)).unwrap_or(address);
-        let connection = ConnectionArgs {
-            endpoint: Vec::new(),
-            timeout: None,
-            cacert: None,
-            cert: None,
-            cert_key: None,
-            token: None,
-            json: false,
-        };
-        let new = NewMember::meet(&api.to_string(), &connection, None, role).await;
+        let new = NewMember::meet(&api.to_string(), &Options::default(), None, role).await;
         let new = new.map_err(refused)?;
         let node = convert::node_id(new.member.node_id)?;
         let membership = self.group(group).await?.membership;
@@ -77,7 +69,7 @@ async fn join(
     new: NewMember,
     group: GroupId,
     members: Vec<multiraft_proto::node::MemberConfig>,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let mut tries = 1;
     loop {
         match new.join(group.0, members.clone()).await {
@@ -87,10 +79,10 @@ async fn join(
     }
 }
 
-fn is_catching_up(failure: &Failure) -> bool {
+fn is_catching_up(failure: &Error) -> bool {
     match failure {
-        Failure::Timeout { .. } => true,
-        Failure::Status { status, .. } => status.code() == Code::DeadlineExceeded,
+        Error::Timeout { .. } => true,
+        Error::Status { status, .. } => status.code() == Code::DeadlineExceeded,
         _ => false,
     }
 }
@@ -100,9 +92,9 @@ pub(crate) fn url_exists() -> Status {
     Status::failed_precondition("etcdserver: Peer URLs already exists")
 }
 
-fn refused(failure: Failure) -> Status {
+fn refused(failure: Error) -> Status {
     match failure {
-        Failure::Status { status, .. } => *status,
+        Error::Status { status, .. } => *status,
         other => Status::unavailable(format!(
             "multiraft: {other}: the URL must be that of a running node, by its API's address"
         )),

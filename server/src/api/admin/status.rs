@@ -7,13 +7,13 @@ use multiraft_engine::traits::Log;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
 use multiraft_proto::admin::{LogStatus, PeerStatus, StatusResponse};
+use multiraft_server_client::{GROUP_METADATA, Named};
 use tonic::Status;
 
 use super::AdminService;
 use crate::condition::condition;
 use crate::convert;
 use crate::etcd::BackendError;
-use crate::etcd::route::{GROUP_METADATA, Named};
 
 impl AdminService {
     /// The group of this name. If it is not here any more, the refusal tells its id.

@@ -1,13 +1,24 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::{
-    ConnectionEstablishedEvent, ConnectionFailedEvent, LeaderUpdatedEvent, LogCompactedEvent,
-    LogDbCompactedEvent, MemberReadyEvent, MembershipChangedEvent, SendSnapshotAbortedEvent,
-    SendSnapshotCompletedEvent, SendSnapshotStartedEvent, SnapshotCompactedEvent,
-    SnapshotCreatedEvent, SnapshotReceivedEvent, SnapshotRecoveredEvent,
+    ConnectionEstablishedEvent, ConnectionFailedEvent, ConnectionInfo, LeaderUpdatedEvent,
+    LogCompactedEvent, LogDbCompactedEvent, MemberReadyEvent, MembershipChangedEvent,
+    SendSnapshotAbortedEvent, SendSnapshotCompletedEvent, SendSnapshotStartedEvent,
+    SnapshotCompactedEvent, SnapshotCreatedEvent, SnapshotReceivedEvent, SnapshotRecoveredEvent,
 };
+use multiraft_server_client::event::KINDS;
+use prost_types::Timestamp;
 
 use super::*;
+
+fn time_text(timestamp: Option<Timestamp>) -> String {
+    describe(&Event {
+        timestamp,
+        event: None,
+    })
+    .time
+}
 
 fn event(kind: Kind) -> Event {
     let timestamp = Some(Timestamp {

@@ -69,7 +69,7 @@ impl Follower {
                 Ok(_) => break,
                 Err(status) if status.message().contains("lease already exists") => break,
                 Err(status) if passes(&status) => self.pause(&status).await?,
-                Err(status) => return Err(self.client.failure("import", status)),
+                Err(status) => return Err(self.client.failure("import", status).into()),
             }
         }
         self.leases.add(id, ttl);
@@ -136,7 +136,7 @@ impl Follower {
                 let request = self.client.group_request(&self.target.group, request);
                 match lease.lease_revoke(request).await {
                     Err(status) if status.code() != Code::NotFound => {
-                        return Err(self.client.failure("import", status));
+                        return Err(self.client.failure("import", status).into());
                     }
                     Ok(_) | Err(_) => {
                         self.leases.remove(*id);
@@ -172,7 +172,7 @@ impl Follower {
         let request = self.client.group_request(&self.target.group, request);
         match self.client.kv().compact(request).await {
             Err(status) if status.code() != Code::OutOfRange => {
-                return Err(self.client.failure("import", status));
+                return Err(self.client.failure("import", status).into());
             }
             Ok(_) | Err(_) => self.compacted = revision,
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
+use multiraft_server_client::Named;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
@@ -11,7 +12,6 @@ use super::Gate;
 use crate::access::{Role, audit_refusal, unknown};
 use crate::etcd::backend::{Backend, BackendError};
 use crate::etcd::certificate::ClientNames;
-use crate::etcd::route::Named;
 
 impl<B: Backend> Gate<B> {
     /// Which group a request means.

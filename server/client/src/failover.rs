@@ -1,56 +1,52 @@
-//! Failover between the endpoints of a command. Each endpoint is tried at most once, in the given order.
+//! Failover between the endpoints of a client. Each endpoint is tried at most once, in the given order.
 
-use std::io::{self, Write};
-
-use tonic::Code;
-
-use super::Client;
-use crate::cli::{ConnectionArgs, Failure};
-use crate::etcd::route::Named;
+use crate::{Client, Error, Named, Options, Warning};
 
 /// The endpoints that remain, and the failures of the earlier ones.
-pub(in crate::cli) struct Failover<'a> {
-    args: &'a ConnectionArgs,
-    remaining: &'a [String],
-    failures: Vec<Failure>,
+pub struct Failover {
+    options: Options,
+    /// How many endpoints have been tried.
+    tried: usize,
+    failures: Vec<Error>,
 }
 
-impl<'a> Failover<'a> {
-    pub fn new(args: &'a ConnectionArgs) -> Self {
+impl Failover {
+    /// Starts at the first endpoint.
+    pub fn new(options: &Options) -> Self {
         Self {
-            args,
-            remaining: &args.endpoint,
+            options: options.clone(),
+            tried: 0,
             failures: Vec::new(),
         }
     }
 
     /// Whether an endpoint has not been tried yet.
     pub fn has_more(&self) -> bool {
-        !self.remaining.is_empty()
+        self.tried < self.options.endpoints.len()
     }
 
     /// The endpoints that have been tried. The last one is the current one.
-    pub fn tried(&self) -> &'a [String] {
-        &self.args.endpoint[..self.args.endpoint.len() - self.remaining.len()]
+    pub fn tried(&self) -> &[String] {
+        &self.options.endpoints[..self.tried]
     }
 
     /// Connects to the next reachable endpoint.
     ///
     /// # Errors
-    /// The last failure, once no endpoint remains. The earlier failures are printed first.
-    pub async fn connect(&mut self) -> Result<Client, Failure> {
-        while let Some(endpoint) = self.remaining.split_off_first() {
-            match Client::connect(endpoint, self.args).await {
+    /// The last failure, once no endpoint remains. The earlier failures become warnings.
+    pub async fn connect(&mut self) -> Result<Client, Error> {
+        while let Some(endpoint) = self.options.endpoints.get(self.tried) {
+            self.tried += 1;
+            match Client::connect(endpoint, &self.options).await {
                 Ok(client) => return Ok(client),
                 Err(failure) => self.record(failure),
             }
         }
-        let last = self.failures.pop().unwrap_or(Failure::Usage {
+        let last = self.failures.pop().unwrap_or(Error::Usage {
             message: "--endpoint is empty".to_owned(),
         });
         for failure in self.failures.drain(..) {
-            // A closed standard error cannot be reported.
-            writeln!(io::stderr(), "error: {failure}").ok();
+            self.options.warn(Warning::Skipped(failure));
         }
         Err(last)
     }
@@ -58,7 +54,7 @@ impl<'a> Failover<'a> {
     /// Connects to the next node that has a replica of the group, and returns the group's id with it.
     ///
     /// The client waits for responses as long as a node may work on a request.
-    pub async fn connect_to_replica(&mut self, group: &Named) -> Result<(Client, u32), Failure> {
+    pub async fn connect_to_replica(&mut self, group: &Named) -> Result<(Client, u32), Error> {
         loop {
             let client = self.connect().await?;
             let found = if self.has_more() {
@@ -77,8 +73,8 @@ impl<'a> Failover<'a> {
     ///
     /// # Errors
     /// The same failure, if any other node would fail in the same way.
-    pub fn skip(&mut self, failure: Failure) -> Result<(), Failure> {
-        if !is_node_specific(&failure) {
+    pub fn skip(&mut self, failure: Error) -> Result<(), Error> {
+        if !failure.is_node_specific() {
             return Err(failure);
         }
         self.record(failure);
@@ -86,13 +82,13 @@ impl<'a> Failover<'a> {
     }
 
     /// Equal responses of several nodes become one failure that lists their endpoints.
-    fn record(&mut self, mut failure: Failure) {
-        if let Failure::Status {
+    fn record(&mut self, mut failure: Error) {
+        if let Error::Status {
             endpoint, status, ..
         } = &mut failure
         {
             self.failures.retain(|earlier| match earlier {
-                Failure::Status {
+                Error::Status {
                     endpoint: others,
                     status: theirs,
                     ..
@@ -104,22 +100,5 @@ impl<'a> Failover<'a> {
             });
         }
         self.failures.push(failure);
-    }
-}
-
-/// Whether a failure may be due to the node rather than to the request or the credentials.
-pub(super) fn is_node_specific(failure: &Failure) -> bool {
-    match failure {
-        Failure::Timeout { .. } => true,
-        Failure::Status { status, .. } => !matches!(
-            status.code(),
-            Code::InvalidArgument
-                | Code::OutOfRange
-                | Code::FailedPrecondition
-                | Code::AlreadyExists
-                | Code::PermissionDenied
-                | Code::Unauthenticated
-        ),
-        _ => false,
     }
 }

@@ -13,71 +13,54 @@ use multiraft_proto::admin::{
     GroupStatus, RecoverQuorumRequest, RemoveMemberRequest, StatusResponse,
 };
 use multiraft_proto::node::member_config::Role as MemberRole;
-use multiraft_proto::node::{GroupConfig, LeaveRequest, LeaveResponse};
+use multiraft_proto::node::{GroupConfig, LeaveRequest};
 use tonic::Code;
 
-use super::{Target, name_group, target};
-use crate::cli::client::Client;
-use crate::cli::member_verbs::status_of;
-use crate::cli::output::{print_answer, print_line};
-use crate::cli::{ConnectionArgs, DeleteArgs, Failure};
+use super::names::name_group;
+use super::target::{Target, target};
+use crate::{Client, Error, Named, Options, Warning};
 
-pub(in crate::cli) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
-    if args.confirm.as_ref() != Some(&args.group) {
-        return Err(Failure::Usage {
-            message: format!(
-                "this deletes group {0} and all its data on all nodes: say so with --confirm {0}",
-                args.group
-            ),
-        });
-    }
-    let (client, group_id) = Client::connect_to_replica(&args.connection, &args.group).await?;
-    let last = last_member(client, group_id, &args.connection).await?;
+/// Deletes a group with all its data. `on_removed` receives the id of each member that was removed, except the last.
+pub async fn delete(
+    group: &Named,
+    options: &Options,
+    on_removed: impl Fn(u32),
+) -> Result<(), Error> {
+    let (client, group_id) = Client::connect_to_replica(options, group).await?;
+    let last = last_member(client, group_id, options).await?;
     let name = replica(&last.status, group_id).map_or("", |group| &group.name);
     // A removed member cannot tell a deletion from a move. The loss of the name ends its clients' streams, which would
     // otherwise resume in the next group of that name. A full disk refuses this step, and must not prevent the deletion.
     if !name.is_empty() {
         name_group(&last.client, group_id, name, "").await.ok();
     }
-    if let Err(failure) = dissolve(&last, group_id, &args.connection).await {
+    if let Err(failure) = dissolve(&last, group_id, on_removed).await {
         if name.is_empty() || name_group(&last.client, group_id, "", name).await.is_ok() {
             return Err(failure);
         }
-        failure.report();
-        return Err(Failure::Incomplete {
+        options.warn(Warning::Failed(failure));
+        return Err(Error::Incomplete {
             what: "delete",
             left: format!(
                 "group {group_id} may have lost its name: `multiraft group rename {group_id} {name}` restores it"
             ),
         });
     }
-    let text = format!("group {} is gone", args.group);
-    print_answer("delete", args.connection.json, &LeaveResponse {}, &text)
+    Ok(())
 }
 
 /// Removes all other members, then has the last one leave.
-async fn dissolve(
-    last: &Target,
-    group_id: u32,
-    connection: &ConnectionArgs,
-) -> Result<(), Failure> {
+async fn dissolve(last: &Target, group_id: u32, on_removed: impl Fn(u32)) -> Result<(), Error> {
     for node_id in others(&last.status, group_id) {
         remove("delete", &last.client, group_id, node_id).await?;
-        if !connection.json {
-            // The group is deleted also when nobody reads this.
-            print_line(&format!("node {node_id} is out of it")).ok();
-        }
+        on_removed(node_id);
     }
     leave("delete", &last.client, group_id).await
 }
 
 /// Finds a voter with data to leave last: the node that was asked, one at another endpoint, or one that it knows.
-async fn last_member(
-    asked: Client,
-    group_id: u32,
-    connection: &ConnectionArgs,
-) -> Result<Target, Failure> {
-    let status = status_of(&asked, group_id).await?;
+async fn last_member(asked: Client, group_id: u32, options: &Options) -> Result<Target, Error> {
+    let status = asked.status(&[group_id.into()]).await?;
     if is_voter_with_data(&status, group_id) {
         return Ok(Target {
             client: asked,
@@ -90,16 +73,16 @@ async fn last_member(
     let peers = status.peers.iter();
     let peers = peers.filter(|peer| voters.contains(&peer.node_id) && !peer.api_address.is_empty());
     let known = peers.map(|peer| &peer.api_address);
-    let endpoints: Vec<&String> = connection.endpoint.iter().chain(known).collect();
+    let endpoints: Vec<&String> = options.endpoints.iter().chain(known).collect();
     for endpoint in endpoints {
-        match target(endpoint, connection).await {
+        match target(endpoint, options).await {
             Ok(found) if is_voter_with_data(&found.status, group_id) => return Ok(found),
             Ok(_) => {}
-            Err(failure) => failure.report(),
+            Err(failure) => options.warn(Warning::Failed(failure)),
         }
     }
     let voters: Vec<String> = voters.iter().map(ToString::to_string).collect();
-    Err(Failure::Refused {
+    Err(Error::Refused {
         what: "delete",
         message: format!(
             "nothing was deleted: node {} has no vote or no data in group {group_id}, and only a node with both can \
@@ -141,20 +124,20 @@ async fn remove(
     client: &Client,
     group_id: u32,
     node_id: u32,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let mut admin = client.admin();
     let request = client.request(RemoveMemberRequest { group_id, node_id });
     client.answer(what, admin.remove_member(request)).await?;
     Ok(())
 }
 
-async fn leave(what: &'static str, client: &Client, group_id: u32) -> Result<(), Failure> {
+async fn leave(what: &'static str, client: &Client, group_id: u32) -> Result<(), Error> {
     let mut node = client.node();
     let request = client.request(LeaveRequest { group_id });
     match client.answer(what, node.leave(request)).await {
         Ok(_) => Ok(()),
         // It was the last: nobody is there who could say more.
-        Err(Failure::Status { status, .. }) if status.code() == Code::NotFound => Ok(()),
+        Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
         Err(failure) => Err(failure),
     }
 }
@@ -162,18 +145,23 @@ async fn leave(what: &'static str, client: &Client, group_id: u32) -> Result<(),
 /// Takes a new group back from the nodes that have begun it, because of `refusal`. Returns what is to be told.
 ///
 /// Only for a group whose id was drawn for it and that never had a name: nobody else can mean it.
-pub(super) async fn take_back(begun: &[Target], group: &GroupConfig, refusal: Failure) -> Failure {
+pub(super) async fn take_back(
+    begun: &[Target],
+    group: &GroupConfig,
+    refusal: Error,
+    options: &Options,
+) -> Error {
     let Err(failure) = end_new(begun, group).await else {
         return refusal;
     };
-    refusal.report();
-    failure.report();
+    options.warn(Warning::Failed(refusal));
+    options.warn(Warning::Failed(failure));
     let nodes: Vec<String> = begun
         .iter()
         .map(|target| target.status.node_id.to_string())
         .collect();
     let (id, nodes) = (group.group_id, nodes.join(", "));
-    Failure::Incomplete {
+    Error::Incomplete {
         what: "create",
         left: format!(
             "group {id}, which has no name, is left on the nodes {nodes}: delete it with `multiraft group delete {id} \
@@ -182,7 +170,7 @@ pub(super) async fn take_back(begun: &[Target], group: &GroupConfig, refusal: Fa
     }
 }
 
-async fn end_new(begun: &[Target], group: &GroupConfig) -> Result<(), Failure> {
+async fn end_new(begun: &[Target], group: &GroupConfig) -> Result<(), Error> {
     let Some(last) = begun.first() else {
         return Ok(());
     };
@@ -208,8 +196,8 @@ async fn end_new(begun: &[Target], group: &GroupConfig) -> Result<(), Failure> {
 
 /// Makes a node the only member of a new group. Less than a quorum has begun it, so it never had a leader: no write is
 /// lost.
-async fn go_on_alone(client: &Client, group_id: u32) -> Result<(), Failure> {
-    let status = status_of(client, group_id).await?;
+async fn go_on_alone(client: &Client, group_id: u32) -> Result<(), Error> {
+    let status = client.status(&[group_id.into()]).await?;
     let Some(replica) = replica(&status, group_id) else {
         return Ok(());
     };

@@ -1,9 +1,5 @@
 //! A connection to a node's API.
 
-mod dial;
-mod failover;
-mod keys;
-
 use std::future::Future;
 use std::time::Duration;
 
@@ -21,14 +17,9 @@ use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::kv_args::is_unspecified;
-use super::{ConnectionArgs, Failure, NodeArgs, escape};
-use crate::etcd::route::{GROUP_METADATA, Named};
+use crate::text::escape;
 use crate::tls::ClientTls;
-
-pub(super) use dial::dial;
-pub(super) use failover::Failover;
-pub(super) use keys::{KeyClient, may_name_group, revision_request};
+use crate::{Error, Failover, GROUP_METADATA, Named, Options, Warning, dial};
 
 /// The largest answer taken. A range without a limit can be large; a node's own limits are lower.
 pub const ANSWER_BYTES: usize = 256 << 20;
@@ -43,11 +34,12 @@ const PING_PERIOD: Duration = Duration::from_secs(10);
 /// How long that sign may take: it comes behind all that is on its way already.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
+/// A channel that sends the token with each call.
+pub type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
 
 /// Sends `--token` with each call.
 #[derive(Clone)]
-pub(super) struct Bearer(Option<MetadataValue<Ascii>>);
+pub struct Bearer(Option<MetadataValue<Ascii>>);
 
 impl Interceptor for Bearer {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
@@ -61,7 +53,8 @@ impl Interceptor for Bearer {
 }
 
 /// A connection to one node.
-pub(super) struct Client {
+#[derive(Clone)]
+pub struct Client {
     channel: Channel,
     endpoint: String,
     /// What `--timeout` says, if it was given.
@@ -73,14 +66,14 @@ pub(super) struct Client {
 
 impl Client {
     /// Connects to this node.
-    pub(super) async fn connect(endpoint: &str, args: &ConnectionArgs) -> Result<Self, Failure> {
-        let usage = || Failure::Usage {
+    pub async fn connect(endpoint: &str, options: &Options) -> Result<Self, Error> {
+        let usage = || Error::Usage {
             message: format!("--endpoint {endpoint}: write HOST:PORT, as in 127.0.0.1:8080"),
         };
         let uri = if endpoint.contains("://") {
             endpoint.to_owned()
         } else {
-            let scheme = if args.cacert.is_some() {
+            let scheme = if options.cacert.is_some() {
                 "https"
             } else {
                 "http"
@@ -94,48 +87,48 @@ impl Client {
         let has_tls = uri.scheme_str() == Some("https");
         let mut target = Endpoint::from(uri);
         if has_tls {
-            let identity = args.cert.as_deref().zip(args.cert_key.as_deref());
-            let tls = ClientTls::open(args.cacert.as_deref(), identity);
-            let tls = tls.map_err(|error| Failure::node("connect", error))?;
+            let identity = options
+                .identity
+                .as_ref()
+                .map(|(certificate, key)| (&**certificate, &**key));
+            let tls = ClientTls::open(options.cacert.as_deref(), identity);
+            let tls = tls.map_err(|error| Error::Tls(error.into()))?;
             let with_tls = tls.secure(target);
-            target = with_tls.map_err(|error| Failure::node("connect", error))?;
+            target = with_tls.map_err(Error::Tls)?;
         }
         let endpoint = endpoint.to_owned();
-        let timeout = args.timeout.unwrap_or(ANSWER_TIMEOUT);
+        let timeout = options.timeout.unwrap_or(ANSWER_TIMEOUT);
         let target = target
             .connect_timeout(timeout)
             .http2_keep_alive_interval(PING_PERIOD)
             .keep_alive_timeout(PING_TIMEOUT);
-        let bearer = args
+        let bearer = options
             .token
             .as_ref()
             .map(|token| format!("Bearer {}", token.trim()).parse());
-        let bearer = bearer.transpose().map_err(|_| Failure::Usage {
+        let bearer = bearer.transpose().map_err(|_| Error::Usage {
             message: "--token must be one word of plain text".to_owned(),
         })?;
         match dial(&target).await {
             Ok(channel) => Ok(Self {
                 channel: InterceptedService::new(channel, Bearer(bearer)),
                 endpoint,
-                chosen_timeout: args.timeout,
+                chosen_timeout: options.timeout,
                 timeout,
                 token: None,
             }),
-            Err(source) => Err(Failure::Connect { endpoint, source }),
+            Err(source) => Err(Error::Connect { endpoint, source }),
         }
     }
 
     /// Connects to an address that a node has named. A token does not go there: its receiver could use it.
-    pub(super) async fn connect_named(
-        address: &str,
-        args: &ConnectionArgs,
-    ) -> Result<Self, Failure> {
-        if args.endpoint.iter().any(|given| given == address)
-            || (args.token.is_none() && !address.contains("://"))
+    pub async fn connect_named(address: &str, options: &Options) -> Result<Self, Error> {
+        if options.endpoints.iter().any(|given| given == address)
+            || (options.token.is_none() && !address.contains("://"))
         {
-            return Self::connect(address, args).await;
+            return Self::connect(address, options).await;
         }
-        Err(Failure::Refused {
+        Err(Error::Refused {
             what: "connect",
             message: format!(
                 "a node names {}, and credentials go only to the nodes that you name: add it to --endpoint if it is yours",
@@ -145,12 +138,12 @@ impl Client {
     }
 
     /// Connects to the first node that can be reached.
-    pub(super) async fn connect_any(args: &ConnectionArgs) -> Result<Self, Failure> {
-        let mut last = Failure::Usage {
+    pub async fn connect_any(options: &Options) -> Result<Self, Error> {
+        let mut last = Error::Usage {
             message: "--endpoint is empty".to_owned(),
         };
-        for endpoint in &args.endpoint {
-            match Self::connect(endpoint, args).await {
+        for endpoint in &options.endpoints {
+            match Self::connect(endpoint, options).await {
                 Ok(client) => return Ok(client),
                 Err(failure) => last = failure,
             }
@@ -159,40 +152,44 @@ impl Client {
     }
 
     /// Connects to the first node that has a replica of the group, to have it work. Returns the group's id with it.
-    pub(super) async fn connect_to_replica(
-        args: &ConnectionArgs,
+    pub async fn connect_to_replica(
+        options: &Options,
         group: &Named,
-    ) -> Result<(Self, u32), Failure> {
-        Failover::new(args).connect_to_replica(group).await
+    ) -> Result<(Self, u32), Error> {
+        Failover::new(options).connect_to_replica(group).await
     }
 
-    /// Connects to the one node that a verb is about, to have it work.
+    /// Connects to the node with this id among the endpoints, or without an id to the only endpoint, to have it work.
     ///
     /// Never to the first endpoint that answers: where that node is down, the operator who repeats
     /// `leave` would take a second replica out of the group.
-    pub(super) async fn connect_to(what: &'static str, args: &NodeArgs) -> Result<Self, Failure> {
-        let endpoints = &args.connection.endpoint;
-        let Some(id) = args.id else {
+    pub async fn connect_to(
+        what: &'static str,
+        id: Option<u32>,
+        options: &Options,
+    ) -> Result<Self, Error> {
+        let endpoints = &options.endpoints;
+        let Some(id) = id else {
             let [endpoint] = endpoints.as_slice() else {
                 let count = endpoints.len();
-                return Err(Failure::Usage {
+                return Err(Error::Usage {
                     message: format!(
                         "{what} is about one node, and --endpoint names {count}: name that node's alone, \
                          or choose among them with --node ID"
                     ),
                 });
             };
-            let client = Self::connect(endpoint, &args.connection).await?;
+            let client = Self::connect(endpoint, options).await?;
             return Ok(client.for_work());
         };
         for endpoint in endpoints {
-            match Self::connect_if(endpoint, &args.connection, id).await {
+            match Self::connect_if(endpoint, options, id).await {
                 Ok(Some(client)) => return Ok(client.for_work()),
                 Ok(None) => {}
-                Err(failure) => failure.report(),
+                Err(failure) => options.warn(Warning::Failed(failure)),
             }
         }
-        Err(Failure::Refused {
+        Err(Error::Refused {
             what,
             message: format!(
                 "node {id} does not answer at {}: nothing was done",
@@ -202,65 +199,70 @@ impl Client {
     }
 
     /// The node at this endpoint, if it has this id.
-    async fn connect_if(
-        endpoint: &str,
-        args: &ConnectionArgs,
-        id: u32,
-    ) -> Result<Option<Self>, Failure> {
-        let client = Self::connect(endpoint, args).await?;
+    async fn connect_if(endpoint: &str, options: &Options, id: u32) -> Result<Option<Self>, Error> {
+        let client = Self::connect(endpoint, options).await?;
         let status = client.status(&[]).await?;
         Ok((status.node_id == id).then_some(client))
     }
 
     /// From now on it waits for answers as long as a node may work on them.
-    pub(super) fn for_work(mut self) -> Self {
+    #[must_use]
+    pub fn for_work(mut self) -> Self {
         self.timeout = self.chosen_timeout.unwrap_or(WORK_TIMEOUT);
         self
     }
 
-    pub(super) fn endpoint(&self) -> &str {
+    /// The address that it was connected to.
+    pub fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
-    pub(super) fn node(&self) -> NodeClient<Channel> {
+    /// A stub of the Node service.
+    pub fn node(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel.clone())
     }
 
-    pub(super) fn admin(&self) -> AdminClient<Channel> {
+    /// A stub of the Admin service.
+    pub fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    pub(super) fn console(&self) -> ConsoleClient<Channel> {
+    /// A stub of the Console service.
+    pub fn console(&self) -> ConsoleClient<Channel> {
         ConsoleClient::new(self.channel.clone())
     }
 
-    pub(super) fn watch(&self) -> WatchClient<Channel> {
+    /// A stub of etcd's Watch service.
+    pub fn watch(&self) -> WatchClient<Channel> {
         WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    pub(super) fn kv(&self) -> KvClient<Channel> {
+    /// A stub of etcd's KV service.
+    pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
     }
 
-    pub(super) fn auth(&self) -> AuthClient<Channel> {
+    /// A stub of etcd's Auth service.
+    pub fn auth(&self) -> AuthClient<Channel> {
         AuthClient::new(self.channel.clone())
     }
 
-    pub(super) fn lease(&self) -> LeaseClient<Channel> {
+    /// A stub of etcd's Lease service.
+    pub fn lease(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
     }
 
     /// A request that also tells the node how long we wait.
-    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+    pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
         request
     }
 
     /// A request to one group's key-value store.
-    pub(super) fn group_request<T>(&self, group: &Named, message: T) -> Request<T> {
+    pub fn group_request<T>(&self, group: &Named, message: T) -> Request<T> {
         let mut request = self.request(message);
-        if !is_unspecified(group) {
+        if !group.is_unspecified() {
             let group = group.to_string().parse().expect("a name is plain text");
             request.metadata_mut().insert(GROUP_METADATA, group);
         }
@@ -271,11 +273,11 @@ impl Client {
     }
 
     /// Requests to the group are this user's from now on.
-    pub(super) async fn log_in(
+    pub async fn log_in(
         &mut self,
         group: &Named,
         (name, password): (String, String),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         let request = self.group_request(group, AuthenticateRequest { name, password });
         let mut auth = self.auth();
         let answer = self.answer("authenticate", auth.authenticate(request));
@@ -284,7 +286,7 @@ impl Client {
     }
 
     /// What the node says of itself and of these groups, or of all if none is given.
-    pub(super) async fn status(&self, groups: &[Named]) -> Result<StatusResponse, Failure> {
+    pub async fn status(&self, groups: &[Named]) -> Result<StatusResponse, Error> {
         let mut request = StatusRequest::default();
         for group in groups {
             match group {
@@ -298,7 +300,7 @@ impl Client {
     }
 
     /// The id of a group that may be given by name; the node is asked.
-    pub(super) async fn group_id(&self, group: &Named) -> Result<u32, Failure> {
+    pub async fn group_id(&self, group: &Named) -> Result<u32, Error> {
         match group {
             Named::Id(group) => Ok(group.0),
             Named::Name(_) => self.replica_id(group).await,
@@ -306,19 +308,19 @@ impl Client {
     }
 
     /// The id of a group, if the node has a replica of it.
-    async fn replica_id(&self, group: &Named) -> Result<u32, Failure> {
+    pub(crate) async fn replica_id(&self, group: &Named) -> Result<u32, Error> {
         let answer = self.status(std::slice::from_ref(group)).await?;
         let id = answer.groups.first().map(|group| group.group_id);
-        id.ok_or_else(|| Failure::Refused {
+        id.ok_or_else(|| Error::Refused {
             what: "status",
             message: format!("{} does not say which group {group} is", self.endpoint),
         })
     }
 
     /// The id of a group, also of one that the node has left: whoever repeats `leave` means that one.
-    pub(super) async fn group_id_or_left(&self, group: &Named) -> Result<u32, Failure> {
+    pub async fn group_id_or_left(&self, group: &Named) -> Result<u32, Error> {
         let found = self.group_id(group).await;
-        if let Err(Failure::Status { status, .. }) = &found
+        if let Err(Error::Status { status, .. }) = &found
             && let Some(left) = group_of(status)
         {
             return Ok(left);
@@ -327,11 +329,11 @@ impl Client {
     }
 
     /// Waits for the answer of a call, and no longer than the timeout.
-    pub(super) async fn answer<T>(
+    pub async fn answer<T>(
         &self,
         what: &'static str,
         call: impl Future<Output = Result<Response<T>, Status>>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         match tokio::time::timeout(self.timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             // Nobody but tonic's own timer cancels; it runs in parallel to ours.
@@ -341,20 +343,20 @@ impl Client {
     }
 
     /// Waits for the next message of a stream, each time no longer than the timeout.
-    pub(super) async fn next<T>(
+    pub async fn next<T>(
         &self,
         what: &'static str,
         stream: &mut Streaming<T>,
-    ) -> Result<Option<T>, Failure> {
+    ) -> Result<Option<T>, Error> {
         match tokio::time::timeout(self.timeout, stream.message()).await {
             Ok(next) => next.map_err(|status| self.failure(what, status)),
             Err(_) => Err(self.timed_out(what)),
         }
     }
 
-    fn timed_out(&self, what: &'static str) -> Failure {
+    fn timed_out(&self, what: &'static str) -> Error {
         let (endpoint, timeout) = (self.endpoint.clone(), self.timeout);
-        Failure::Timeout {
+        Error::Timeout {
             what,
             endpoint,
             timeout,
@@ -362,8 +364,8 @@ impl Client {
     }
 
     /// A status of this node as a failure.
-    pub(super) fn failure(&self, what: &'static str, status: Status) -> Failure {
-        Failure::Status {
+    pub fn failure(&self, what: &'static str, status: Status) -> Error {
+        Error::Status {
             what,
             endpoint: self.endpoint.clone(),
             status: Box::new(status),

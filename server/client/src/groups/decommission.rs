@@ -1,25 +1,39 @@
-//! `node decommission`: removes a node from all its groups.
+//! Removes a node from all its groups.
 //!
-//! The operator may delete the node's data next, so the command fails if a group may have been missed.
+//! The operator may delete the node's data next, so the result says whether a group may have been missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use multiraft_proto::admin::{GroupStatus, PeerStatus, RemoveMemberRequest, StatusResponse};
+use multiraft_proto::admin::{
+    GroupStatus, PeerStatus, RemoveMemberRequest, RemoveMemberResponse, StatusResponse,
+};
 
-use super::{Asked, all_statuses, members_are};
-use crate::cli::client::Client;
-use crate::cli::output::{print_answer, print_line};
-use crate::cli::upkeep_verbs::groups;
-use crate::cli::{ConnectionArgs, DecommissionArgs, Failure, escape};
-use crate::etcd::route::Named;
+use crate::text::{escape, groups};
+use crate::{Client, Error, Options, Survey, Warning};
 
-pub(in crate::cli) async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
-    let DecommissionArgs { node, connection } = args;
-    let mut asked = all_statuses(&connection).await?;
+/// The result of [`decommission`]. The node may still be in groups: see [`Self::check_complete`].
+#[derive(Debug)]
+#[must_use = "the node may still be in groups"]
+pub struct Decommissioned {
+    node: u32,
+    /// The number of groups from which the node was removed.
+    pub removed: usize,
+    /// The number of groups that are known to still have it.
+    left: usize,
+    /// The nodes that could not be asked.
+    silent: Vec<String>,
+}
+
+/// Removes a node from all groups that the endpoints and their peers know. `on_removed` receives each group's id and response.
+pub async fn decommission(
+    node: u32,
+    options: &Options,
+    mut on_removed: impl FnMut(u32, RemoveMemberResponse),
+) -> Result<Decommissioned, Error> {
+    let mut asked = Survey::of(options).await?;
     let is_listed = asked.statuses.iter().any(|status| status.node_id == node);
-    ask_peers(&mut asked, node, &connection).await;
+    ask_peers(&mut asked, node, options).await;
     let (mut removed, mut left) = (0, 0);
-    let mut told = Ok(()); // a closed pipe does not stop the removals
     for (group_id, (at, replica)) in replicas_to_ask(node, &asked.statuses) {
         // No other member has responded. The removal would wait a minute for a quorum.
         if !is_listed && asked.statuses[at].node_id == node && replica.members.len() > 1 {
@@ -36,43 +50,41 @@ pub(in crate::cli) async fn decommission(args: DecommissionArgs) -> Result<(), F
         match answer.await {
             Ok(answer) => {
                 removed += 1;
-                let text = members_are(&Named::from(group_id), &answer.members);
-                let printed = print_answer("decommission", connection.json, &answer, &text);
-                told = told.and(printed);
+                on_removed(group_id, answer);
             }
             Err(failure) => {
                 left += 1;
-                failure.report();
+                options.warn(Warning::Failed(failure));
             }
         }
     }
-    if !connection.json {
-        let text = format!("node {node} was taken out of {}", groups(removed));
-        told = told.and(print_line(&text));
-    }
-    check_complete(node, left, &asked.silent)?;
-    told
+    Ok(Decommissioned {
+        node,
+        removed,
+        left,
+        silent: asked.silent,
+    })
 }
 
 /// Adds the peers of the nodes that have responded, then their peers, and so on.
 ///
 /// A peer that cannot be asked counts as silent, unless it is the leaving node and is down.
-async fn ask_peers(asked: &mut Asked, leaving: u32, args: &ConnectionArgs) {
+async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
     let mut tried: BTreeSet<String> = asked.silent.iter().cloned().collect();
     let mut withheld = BTreeSet::new();
     while let Some(peer) = unasked(&asked.statuses)
         .find(|peer| !peer.api_address.is_empty() && tried.insert(peer.api_address.clone()))
     {
-        match ask(&peer, asked.statuses[0].cluster_id, args).await {
+        match ask(&peer, asked.statuses[0].cluster_id, options).await {
             Ok((client, status)) => {
                 asked.clients.push(client.for_work());
                 asked.statuses.push(status);
             }
-            Err(failure @ Failure::Refused { .. }) => {
+            Err(failure @ Error::Refused { .. }) => {
                 withheld.insert(peer.node_id);
-                failure.report();
+                options.warn(Warning::Failed(failure));
             }
-            Err(failure) if peer.node_id != leaving => failure.report(),
+            Err(failure) if peer.node_id != leaving => options.warn(Warning::Failed(failure)),
             Err(_) => {}
         }
     }
@@ -99,14 +111,14 @@ fn unasked(statuses: &[StatusResponse]) -> impl Iterator<Item = PeerStatus> + us
 async fn ask(
     peer: &PeerStatus,
     cluster_id: u64,
-    args: &ConnectionArgs,
-) -> Result<(Client, StatusResponse), Failure> {
-    let client = Client::connect_named(&peer.api_address, args).await?;
+    options: &Options,
+) -> Result<(Client, StatusResponse), Error> {
+    let client = Client::connect_named(&peer.api_address, options).await?;
     let status = client.status(&[]).await?;
     if (status.cluster_id, status.node_id) == (cluster_id, peer.node_id) {
         return Ok((client, status));
     }
-    Err(Failure::Refused {
+    Err(Error::Refused {
         what: "decommission",
         message: format!(
             "node {} advertises {}, but a different node responds there: add its address to --endpoint",
@@ -134,24 +146,29 @@ fn replicas_to_ask(node: u32, statuses: &[StatusResponse]) -> BTreeMap<u32, (usi
         .collect()
 }
 
-/// Fails if the node is still in groups, or if a silent node may know further groups.
-fn check_complete(node: u32, left: usize, silent: &[String]) -> Result<(), Failure> {
-    let mut reasons = Vec::new();
-    if left > 0 {
-        reasons.push(format!("node {node} is still in {}", groups(left)));
-    }
-    if !silent.is_empty() {
-        reasons.push(format!(
+impl Decommissioned {
+    /// Fails if the node is still in groups, or if a silent node may know further groups.
+    pub fn check_complete(self) -> Result<(), Error> {
+        let Self {
+            node, left, silent, ..
+        } = self;
+        let mut reasons = Vec::new();
+        if left > 0 {
+            reasons.push(format!("node {node} is still in {}", groups(left)));
+        }
+        if !silent.is_empty() {
+            reasons.push(format!(
             "no answer from {}: node {node} may still be in groups that only those nodes know. Start them, add them to \
              --endpoint, or decommission them too. Leave out the endpoint of node {node} itself if it is down",
             silent.join(", ")
         ));
+        }
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Incomplete {
+            what: "decommission",
+            left: reasons.join("; "),
+        })
     }
-    if reasons.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::Incomplete {
-        what: "decommission",
-        left: reasons.join("; "),
-    })
 }

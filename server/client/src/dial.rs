@@ -10,7 +10,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 
 /// Connects to an endpoint. The host name stays the request's authority and the TLS server name.
-pub(in crate::cli) async fn dial(endpoint: &Endpoint) -> Result<Channel, Error> {
+pub async fn dial(endpoint: &Endpoint) -> Result<Channel, Error> {
     if endpoint.uri().host().is_some_and(is_below_localhost) {
         endpoint.connect_with_connector(Localhost).await
     } else {

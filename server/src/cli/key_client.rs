@@ -11,34 +11,32 @@ use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use multiraft_server_client::{Channel, Client, Error, Failover, Named};
 use tonic::transport::Uri;
 use tonic::{Code, Request, Response, Status};
 
-use super::failover::{Failover, is_node_specific};
-use super::{Channel, Client};
-use crate::cli::kv_args::is_unspecified;
-use crate::cli::{Failure, KeyArgs};
+use super::KeyArgs;
 use crate::config::{DEFAULT_GROUP, GROUP_DOMAIN};
 use crate::etcd::BackendError;
 use crate::etcd::backend::ELSEWHERE;
-use crate::etcd::route::{Named, Routes};
+use crate::etcd::route::Routes;
 
 /// A connection to one group, through one endpoint at a time.
-pub(in crate::cli) struct KeyClient<'a> {
+pub(super) struct KeyClient<'a> {
     /// The current endpoint.
     pub client: Client,
-    failover: Failover<'a>,
+    failover: Failover,
     group: Named,
     user: Option<&'a (String, String)>,
 }
 
 impl<'a> KeyClient<'a> {
     /// Connects and authenticates.
-    pub async fn connect(args: &'a KeyArgs) -> Result<Self, Failure> {
-        if is_unspecified(&args.group) {
+    pub async fn connect(args: &'a KeyArgs) -> Result<Self, Error> {
+        if args.group.is_unspecified() {
             check_one_group(&args.connection.endpoint)?;
         }
-        let mut failover = Failover::new(&args.connection);
+        let mut failover = Failover::new(&args.connection.options());
         let mut keys = Self {
             client: failover.connect().await?,
             failover,
@@ -61,7 +59,7 @@ impl<'a> KeyClient<'a> {
         &mut self,
         what: &'static str,
         range: RangeRequest,
-    ) -> Result<RangeResponse, Failure> {
+    ) -> Result<RangeResponse, Error> {
         loop {
             match self.read_here(what, range.clone()).await {
                 Ok(response) => return Ok(response),
@@ -76,7 +74,7 @@ impl<'a> KeyClient<'a> {
         what: &'static str,
         message: M,
         call: impl Fn(KvClient<Channel>, Request<M>) -> F,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         loop {
             self.find_serving(what).await?;
             self.check_same_group()?;
@@ -89,13 +87,13 @@ impl<'a> KeyClient<'a> {
     }
 
     /// Refuses the current endpoint if it may select another group than the first one. Only the nodes know the group domains.
-    fn check_same_group(&self) -> Result<(), Failure> {
+    fn check_same_group(&self) -> Result<(), Error> {
         match self.failover.tried() {
             [first, .., current]
-                if is_unspecified(&self.group)
+                if self.group.is_unspecified()
                     && may_name_group(first) != may_name_group(current) =>
             {
-                Err(Failure::Usage {
+                Err(Error::Usage {
                     message: format!(
                         "{first} is unavailable, and {current} may select another group: nothing was written; give --group"
                     ),
@@ -108,10 +106,10 @@ impl<'a> KeyClient<'a> {
     /// Moves to the first endpoint that serves a linearizable read, or else to the last one.
     ///
     /// A write that times out cannot be repeated, so a read has to find the nodes that hang or lack a quorum.
-    pub async fn find_serving(&mut self, what: &'static str) -> Result<(), Failure> {
+    pub async fn find_serving(&mut self, what: &'static str) -> Result<(), Error> {
         while self.failover.has_more() {
             match self.read_here(what, revision_request()).await {
-                Err(failure) if is_node_specific(&failure) => self.fail_over(failure).await?,
+                Err(failure) if failure.is_node_specific() => self.fail_over(failure).await?,
                 // A user may be allowed to write a key and not to read this one.
                 Ok(_) | Err(_) => break,
             }
@@ -123,22 +121,22 @@ impl<'a> KeyClient<'a> {
         &self,
         what: &'static str,
         range: RangeRequest,
-    ) -> Result<RangeResponse, Failure> {
+    ) -> Result<RangeResponse, Error> {
         let (mut kv, request) = (self.client.kv(), self.request(range));
         self.client.answer(what, kv.range(request)).await
     }
 
-    async fn log_in(&mut self) -> Result<(), Failure> {
+    async fn log_in(&mut self) -> Result<(), Error> {
         match self.user {
             Some(user) => self.client.log_in(&self.group, user.clone()).await,
             None => Ok(()),
         }
     }
 
-    async fn fail_over(&mut self, mut failure: Failure) -> Result<(), Failure> {
+    async fn fail_over(&mut self, mut failure: Error) -> Result<(), Error> {
         loop {
             // The next endpoint may be an address, which would select the default group.
-            if is_unspecified(&self.group)
+            if self.group.is_unspecified()
                 && let Some(group) = missing_group_of_host(&failure)
             {
                 self.group = group;
@@ -154,7 +152,7 @@ impl<'a> KeyClient<'a> {
 }
 
 /// The cheapest linearizable read. Its response header has the group's revision.
-pub(in crate::cli) fn revision_request() -> RangeRequest {
+pub(super) fn revision_request() -> RangeRequest {
     RangeRequest {
         key: Bytes::from_static(b"\0"),
         count_only: true,
@@ -163,8 +161,8 @@ pub(in crate::cli) fn revision_request() -> RangeRequest {
 }
 
 /// Whether a response guarantees that the write is in no log.
-fn was_not_accepted(failure: &Failure) -> bool {
-    let Failure::Status { status, .. } = failure else {
+fn was_not_accepted(failure: &Error) -> bool {
+    let Error::Status { status, .. } = failure else {
         return false;
     };
     let refusals = [
@@ -177,7 +175,7 @@ fn was_not_accepted(failure: &Failure) -> bool {
 }
 
 /// Refuses endpoints that are known to select different groups.
-fn check_one_group(endpoints: &[String]) -> Result<(), Failure> {
+fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
     let mut known = endpoints.iter().filter_map(|endpoint| {
         if !may_name_group(endpoint) {
             return Some((endpoint, None));
@@ -189,7 +187,7 @@ fn check_one_group(endpoints: &[String]) -> Result<(), Failure> {
         return Ok(());
     };
     match known.find(|(_, other)| *other != group) {
-        Some((other, _)) => Err(Failure::Usage {
+        Some((other, _)) => Err(Error::Usage {
             message: format!(
                 "the endpoints {first} and {other} select different groups: use one group's host names, or give --group"
             ),
@@ -199,15 +197,15 @@ fn check_one_group(endpoints: &[String]) -> Result<(), Failure> {
 }
 
 /// Whether an endpoint has a host name that can be below a group domain.
-pub(in crate::cli) fn may_name_group(endpoint: &str) -> bool {
+pub(super) fn may_name_group(endpoint: &str) -> bool {
     host(endpoint).is_some_and(|host| {
         host.contains('.') && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
     })
 }
 
 /// The group in the endpoint's host name, if the node has responded that it lacks that group.
-fn missing_group_of_host(failure: &Failure) -> Option<Named> {
-    let Failure::Status {
+fn missing_group_of_host(failure: &Error) -> Option<Named> {
+    let Error::Status {
         endpoint, status, ..
     } = failure
     else {

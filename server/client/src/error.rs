@@ -1,0 +1,88 @@
+//! Failures of calls and procedures.
+
+use std::time::Duration;
+
+use tonic::codegen::StdError;
+use tonic::{Code, Status};
+
+use crate::text;
+
+/// Why a call or a procedure has failed. `what` names the operation.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages name the fields")]
+pub enum Error {
+    /// An option or an argument is invalid.
+    #[error("{message}")]
+    Usage { message: String },
+    /// A certificate or a key cannot be used.
+    #[error("connect: {0}")]
+    Tls(#[source] StdError),
+    #[error("{}", text::connect_failure(endpoint, source))]
+    Connect {
+        endpoint: String,
+        source: tonic::transport::Error,
+    },
+    /// The node has responded with an error.
+    #[error("{}", text::call_failure(what, endpoint, status))]
+    Status {
+        what: &'static str,
+        endpoint: String,
+        status: Box<Status>,
+    },
+    /// The call may still take effect.
+    #[error("{}", text::call_timeout(what, endpoint, *timeout))]
+    Timeout {
+        what: &'static str,
+        endpoint: String,
+        timeout: Duration,
+    },
+    /// A part of the procedure has taken effect.
+    #[error("{what}: {left}")]
+    Incomplete { what: &'static str, left: String },
+    /// Nothing has changed.
+    #[error("{what}: {message}")]
+    Refused { what: &'static str, message: String },
+}
+
+impl Error {
+    /// The code of the node's response, if there was one.
+    pub fn code(&self) -> Option<Code> {
+        match self {
+            Self::Status { status, .. } => Some(status.code()),
+            _ => None,
+        }
+    }
+
+    /// Whether the failure may be due to the node rather than to the request or the credentials.
+    pub fn is_node_specific(&self) -> bool {
+        match self {
+            Self::Timeout { .. } => true,
+            Self::Status { status, .. } => !matches!(
+                status.code(),
+                Code::InvalidArgument
+                    | Code::OutOfRange
+                    | Code::FailedPrecondition
+                    | Code::AlreadyExists
+                    | Code::PermissionDenied
+                    | Code::Unauthenticated
+            ),
+            _ => false,
+        }
+    }
+}
+
+/// A failure that does not end its procedure, or that precedes the error which does.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the message names the fields")]
+pub enum Warning {
+    /// One step or one node has failed.
+    #[error(transparent)]
+    Failed(Error),
+    /// An endpoint has failed, and so have all later ones.
+    #[error(transparent)]
+    Skipped(Error),
+    #[error("node {node} does not answer: a group that it alone has may be called {name} too")]
+    NameUnchecked { node: u32, name: String },
+}

@@ -1,0 +1,86 @@
+//! A reference to a group, by id or by name.
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::name::check_name;
+use tonic::Status;
+
+/// The metadata that chooses a group: its id, decimal, or its name.
+pub const GROUP_METADATA: &str = "multiraft-group";
+
+/// The group that somebody names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Named {
+    /// By its id.
+    Id(GroupId),
+    /// By its name.
+    Name(String),
+}
+
+impl Named {
+    /// Whether the node is to choose the group: by certificate, host name or default. The empty name stands for that.
+    pub fn is_unspecified(&self) -> bool {
+        matches!(self, Self::Name(name) if name.is_empty())
+    }
+
+    /// The group that the first label of a host name selects: `g7` by id, `orders` by name.
+    pub fn from_label(label: &str) -> Result<Self, Status> {
+        let label = label.to_ascii_lowercase();
+        match Self::digits_of_label(&label) {
+            Some(digits) => id(digits).map(Self::Id),
+            None => name(&label),
+        }
+    }
+
+    /// The digits of a label such as `g7`.
+    pub fn digits_of_label(label: &str) -> Option<&str> {
+        label
+            .strip_prefix(['g', 'G'])
+            .filter(|digits| is_number(digits))
+    }
+}
+
+impl From<u32> for Named {
+    fn from(id: u32) -> Self {
+        Self::Id(GroupId(id))
+    }
+}
+
+impl std::fmt::Display for Named {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Id(group) => group.fmt(f),
+            Self::Name(name) => f.write_str(name),
+        }
+    }
+}
+
+impl std::str::FromStr for Named {
+    type Err = Status;
+
+    /// An id, decimal, or a name.
+    fn from_str(text: &str) -> Result<Self, Status> {
+        if is_number(text) {
+            return id(text).map(Self::Id);
+        }
+        name(text)
+    }
+}
+
+fn name(text: &str) -> Result<Named, Status> {
+    check_name(text).map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
+    Ok(Named::Name(text.to_owned()))
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
+}
+
+fn id(digits: &str) -> Result<GroupId, Status> {
+    let id = digits.parse().ok().filter(|id| *id > 0);
+    id.map(GroupId).ok_or_else(|| {
+        Status::invalid_argument(format!(
+            "{digits} is no group: ids go from 1 to {}",
+            u32::MAX
+        ))
+    })
+}

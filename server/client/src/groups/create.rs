@@ -1,0 +1,253 @@
+//! The creation of a group.
+
+use std::collections::BTreeSet;
+
+use multiraft_proto::admin::GroupStatus;
+use multiraft_proto::node::member_config::Role;
+use multiraft_proto::node::{BootstrapRequest, GroupConfig, MemberConfig};
+use tonic::Code;
+
+use super::delete::take_back;
+use super::members::own_member;
+use super::names::{draw, find_called, name_group, taken};
+use super::target::{Target, target};
+use crate::{Error, Named, Options, Warning};
+
+/// More members make each write slower and lose no less. Who wants them says so.
+const MOST_MEMBERS: usize = 7;
+
+/// Creates a group, or finds that it exists with the same members. Returns its id and members.
+///
+/// Without `members`, the nodes at the endpoints and their peers become voters: those in `nodes`, or all if that is empty.
+pub async fn create(
+    named: &Named,
+    members: &[MemberConfig],
+    nodes: &[u32],
+    options: &Options,
+) -> Result<GroupConfig, Error> {
+    let mut targets = targets(options).await?;
+    let called = match named {
+        Named::Id(_) => None,
+        Named::Name(name) => {
+            let known: Vec<_> = targets.iter().map(|target| &target.status).collect();
+            find_called(name, &known, options).await?
+        }
+    };
+    let is_held_nearby = match named {
+        Named::Id(group) => is_held(&targets, group.0),
+        Named::Name(_) => has_data(called.as_ref()),
+    };
+    let members = if members.is_empty() {
+        choose(&mut targets, nodes, options).await?
+    } else {
+        members.to_vec()
+    };
+    let is_new = called.is_none();
+    let group_id = match named {
+        Named::Id(group) => group.0,
+        Named::Name(name) => id_for(name, called, &targets, &members)?,
+    };
+    let group = GroupConfig { group_id, members };
+    if is_held_nearby || is_held(&targets, group_id) {
+        check_not_founding(&targets, &group)?;
+    }
+    match named {
+        Named::Name(name) if is_new => begin_new(&mut targets, &group, name, options).await?,
+        // Whoever repeats the call means the same id.
+        Named::Id(_) | Named::Name(_) => {
+            for target in &targets {
+                begin(target, &group).await?;
+            }
+        }
+    }
+    Ok(group)
+}
+
+/// Starts a group on each endpoint in turn, and calls `started` with that endpoint.
+pub async fn bootstrap_each<E: From<Error>>(
+    group: &GroupConfig,
+    options: &Options,
+    started: impl Fn(&str) -> Result<(), E>,
+) -> Result<(), E> {
+    // The endpoints before the first one that fails still start the group.
+    let (mut targets, mut outcome) = (Vec::new(), Ok(()));
+    for endpoint in &options.endpoints {
+        match target(endpoint, options).await {
+            Ok(target) => targets.push(target),
+            Err(failure) => {
+                outcome = Err(failure.into());
+                break;
+            }
+        }
+    }
+    if is_held(&targets, group.group_id) {
+        check_not_founding(&targets, group)?;
+    }
+    for (target, endpoint) in targets.iter().zip(&options.endpoints) {
+        begin(target, group).await?;
+        started(endpoint)?;
+    }
+    outcome
+}
+
+fn is_held(targets: &[Target], group_id: u32) -> bool {
+    targets
+        .iter()
+        .any(|target| has_data(target.replica(group_id)))
+}
+
+/// Refuses to found a group again that has data.
+fn check_not_founding(targets: &[Target], group: &GroupConfig) -> Result<(), Error> {
+    if !founds(targets, group) {
+        return Ok(());
+    }
+    Err(Error::Refused {
+        what: "create",
+        message: format!(
+            "group {} has data already, and most of these voters have none: they would begin it anew and lose \
+             that data. If their disks are lost, see `multiraft group recover-quorum --help`",
+            group.group_id
+        ),
+    })
+}
+
+fn has_data(replica: Option<&GroupStatus>) -> bool {
+    replica.is_some_and(|replica| replica.commit_index > 0)
+}
+
+/// Whether the call would give the group a majority of empty voters, which can elect a leader by themselves.
+fn founds(targets: &[Target], group: &GroupConfig) -> bool {
+    let voters = group
+        .members
+        .iter()
+        .filter(|member| member.role() != Role::Observer);
+    let is_empty = |member: &&MemberConfig| {
+        let target = targets
+            .iter()
+            .find(|target| target.status.node_id == member.node_id);
+        target.is_some_and(|target| {
+            target
+                .replica(group.group_id)
+                .is_none_or(|replica| replica.last_index == 0)
+        })
+    };
+    targets
+        .iter()
+        .any(|target| target.replica(group.group_id).is_none())
+        && 2 * voters.clone().filter(is_empty).count() > voters.count()
+}
+
+async fn begin(target: &Target, group: &GroupConfig) -> Result<(), Error> {
+    let mut node = target.client.node();
+    let request = target.client.request(BootstrapRequest {
+        group: Some(group.clone()),
+    });
+    let answer = target.client.answer("create", node.bootstrap(request));
+    answer.await?;
+    Ok(())
+}
+
+/// Starts a group whose id was drawn for it, or leaves nothing of it: a repeated call draws another id.
+async fn begin_new(
+    targets: &mut [Target],
+    group: &GroupConfig,
+    name: &str,
+    options: &Options,
+) -> Result<(), Error> {
+    // The first one has to have data: it names the group, or takes it back.
+    let is_voter = |target: &Target| {
+        group
+            .members
+            .iter()
+            .any(|member| member.node_id == target.status.node_id && member.role() == Role::Member)
+    };
+    targets.sort_by_key(|target| !is_voter(target));
+    for (begun, target) in targets.iter().enumerate() {
+        if let Err(refusal) = begin(target, group).await {
+            return Err(take_back(&targets[..begun], group, refusal, options).await);
+        }
+    }
+    let Err(refusal) = name_group(&targets[0].client, group.group_id, "", name).await else {
+        return Ok(());
+    };
+    // Another group had the name already.
+    if refusal.code() == Some(Code::AlreadyExists) {
+        return Err(take_back(targets, group, refusal, options).await);
+    }
+    // The name may be given later, and then others use the group: it stays.
+    options.warn(Warning::Failed(refusal));
+    let id = group.group_id;
+    Err(Error::Incomplete {
+        what: "create",
+        left: format!(
+            "group {id} runs, perhaps without its name: `multiraft group rename {id} {name}` gives it the name"
+        ),
+    })
+}
+
+/// The nodes at all endpoints: each must answer, for each is meant.
+async fn targets(options: &Options) -> Result<Vec<Target>, Error> {
+    let mut targets = Vec::new();
+    for endpoint in &options.endpoints {
+        targets.push(target(endpoint, options).await?);
+    }
+    Ok(targets)
+}
+
+/// Finds the nodes that are to be members, beyond the endpoints too, and leaves out the others.
+async fn choose(
+    targets: &mut Vec<Target>,
+    nodes: &[u32],
+    options: &Options,
+) -> Result<Vec<MemberConfig>, Error> {
+    let refused = |message| Error::Refused {
+        what: "create",
+        message,
+    };
+    let mut known: BTreeSet<u32> = targets.iter().map(|t| t.status.node_id).collect();
+    let wanted = |node: u32| nodes.is_empty() || nodes.contains(&node);
+    let peers = targets.iter().flat_map(|target| &target.status.peers);
+    let peers: Vec<_> = peers
+        .map(|peer| (peer.node_id, peer.api_address.clone()))
+        .collect();
+    for (node, address) in peers {
+        if wanted(node) && !address.is_empty() && known.insert(node) {
+            targets.push(target(&address, options).await?);
+        }
+    }
+    targets.retain(|target| wanted(target.status.node_id));
+    if let Some(missing) = nodes.iter().find(|node| !known.contains(node)) {
+        return Err(refused(format!(
+            "where node {missing} is reached is not known here: name its API address with --endpoint too"
+        )));
+    }
+    if targets.len() > MOST_MEMBERS && nodes.is_empty() {
+        return Err(refused(format!(
+            "there are {} nodes: choose those that are to have the group with --nodes, three or five of them",
+            targets.len()
+        )));
+    }
+    let mut members = Vec::new();
+    for target in targets {
+        members.push(own_member(&target.client, None).await?);
+    }
+    Ok(members)
+}
+
+/// An id for a group of this name; that of a group that is `called` so already, if it is the same one.
+fn id_for(
+    name: &str,
+    called: Option<GroupStatus>,
+    targets: &[Target],
+    members: &[MemberConfig],
+) -> Result<u32, Error> {
+    let nodes = |members: &[MemberConfig]| -> BTreeSet<u32> {
+        members.iter().map(|member| member.node_id).collect()
+    };
+    match called {
+        // The call is repeated.
+        Some(group) if nodes(&group.members) == nodes(members) => Ok(group.group_id),
+        Some(group) => Err(taken(name, &group.members)),
+        None => Ok(draw(targets.iter().map(|target| &target.status))),
+    }
+}

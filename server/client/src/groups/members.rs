@@ -1,0 +1,107 @@
+//! Nodes that join or leave a group.
+
+use multiraft_proto::node::member_config::Role;
+use multiraft_proto::node::{GroupConfig, JoinRequest, MemberConfig};
+use tonic::Code;
+
+use crate::address::parse_member;
+use crate::{Client, Error, Options};
+
+/// A running node that is to become a member of a group.
+#[derive(Clone)]
+pub struct NewMember {
+    client: Client,
+    /// What it is to be.
+    pub member: MemberConfig,
+}
+
+impl NewMember {
+    /// Asks the node at `endpoint` who it is, and where the others reach it unless that is said.
+    ///
+    /// # Errors
+    /// Nobody answers there, or the others could not reach it.
+    pub async fn meet(
+        endpoint: &str,
+        options: &Options,
+        raft_address: Option<&str>,
+        role: Role,
+    ) -> Result<Self, Error> {
+        let client = Client::connect(endpoint, options).await?.for_work();
+        let mut member = own_member(&client, raft_address).await?;
+        member.role = role.into();
+        Ok(Self { client, member })
+    }
+
+    /// Has it join a group that has these members. Returns when it has its role.
+    ///
+    /// # Errors
+    /// What the node says.
+    pub async fn join(&self, group_id: u32, mut members: Vec<MemberConfig>) -> Result<(), Error> {
+        members.retain(|member| member.node_id != self.member.node_id);
+        members.push(self.member.clone());
+        let mut node = self.client.node();
+        let request = self.client.request(JoinRequest {
+            group: Some(GroupConfig { group_id, members }),
+        });
+        self.client.answer("add", node.join(request)).await?;
+        Ok(())
+    }
+}
+
+/// Has the node at `endpoint` join a group of which `member` has a replica. Returns its entry in the membership.
+pub async fn add(
+    member: &Client,
+    group_id: u32,
+    endpoint: &str,
+    raft_address: Option<&str>,
+    role: Role,
+    options: &Options,
+) -> Result<MemberConfig, Error> {
+    let status = member.status(&[group_id.into()]).await?;
+    let members = status.groups.into_iter().flat_map(|group| group.members);
+    let new = NewMember::meet(endpoint, options, raft_address, role).await?;
+    new.join(group_id, members.collect()).await?;
+    Ok(new.member)
+}
+
+/// A node as a member of a group, by what it says of itself.
+pub async fn own_member(
+    client: &Client,
+    raft_address: Option<&str>,
+) -> Result<MemberConfig, Error> {
+    let status = client.status(&[]).await?;
+    let address = raft_address.unwrap_or(&status.raft_address);
+    let member = parse_member(&format!("{}={address}", status.node_id));
+    let member = member.map_err(|reason| Error::Usage {
+        message: format!("--raft-address {address}: {reason}"),
+    })?;
+    if ["0.0.0.0", "::"].contains(&member.host.as_str()) {
+        return Err(Error::Usage {
+            message: format!(
+                "node {} listens on all addresses: say with --raft-address under which the others reach it",
+                member.node_id
+            ),
+        });
+    }
+    Ok(member)
+}
+
+/// Refuses if this node is the last member of the group, which takes all its data with it.
+pub async fn check_not_last(client: &Client, group: u32) -> Result<(), Error> {
+    let groups = match client.status(&[group.into()]).await {
+        Ok(status) => status.groups,
+        // A node that has left already may be told to leave again.
+        Err(error) if error.code() == Some(Code::NotFound) => return Ok(()),
+        Err(failure) => return Err(failure),
+    };
+    if groups.iter().all(|group| group.members.len() != 1) {
+        return Ok(());
+    }
+    Err(Error::Refused {
+        what: "leave",
+        message: format!(
+            "this node is the last member of group {group}: the group and its data would be gone. `multiraft \
+             group export` makes a copy; --delete-group leaves all the same"
+        ),
+    })
+}

@@ -1,0 +1,16 @@
+//! Procedures on groups that take several calls, often to several nodes. Each one can be repeated after a failure.
+
+mod create;
+mod decommission;
+mod delete;
+mod members;
+mod names;
+mod recover;
+mod target;
+
+pub use create::{bootstrap_each, create};
+pub use decommission::{Decommissioned, decommission};
+pub use delete::delete;
+pub use members::{NewMember, add, check_not_last, own_member};
+pub use names::{name_group, new_id, rename};
+pub use recover::{Plan, Recovery};

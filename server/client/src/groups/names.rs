@@ -1,0 +1,132 @@
+//! Names of groups, and the ids that are drawn for them.
+
+use std::collections::BTreeSet;
+
+use multiraft_proto::admin::{GroupStatus, NameGroupRequest, StatusResponse};
+use multiraft_proto::node::MemberConfig;
+
+use crate::text::members_text;
+use crate::{Client, Error, Named, Options, Survey, Warning};
+
+/// Groups with a name get an id from here, drawn anew for each: a node that has left a group never takes one of the
+/// same id again, and ids that people choose are small.
+const DRAWN_IDS: std::ops::Range<u32> = 100_000_000..1_000_000_000;
+
+/// The group that has this name, on these nodes or on any that they know: names lead to one group wherever a client asks.
+pub(super) async fn find_called(
+    name: &str,
+    known: &[&StatusResponse],
+    options: &Options,
+) -> Result<Option<GroupStatus>, Error> {
+    let is_called = |group: &&GroupStatus| group.name == name;
+    let mut groups = known.iter().flat_map(|status| &status.groups);
+    if let Some(group) = groups.find(is_called) {
+        return Ok(Some(group.clone()));
+    }
+    let mut asked: BTreeSet<u32> = known.iter().map(|status| status.node_id).collect();
+    for peer in known.iter().flat_map(|status| &status.peers) {
+        if !asked.insert(peer.node_id) {
+            continue;
+        }
+        let answer = async {
+            let client = Client::connect_named(&peer.api_address, options).await?;
+            client.status(&[]).await
+        };
+        let answer = answer.await;
+        if peer.connected && matches!(answer, Err(Error::Refused { .. })) {
+            return answer.map(|_| None);
+        }
+        let Ok(status) = answer else {
+            // One node that is down keeps nobody from working: its groups are most often on others too.
+            let node = peer.node_id;
+            let name = name.to_owned();
+            options.warn(Warning::NameUnchecked { node, name });
+            continue;
+        };
+        let mut groups = status.groups.into_iter();
+        if let Some(group) = groups.find(|group| group.name == name) {
+            return Ok(Some(group));
+        }
+    }
+    Ok(None)
+}
+
+/// An id for a group that is to begin on this node.
+pub async fn new_id(client: &Client, group: &Named, options: &Options) -> Result<u32, Error> {
+    let name = match group {
+        Named::Id(group) => return Ok(group.0),
+        Named::Name(name) => name,
+    };
+    let status = client.status(&[]).await?;
+    match find_called(name, &[&status], options).await? {
+        Some(group) => Err(taken(name, &group.members)),
+        None => Ok(draw([&status])),
+    }
+}
+
+pub(super) fn taken(name: &str, members: &[MemberConfig]) -> Error {
+    Error::Refused {
+        what: "create",
+        message: format!(
+            "group {name} is there already, on the nodes {}: nodes are added with `multiraft group add`",
+            members_text(members)
+        ),
+    }
+}
+
+pub(super) fn draw<'a>(nodes: impl IntoIterator<Item = &'a StatusResponse>) -> u32 {
+    let groups = nodes.into_iter().flat_map(|node| &node.groups);
+    let taken: BTreeSet<u32> = groups.map(|group| group.group_id).collect();
+    let mut ids = std::iter::repeat_with(|| rand::random_range(DRAWN_IDS));
+    ids.find(|id| !taken.contains(id)).expect("it never ends")
+}
+
+/// Changes the name of a group if it is `replaces`. The empty string stands for no name.
+pub async fn name_group(
+    client: &Client,
+    group_id: u32,
+    replaces: &str,
+    name: &str,
+) -> Result<(), Error> {
+    let mut admin = client.admin();
+    let request = client.request(NameGroupRequest {
+        group_id,
+        name: name.to_owned(),
+        replaces: replaces.to_owned(),
+    });
+    client.answer("rename", admin.name_group(request)).await?;
+    Ok(())
+}
+
+/// Gives a group a name that no other group has. Returns the group's id.
+pub async fn rename(group: &Named, new_name: &str, options: &Options) -> Result<u32, Error> {
+    let Survey {
+        clients, statuses, ..
+    } = Survey::of(options).await?;
+    let is_meant = |replica: &GroupStatus| match group {
+        Named::Id(group) => replica.group_id == group.0,
+        Named::Name(name) => replica.name == *name,
+    };
+    let has_replica = |status: &StatusResponse| status.groups.iter().any(is_meant);
+    let at = statuses.iter().position(has_replica).unwrap_or(0);
+    let (client, status) = (&clients[at], &statuses[at]);
+    let known: Vec<_> = statuses.iter().collect();
+    let group_id = client.group_id(group).await;
+    if let Some(other) = find_called(new_name, &known, options).await? {
+        if group_id.is_ok_and(|group_id| group_id == other.group_id) {
+            return Ok(other.group_id);
+        }
+        return Err(Error::Refused {
+            what: "rename",
+            message: format!("group {} is called {new_name} already", other.group_id),
+        });
+    }
+    let group_id = group_id?;
+    let group = status
+        .groups
+        .iter()
+        .find(|group| group.group_id == group_id);
+    let replaces = group.map_or("", |group| group.name.as_str());
+    name_group(client, group_id, replaces, new_name).await?;
+    Ok(group_id)
+}

@@ -1,0 +1,282 @@
+//! The recovery of a group that has lost its quorum for good: first a plan, then its execution.
+
+use std::collections::BTreeSet;
+
+use crc32fast::Hasher;
+use multiraft_proto::admin::group_status::Role;
+use multiraft_proto::admin::{
+    GroupStatus, RecoverQuorumRequest, RecoverQuorumResponse, StatusResponse,
+};
+
+use crate::{Client, Error, Named, Options, Survey};
+
+/// The steps of a recovery.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The group's id.
+    pub group: u32,
+    /// Each survivor and its replica, by rising id.
+    pub survivors: Vec<(u32, GroupStatus)>,
+    /// The position of the survivor that will lead: of those with data, the one with the most complete log.
+    pub best: usize,
+    /// The members that will be removed.
+    pub lost: Vec<u32>,
+}
+
+/// A plan, and a connection to the survivor that would execute it.
+pub struct Recovery {
+    /// The plan.
+    pub plan: Plan,
+    client: Client,
+}
+
+impl Recovery {
+    /// Asks the nodes at the endpoints and makes a plan. Nothing changes.
+    pub async fn prepare(
+        group: &Named,
+        survivors: &BTreeSet<u32>,
+        options: &Options,
+    ) -> Result<Self, Error> {
+        let Survey {
+            mut clients,
+            statuses,
+            ..
+        } = Survey::of(options).await?;
+        let plan = Plan::new(id_of(group, &statuses)?, survivors, &statuses).map_err(refused)?;
+        let (node, _) = plan.survivors[plan.best];
+        let at = statuses.iter().position(|status| status.node_id == node);
+        let client = clients.swap_remove(at.expect("it has answered"));
+        Ok(Self { plan, client })
+    }
+
+    /// Executes the plan if `confirm` is its [code](Plan::code). Writes that only the lost members had are lost.
+    pub async fn execute(&self, confirm: &str) -> Result<RecoverQuorumResponse, Error> {
+        let Self { plan, client } = self;
+        if confirm != plan.code() {
+            return Err(refused(format!(
+                "--confirm {confirm} is not the code of the present plan: the survivors have changed \
+                 since it was shown. Look at the plan again, without --confirm"
+            )));
+        }
+        let (_, replica) = &plan.survivors[plan.best];
+        let mut admin = client.admin();
+        let request = client.request(RecoverQuorumRequest {
+            group_id: plan.group,
+            survivors: plan.survivors.iter().map(|(node, _)| *node).collect(),
+            last_index: replica.last_index,
+            last_term: replica.last_term,
+            membership_index: replica.membership_index,
+        });
+        client
+            .answer("recover-quorum", admin.recover_quorum(request))
+            .await
+    }
+}
+
+fn refused(message: String) -> Error {
+    Error::Refused {
+        what: "recover-quorum",
+        message,
+    }
+}
+
+/// The group, as one of the survivors knows it.
+fn id_of(group: &Named, statuses: &[StatusResponse]) -> Result<u32, Error> {
+    let name = match group {
+        Named::Id(group) => return Ok(group.0),
+        Named::Name(name) => name,
+    };
+    let mut groups = statuses.iter().flat_map(|status| &status.groups);
+    let group = groups.find(|group| group.name == *name);
+    group.map(|group| group.group_id).ok_or_else(|| {
+        refused(format!(
+            "none of these nodes has a group {name}: `multiraft group list` shows them"
+        ))
+    })
+}
+
+impl Plan {
+    /// The plan, or in words why there is none.
+    fn new(
+        group: u32,
+        survivors: &BTreeSet<u32>,
+        statuses: &[StatusResponse],
+    ) -> Result<Self, String> {
+        let replicas = statuses.iter().flat_map(|status| {
+            let replicas = status.groups.iter().filter(|g| g.group_id == group);
+            replicas.map(|replica| (status.node_id, replica))
+        });
+        let replicas: Vec<(u32, &GroupStatus)> = replicas.collect();
+        let mut found = Vec::new();
+        for &survivor in survivors {
+            let replica = replicas.iter().find(|(node, _)| *node == survivor);
+            found.push(*replica.ok_or_else(|| {
+                format!(
+                    "node {survivor} did not tell of group {group}: name its endpoint, or leave it out of \
+                     --survivors if it is lost"
+                )
+            })?);
+        }
+        if let Some((node, replica)) = replicas.iter().find(|(_, r)| r.leader_id != 0) {
+            return Err(format!(
+                "node {node} says that node {} leads group {group}: it has a quorum, or had one a moment ago. \
+                 Nothing is to be recovered; use `multiraft group remove` for members that are lost",
+                replica.leader_id
+            ));
+        }
+        let end = |replica: &GroupStatus| (replica.last_term, replica.last_index);
+        let has_data = |replica: &GroupStatus| {
+            !matches!(
+                replica.role(),
+                Role::Witness | Role::Joining | Role::Unknown
+            )
+        };
+        let usable = found.iter().enumerate().filter(|(_, (_, r))| has_data(r));
+        let best = usable.max_by_key(|(at, (_, r))| (end(r), std::cmp::Reverse(*at)));
+        let (best, &(_, replica)) = best.ok_or_else(|| {
+            format!("none of the survivors has the data of group {group}: restore it from a backup")
+        })?;
+        if let Some((node, longer)) = replicas
+            .iter()
+            .find(|(_, r)| has_data(r) && end(r) > end(replica))
+        {
+            return Err(format!(
+                "node {node} answers and has a more complete log (entry {} of term {}) than all survivors: \
+                 make it one of them",
+                longer.last_index, longer.last_term
+            ));
+        }
+        // A witness does not give back what it knows to be committed.
+        let is_ahead = |r: &GroupStatus| {
+            let is_other = r.last_term > replica.last_term && r.commit_index > replica.commit_index;
+            is_other || r.commit_index > replica.last_index
+        };
+        if let Some((witness, ahead)) = found.iter().find(|(_, r)| is_ahead(r)) {
+            return Err(format!(
+                "node {witness} knows that entry {} was committed, and no survivor with data may have it: leave node \
+                 {witness} out of --survivors, and add it again when the group has a leader",
+                ahead.commit_index
+            ));
+        }
+        let members = replica.members.iter().map(|member| member.node_id);
+        let lost: Vec<u32> = members.filter(|id| !survivors.contains(id)).collect();
+        Ok(Self {
+            group,
+            survivors: found
+                .into_iter()
+                .map(|(node, replica)| (node, replica.clone()))
+                .collect(),
+            best,
+            lost,
+        })
+    }
+
+    /// A checksum of all that the plan was made of.
+    pub fn code(&self) -> String {
+        let mut hasher = Hasher::new();
+        let mut add = |number: u64| hasher.update(&number.to_le_bytes());
+        add(u64::from(self.group));
+        for (node, replica) in &self.survivors {
+            add(u64::from(*node));
+            add(replica.last_term);
+            add(replica.last_index);
+            add(replica.membership_index);
+        }
+        self.lost.iter().for_each(|node| add(u64::from(*node)));
+        format!("{:08x}", hasher.finalize())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use multiraft_proto::node::MemberConfig;
+
+    use super::*;
+
+    fn status(node_id: u32, role: Role, end: (u64, u64), leader_id: u32) -> StatusResponse {
+        let member = |node_id| MemberConfig {
+            node_id,
+            ..MemberConfig::default()
+        };
+        let replica = GroupStatus {
+            group_id: 7,
+            role: role.into(),
+            leader_id,
+            last_term: end.0,
+            last_index: end.1,
+            members: (1..=5).map(member).collect(),
+            ..GroupStatus::default()
+        };
+        StatusResponse {
+            node_id,
+            groups: vec![replica],
+            ..StatusResponse::default()
+        }
+    }
+
+    fn survivors(nodes: &[u32]) -> BTreeSet<u32> {
+        nodes.iter().copied().collect()
+    }
+
+    #[test]
+    fn the_survivor_with_the_most_complete_log_goes_on() {
+        let follower = |node, end| status(node, Role::Follower, end, 0);
+        for (statuses, best) in [
+            (vec![follower(1, (3, 9)), follower(2, (3, 9))], 1), // equal: the first
+            (vec![follower(1, (3, 9)), follower(2, (3, 10))], 2),
+            (vec![follower(1, (4, 8)), follower(2, (3, 10))], 1), // a later term counts more
+            (
+                vec![status(1, Role::Witness, (4, 12), 0), follower(2, (3, 10))],
+                2,
+            ), // has no data
+        ] {
+            let plan = Plan::new(7, &survivors(&[1, 2]), &statuses).unwrap();
+            assert_eq!(plan.survivors[plan.best].0, best);
+            assert_eq!(plan.lost, [3, 4, 5]);
+        }
+    }
+
+    fn refusal(survivors: &BTreeSet<u32>, statuses: &[StatusResponse]) -> String {
+        Plan::new(7, survivors, statuses).unwrap_err()
+    }
+
+    #[test]
+    fn what_would_lose_more_than_it_must_is_refused() {
+        let two = [
+            status(1, Role::Follower, (3, 9), 0),
+            status(2, Role::Follower, (3, 12), 0),
+        ];
+        let text = refusal(&survivors(&[1]), &two);
+        assert!(
+            text.contains("node 2 answers and has a more complete log"),
+            "{text}"
+        );
+        let text = refusal(&survivors(&[1, 4]), &two);
+        assert!(text.contains("node 4 did not tell"), "{text}");
+        let led = [status(1, Role::Follower, (3, 9), 5)];
+        let text = refusal(&survivors(&[1]), &led);
+        assert!(text.contains("node 5 leads group 7"), "{text}");
+        let mut ahead = [
+            status(1, Role::Witness, (3, 9), 0),
+            status(2, Role::Follower, (3, 8), 0),
+        ];
+        ahead[0].groups[0].commit_index = 9;
+        let text = refusal(&survivors(&[1, 2]), &ahead);
+        assert!(text.contains("leave node 1 out of --survivors"), "{text}");
+        let witness = [status(1, Role::Witness, (3, 9), 0)];
+        let text = refusal(&survivors(&[1]), &witness);
+        assert!(text.contains("backup"), "{text}");
+    }
+
+    #[test]
+    fn a_code_is_for_one_plan_only() {
+        let one = [status(1, Role::Follower, (3, 9), 0)];
+        let other = [status(1, Role::Follower, (3, 10), 0)];
+        let code = |statuses| Plan::new(7, &survivors(&[1]), statuses).unwrap().code();
+        assert_eq!(code(&one), code(&one));
+        assert_ne!(code(&one), code(&other));
+    }
+}

@@ -1,0 +1,29 @@
+//! A client for multiraft nodes. It parses no command line and prints nothing.
+//!
+//! [`Client`] is a connection to one node, and [`Failover`] tries several. [`groups`] has the procedures that take more than
+//! one call. They return their results, and pass each failure that they survive to [`Options::on_warning`].
+//!
+//! Error messages name the flags of the `multiraft` program, which correspond to the fields of [`Options`].
+
+#![forbid(unsafe_code)]
+
+pub mod address;
+mod client;
+mod dial;
+mod error;
+pub mod event;
+mod failover;
+mod group_ref;
+pub mod groups;
+mod options;
+mod survey;
+pub mod text;
+pub mod tls;
+
+pub use client::{ANSWER_BYTES, Channel, Client};
+pub use dial::dial;
+pub use error::{Error, Warning};
+pub use failover::Failover;
+pub use group_ref::{GROUP_METADATA, Named};
+pub use options::Options;
+pub use survey::Survey;

@@ -1,0 +1,33 @@
+//! Endpoints and credentials.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::Warning;
+
+/// How to reach nodes. The default has no endpoints and no credentials, and drops warnings.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// The API addresses of nodes, as `HOST:PORT` or as URLs.
+    pub endpoints: Vec<String>,
+    /// The time limit of a connection attempt and of each call. Default: 5 s, or 70 s for calls that change a group.
+    pub timeout: Option<Duration>,
+    /// The CA certificates that verify the nodes, as PEM. With them, endpoints without a scheme use TLS.
+    pub cacert: Option<PathBuf>,
+    /// The client's certificate and its key, as PEM.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// A token from the nodes' token file. It is sent only to [`Self::endpoints`].
+    pub token: Option<String>,
+    /// Receives the failures that a procedure survives.
+    pub on_warning: Option<Arc<dyn Fn(Warning) + Send + Sync>>,
+}
+
+impl Options {
+    pub(crate) fn warn(&self, warning: Warning) {
+        if let Some(on_warning) = &self.on_warning {
+            on_warning(warning);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Values from nodes as text for messages.
+
+use std::error::Error;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use multiraft_proto::node::MemberConfig;
+use multiraft_proto::node::member_config::Role as MemberRole;
+use tonic::{Code, Status};
+
+/// The bytes on one line: control characters, backslashes and what is not UTF-8 are escaped.
+pub fn escape(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            if c.is_control() || c == '\\' {
+                text.extend(c.escape_default());
+            } else {
+                text.push(c);
+            }
+        }
+        for byte in chunk.invalid() {
+            write!(text, "\\x{byte:02x}").expect("a String takes all");
+        }
+    }
+    text
+}
+
+/// Node ids with their roles, as in `1 2 3:witness`.
+pub fn members_text(members: &[MemberConfig]) -> String {
+    let members: Vec<String> = members.iter().map(member_text).collect();
+    members.join(" ")
+}
+
+/// A node id, with the role if it is not the usual one.
+fn member_text(member: &MemberConfig) -> String {
+    match MemberRole::try_from(member.role) {
+        Ok(MemberRole::Member) => member.node_id.to_string(),
+        Ok(MemberRole::Observer) => format!("{}:observer", member.node_id),
+        Ok(MemberRole::Witness) => format!("{}:witness", member.node_id),
+        Ok(MemberRole::Unknown) | Err(_) => format!("{}:role-{}", member.node_id, member.role),
+    }
+}
+
+/// A number of groups, in words.
+pub fn groups(count: usize) -> String {
+    match count {
+        1 => "1 group".to_owned(),
+        count => format!("{count} groups"),
+    }
+}
+
+/// The message for a failed connection attempt.
+pub fn connect_failure(endpoint: &str, error: &tonic::transport::Error) -> String {
+    format!("connect to {endpoint} (UNAVAILABLE): {}", root_cause(error))
+}
+
+/// The message for a call that has ended with an error status.
+pub fn call_failure(what: &str, endpoint: &str, status: &Status) -> String {
+    format!(
+        "{what} at {endpoint} ({}): {}",
+        code_name(status.code()),
+        status_text(status)
+    )
+}
+
+/// The message for a call without a response.
+pub fn call_timeout(what: &str, endpoint: &str, timeout: Duration) -> String {
+    format!("{what} at {endpoint} (DEADLINE_EXCEEDED): no answer within {timeout:?}")
+}
+
+/// The code's name in the gRPC specification.
+fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown => "UNKNOWN",
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::NotFound => "NOT_FOUND",
+        Code::AlreadyExists => "ALREADY_EXISTS",
+        Code::PermissionDenied => "PERMISSION_DENIED",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::FailedPrecondition => "FAILED_PRECONDITION",
+        Code::Aborted => "ABORTED",
+        Code::OutOfRange => "OUT_OF_RANGE",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        Code::Internal => "INTERNAL",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DataLoss => "DATA_LOSS",
+        Code::Unauthenticated => "UNAUTHENTICATED",
+    }
+}
+
+/// The status's message, and the cause if the call did not even reach the node.
+fn status_text(status: &Status) -> String {
+    let message = escape(status.message().as_bytes());
+    match status.source() {
+        Some(source) => format!("{message}: {}", root_cause(source)),
+        None => message,
+    }
+}
+
+/// The error that all others follow from.
+fn root_cause(error: &dyn Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    cause.to_string()
+}

@@ -1,0 +1,95 @@
+//! TLS for connections to nodes and to etcd.
+
+use std::error::Error as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use multiraft_transport::PemFile;
+use multiraft_transport::certificates::{self as transport, CertificateError};
+use multiraft_transport::verifier::ServerVerifier;
+use tokio_rustls::rustls::Error as TlsError;
+use tonic::codegen::StdError;
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
+
+/// The limits of the TLS library, for error messages.
+pub const SUPPORTED: &str = "supported are RSA with 2048 to 8192 bits (4096 for an own key), Ed25519, and ECDSA with P-256, P-384 or P-521; signatures need SHA-2, and for P-256 and P-384 SHA-256 or SHA-384";
+
+/// The certificate versions of the TLS library, for error messages.
+pub const OWN_VERSION: &str =
+    "the certificate must be of X.509 version 3; only a node accepts version 1, from its clients";
+
+/// A TLS configuration with these CA certificates, and this certificate and key.
+pub fn client_tls(
+    authority: Option<&Path>,
+    identity: Option<(&Path, &Path)>,
+) -> Result<ClientTlsConfig, CertificateError> {
+    let read = |name, path: &Path| {
+        let path = path.to_owned();
+        PemFile { name, path }.read_pem()
+    };
+    let mut tls = ClientTlsConfig::new();
+    if let Some(path) = authority {
+        tls = tls.ca_certificate(Certificate::from_pem(read("--cacert", path)?));
+    }
+    if let Some((certificate, key)) = identity {
+        let certificate = read("--cert", certificate)?;
+        tls = tls.identity(Identity::from_pem(certificate, read("--key", key)?));
+    }
+    Ok(tls)
+}
+
+/// TLS for the connections of a command.
+///
+/// Unlike [`client_tls`] alone, it accepts a server whose certificate is also an authority, as etcd's clients do.
+pub struct ClientTls {
+    config: ClientTlsConfig,
+    /// `None`: tonic verifies the server.
+    verifier: Option<Arc<ServerVerifier>>,
+}
+
+impl ClientTls {
+    /// Reads the files.
+    pub fn open(
+        authority: Option<&Path>,
+        identity: Option<(&Path, &Path)>,
+    ) -> Result<Self, CertificateError> {
+        let authorities = authority.map(|path| {
+            let (name, path) = ("--cacert", path.to_owned());
+            PemFile { name, path }.authorities()
+        });
+        let verifier = |roots| Arc::new(ServerVerifier::of_hosts(roots));
+        Ok(Self {
+            verifier: authorities.transpose()?.map(verifier),
+            config: client_tls(None, identity)?,
+        })
+    }
+
+    /// Trusts the system's authorities, unless a file was given.
+    #[must_use]
+    pub fn or_native_roots(mut self) -> Self {
+        if self.verifier.is_none() {
+            self.config = self.config.with_native_roots();
+        }
+        self
+    }
+
+    /// The endpoint with these settings.
+    pub fn secure(&self, endpoint: Endpoint) -> Result<Endpoint, StdError> {
+        // Tonic takes the process's provider. An error means that it is installed already.
+        drop(Arc::unwrap_or_clone(transport::provider()).install_default());
+        let config = self.config.clone();
+        let secured = match self.verifier.clone() {
+            Some(verifier) => endpoint.tls_config_with_verifier(config, verifier),
+            None => endpoint.tls_config(config),
+        };
+        secured.map_err(
+            |error| match error.source().and_then(|cause| cause.downcast_ref()) {
+                Some(cause @ TlsError::InvalidCertificate(_)) => {
+                    format!("{cause}: {OWN_VERSION}").into()
+                }
+                Some(TlsError::General(_)) => format!("the key cannot be used; {SUPPORTED}").into(),
+                _ => error.into(),
+            },
+        )
+    }
+}
