@@ -36,7 +36,7 @@ REACH = {
     "logdb_recover": [ENGINE, LOG],
     "snapshot_chunks": [*WIRE, *SNAPSHOTS, "transport/src/snapshot"],
     "kv_ops": [ENGINE, *SNAPSHOTS, "server/kv/src"],
-    "config_file": ["server/src/config", "server/src/cli/node_args", "server/src/cli/limit_args", "server/src/cli/values"],
+    "config_file": ["server/service/src/config", "server/client/src/address", "server/client/src/group_ref"],
 }
 
 

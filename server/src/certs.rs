@@ -17,6 +17,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use multiraft_engine::types::NodeId;
+use multiraft_server_service::access::certificate::TENANT_URI;
+use multiraft_server_service::config::OPERATOR;
 use multiraft_transport::CertificateFiles;
 use multiraft_transport::credentials::node_uri;
 use rcgen::{
@@ -26,8 +28,6 @@ use rcgen::{
 use x509_parser::prelude::{GeneralName, Pem};
 
 use crate::cli::{CertsCommand, ClientCertArgs, Failure, InitCertsArgs, NodeCertArgs, print_line};
-use crate::config::OPERATOR;
-use crate::etcd::certificate::TENANT_URI;
 
 /// Signs for clients, and what nodes show them.
 const CLIENTS: &str = "ca";

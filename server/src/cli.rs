@@ -11,6 +11,7 @@ mod bench_args;
 mod certs_args;
 mod client_args;
 mod create_verb;
+mod dev_args;
 mod event_line;
 mod failure;
 mod follow;
@@ -19,23 +20,20 @@ mod invocation;
 mod key_client;
 mod kv_args;
 mod kv_verbs;
-mod limit_args;
+mod log_args;
 mod logging;
 mod member_verbs;
 mod new_member;
-mod node_args;
 mod operator_args;
 mod output;
+mod parsers;
 mod recover_verb;
 mod source;
-pub(crate) mod spelling;
 mod status_table;
 mod status_verbs;
-mod tls_args;
 mod top_verb;
 mod txn_verb;
 mod upkeep_verbs;
-mod values;
 mod version_verb;
 mod watch_verb;
 
@@ -49,6 +47,7 @@ pub use certs_args::{
 };
 use clap::{Parser, Subcommand};
 pub use client_args::{ConnectionArgs, NodeArgs};
+pub use dev_args::{DevArgs, RAFT_PORT_OFFSET};
 pub use event_line::{coloured_line, plain_line};
 pub use failure::Failure;
 pub use group_args::{
@@ -59,15 +58,18 @@ pub(crate) use invocation::Invocation;
 pub use kv_args::{
     DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, KvCommand, PutArgs, TxnArgs,
 };
+pub use log_args::{LogArgs, LogCommand, LogDirArgs, LogDumpArgs, Quarantine, RepairArgs};
 pub use logging::{Logging, start_logging};
 pub use multiraft_server_client::ANSWER_BYTES;
 pub use multiraft_server_client::event::{EventText, Tone, describe};
 pub use multiraft_server_client::text::escape;
-pub use new_member::NewMember;
-pub use node_args::{
-    DevArgs, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, LogFormat, LoggingArgs, Quarantine,
-    RAFT_PORT_OFFSET, RepairArgs, SegmentArgs, ServeArgs, SnapshotArgs,
+use multiraft_server_service::config::Given;
+pub use multiraft_server_service::config::args::{
+    LogFormat, LoggingArgs, SegmentArgs, ServeArgs, SnapshotArgs,
 };
+use multiraft_server_service::config::spelling::with_usual_spellings;
+pub use multiraft_server_service::config::tls_args::{PeerArgs, TlsArgs};
+pub use new_member::NewMember;
 pub use operator_args::{
     AddArgs, DecommissionArgs, DrainArgs, ExportArgs, ImportArgs, MemberArgs, NodeCommand,
     NodeStatusArgs, RecoverArgs, ReplicaArgs, RoleName, TransferArgs,
@@ -75,11 +77,8 @@ pub use operator_args::{
 pub use output::{json_line, print_line, printable};
 pub use source::SourceArgs;
 pub use status_table::{node_table, summary_table};
-pub use tls_args::{PeerArgs, TlsArgs};
 pub use top_verb::TopArgs;
 pub use watch_verb::WatchArgs;
-
-use crate::config::Given;
 
 /// A storage node for thousands of Raft groups over one shared log.
 #[derive(Debug, Parser)]
@@ -87,7 +86,7 @@ use crate::config::Given;
     name = "multiraft",
     version,
     about,
-    mut_subcommands = spelling::with_usual_spellings,
+    mut_subcommands = with_usual_spellings,
     long_about = "A storage node for thousands of Raft groups over one shared log. Each group is a \
         replicated key-value store that every etcd v3 client can use.",
     after_help = "Examples:\n  \

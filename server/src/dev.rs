@@ -13,6 +13,8 @@ use multiraft_proto::admin::{BootstrapGroupsRequest, StatusRequest, StatusRespon
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, MemberConfig, WatchRequest};
+use multiraft_server_service::config::Config;
+use multiraft_server_service::node::{Node, NodeError};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -22,8 +24,6 @@ use crate::cli::{
     ANSWER_BYTES, DevArgs, Failure, RAFT_PORT_OFFSET, coloured_line, node_table, plain_line,
     print_line, summary_table,
 };
-use crate::config::Config;
-use crate::node::{Node, NodeError};
 use crate::stop::StopSignals;
 
 /// Groups that are listed at the start; the others are there all the same.

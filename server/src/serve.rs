@@ -1,13 +1,13 @@
 //! One node in this process: its signals, and what it tells systemd.
 
 use multiraft_logdb::raise_open_files;
+use multiraft_server_service::config::{Given, Settings};
+use multiraft_server_service::node::Node;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::level_filters::LevelFilter;
 
 use crate::cli::{Failure, Logging, start_logging};
-use crate::config::{Given, Settings};
-use crate::node::Node;
 use crate::stop::StopSignals;
 
 /// Runs a node until it is told to stop: SIGINT or SIGTERM. SIGHUP reads the settings again.

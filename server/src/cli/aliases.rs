@@ -14,6 +14,7 @@ use multiraft_proto::node::{BootstrapResponse, GroupConfig, MemberConfig};
 use multiraft_server_client::address::parse_member;
 use multiraft_server_client::groups::bootstrap_each;
 use multiraft_server_client::{Client, Named};
+use multiraft_server_service::config::DEFAULT_GROUP;
 
 use super::backup_verbs::{BumpArgs, hex};
 use super::key_client::may_name_group;
@@ -26,7 +27,6 @@ use super::{
     kv_verbs, member_verbs, print_line, printable, recover_verb, status_verbs, upkeep_verbs,
     watch_verb,
 };
-use crate::config::DEFAULT_GROUP;
 
 /// The aliases. [`Invocation`](super::Invocation) hides them.
 #[derive(Debug, Subcommand)]

@@ -18,6 +18,7 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, MemberConfig};
 use multiraft_server_client::groups::{add, name_group, new_id, own_member};
 use multiraft_server_client::{Client, Error, Failover, Named, Options};
+use multiraft_server_service::api::admin::CORRUPT_EXPORT;
 use tempfile::TempPath;
 use tokio::fs::File;
 use tokio::io::{AsyncWriteExt, BufWriter};
@@ -29,7 +30,6 @@ use super::follow::{Follower, Leases, Target};
 use super::output::print_answer;
 use super::source::Source;
 use super::{ExportArgs, Failure, ImportArgs, escape};
-use crate::api::admin::CORRUPT_EXPORT;
 
 /// Parts read ahead.
 const PARTS_QUEUED: usize = 4;

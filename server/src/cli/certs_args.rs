@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use multiraft_server_service::config::CLUSTER_ID;
 
-use super::values::{parse_file_name, parse_host_name};
-use crate::config::CLUSTER_ID;
+use super::parsers::{parse_file_name, parse_host_name};
 
 /// The arguments of `multiraft certs`.
 #[derive(Debug, Clone, Args)]

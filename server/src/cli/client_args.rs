@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use multiraft_server_client::{Client, Error, Options};
+use multiraft_server_service::config::values::parse_duration;
 
 use super::failure::report_warning;
-use super::values::parse_duration;
 
 /// How to reach a node, and how to print what it says.
 #[derive(Debug, Clone, Args)]

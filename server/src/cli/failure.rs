@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use multiraft_server_client::{Error as ClientError, Named, Warning, text};
+use multiraft_server_service::config::ConfigError;
+use multiraft_server_service::groups::BackendError;
 use tonic::{Code, Status};
-
-use crate::config::ConfigError;
-use crate::etcd::BackendError;
 
 /// Why a verb did not do what it was told.
 #[derive(Debug, thiserror::Error)]

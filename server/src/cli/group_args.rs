@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use multiraft_proto::node::MemberConfig;
 use multiraft_server_client::Named;
 use multiraft_server_client::address::parse_member;
+use multiraft_server_service::config::values::parse_group;
 
-use super::values::parse_group;
 use super::{
     AddArgs, ConnectionArgs, ExportArgs, ImportArgs, MemberArgs, NodeArgs, RecoverArgs,
     ReplicaArgs, TransferArgs,

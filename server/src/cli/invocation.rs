@@ -1,10 +1,10 @@
 //! The program's whole command line: [`Cli`], plus the subcommands and flags that its public types cannot gain.
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use multiraft_server_service::config::spelling::with_usual_spellings;
 
 use super::aliases::Alias;
 use super::backup_verbs::{BumpArgs, announce, import_with};
-use super::spelling::with_usual_spellings;
 use super::{Cli, ClientCommand, Command, Failure, GroupCommand, ImportArgs};
 
 /// A parsed command line.

@@ -12,14 +12,14 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use multiraft_server_client::{Channel, Client, Error, Failover, Named};
+use multiraft_server_service::config::{DEFAULT_GROUP, GROUP_DOMAIN};
+use multiraft_server_service::groups::BackendError;
+use multiraft_server_service::groups::backend::ELSEWHERE;
+use multiraft_server_service::groups::route::Routes;
 use tonic::transport::Uri;
 use tonic::{Code, Request, Response, Status};
 
 use super::KeyArgs;
-use crate::config::{DEFAULT_GROUP, GROUP_DOMAIN};
-use crate::etcd::BackendError;
-use crate::etcd::backend::ELSEWHERE;
-use crate::etcd::route::Routes;
 
 /// A connection to one group, through one endpoint at a time.
 pub(super) struct KeyClient<'a> {

@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use clap::{Args, Subcommand};
 use multiraft_proto::etcdserverpb::{Compare, RequestOp};
 use multiraft_server_client::Named;
+use multiraft_server_service::config::values::parse_group;
 
 use super::ConnectionArgs;
-use super::values::{parse_group, parse_user};
+use super::parsers::parse_user;
 
 /// The verbs about a group's keys.
 #[derive(Debug, Subcommand)]

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use multiraft_proto::node::member_config::Role;
 use multiraft_server_client::Named;
+use multiraft_server_service::config::values::parse_group;
 
-use super::values::parse_group;
 use super::{ConnectionArgs, NodeArgs, SourceArgs, WatchArgs};
 
 /// The arguments of `multiraft group transfer`.

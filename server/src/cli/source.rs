@@ -29,7 +29,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use super::Failure;
 use super::backup_verbs::Parts;
-use super::values::parse_user;
+use super::parsers::parse_user;
 
 /// How long a member may take to answer what it answers at once.
 const PATIENCE: Duration = Duration::from_secs(5);

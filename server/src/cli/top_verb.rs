@@ -10,11 +10,11 @@ use multiraft_proto::console::{
     Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
 use multiraft_server_client::Client;
+use multiraft_server_service::api::console::merge::unpack;
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
 use super::output::print_answer;
 use super::{ConnectionArgs, Failure, escape};
-use crate::console::merge::unpack;
 use crate::stop::StopSignals;
 
 const PERIOD: Duration = Duration::from_secs(2);

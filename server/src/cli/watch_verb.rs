@@ -7,6 +7,7 @@ use clap::builder::PossibleValuesParser;
 use multiraft_proto::node::{Event, WatchRequest};
 use multiraft_server_client::Client;
 use multiraft_server_client::event::{KINDS, describe};
+use multiraft_server_service::config::values::parse_duration;
 use prost_types::Timestamp;
 use tonic::Request;
 
@@ -14,7 +15,6 @@ use super::Failure;
 use super::client_args::ConnectionArgs;
 use super::event_line::coloured_line;
 use super::output::{json_line, print_line};
-use super::values::parse_duration;
 
 /// The arguments of `multiraft node watch`.
 #[derive(Debug, Clone, Args)]

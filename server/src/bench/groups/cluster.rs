@@ -11,6 +11,7 @@ use multiraft_engine::config::Config;
 use multiraft_engine::events::{EventSink, GroupEvent};
 use multiraft_engine::host::Host;
 use multiraft_engine::types::GroupId;
+use multiraft_server_service::config::CLUSTER_ID;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -21,7 +22,6 @@ use super::window::resident_kib;
 use super::{Plan, node_dir};
 use crate::certs;
 use crate::cli::Failure;
-use crate::config::CLUSTER_ID;
 
 pub(super) const NODES: usize = 3;
 /// How long all groups together may take to elect.

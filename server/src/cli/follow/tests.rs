@@ -12,18 +12,18 @@ use multiraft_proto::etcdserverpb::kv_server::KvServer;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::lease_server::LeaseServer;
 use multiraft_proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
+use multiraft_server_service::api::etcd::auth::AuthService;
+use multiraft_server_service::api::etcd::kv::KvService;
+use multiraft_server_service::api::etcd::lease::LeaseService;
+use multiraft_server_service::api::etcd::watch::WatchService;
+use multiraft_server_service::groups::testing::{GROUPS, GroupOfOne, serve};
+use multiraft_server_service::groups::{BackendError, Gate};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::service::Routes;
 
 use super::*;
 use crate::cli::SourceArgs;
-use crate::etcd::auth::AuthService;
-use crate::etcd::group_of_one::{GROUPS, GroupOfOne, serve};
-use crate::etcd::kv::KvService;
-use crate::etcd::lease::LeaseService;
-use crate::etcd::watch::WatchService;
-use crate::etcd::{BackendError, Gate};
 
 /// The group that follows. What stands in for an etcd is the other one, which needs no name.
 const GROUP: GroupId = GROUPS[1];

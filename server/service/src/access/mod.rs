@@ -1,0 +1,151 @@
+//! Who may do what with the node itself, and the audit of what was done. Keys are a matter of each group's `Auth`.
+
+pub mod certificate;
+pub mod tls;
+mod visitor;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use multiraft_transport::PemFile;
+use multiraft_transport::certificates::CertificateError;
+use sha2::{Digest, Sha256};
+use tokio::sync::watch;
+use tonic::Status;
+
+use self::certificate::{ClientCertificate, ClientNames};
+pub(crate) use self::visitor::Visitor;
+use crate::config::{Config, decode_text};
+
+const NODE: &str = "atomix.multiraft.v1.Node";
+const ADMIN: &str = "multiraft.admin.v1.Admin";
+pub(crate) const CLUSTER: &str = "etcdserverpb.Cluster";
+const CONSOLE: &str = "multiraft.console.v1.Console";
+/// A shorter token could be guessed.
+const SHORTEST_TOKEN: usize = 24;
+
+/// What a client may do with the node. Each role includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Status, events and metrics.
+    Read,
+    /// Upkeep that loses nothing and shows no data: transfers, drains, snapshots, compactions of the log.
+    Write,
+    /// Everything: members, groups, their data.
+    Operate,
+}
+
+/// The roles, by the names that certificates and tokens give.
+pub type Roles = BTreeMap<String, Role>;
+
+impl Role {
+    /// The flag of `serve` that gives it.
+    pub fn flag(self) -> &'static str {
+        match self {
+            Self::Read => "--reader",
+            Self::Write => "--writer",
+            Self::Operate => "--operator",
+        }
+    }
+
+    /// The role that a call needs. A new call of the node's own services is for operators until it is listed.
+    pub(crate) fn needed_for(service: &str, method: &str) -> Option<Self> {
+        match (service, method) {
+            (NODE, "Watch") | (ADMIN, "Status") | (CONSOLE, "Overview" | "Group") => {
+                Some(Self::Read)
+            }
+            (ADMIN, "TransferLeadership" | "Drain" | "MakeSnapshot" | "CompactLog")
+            | (CONSOLE, "Upkeep") => Some(Self::Write),
+            (CLUSTER, "MemberList") => None,
+            (NODE | ADMIN | CONSOLE | CLUSTER, _) => Some(Self::Operate),
+            _ => None,
+        }
+    }
+}
+
+/// The rules in force; a reload replaces them.
+pub type Guarded = watch::Sender<Arc<Access>>;
+
+/// Which names there are, and what they open.
+pub struct Access {
+    /// Every call needs a certificate or a token. Else only those that need a role do.
+    pub needs_identity: bool,
+    roles: Roles,
+    clients: Vec<String>,
+    /// Names by the hashes of tokens: the time of a look-up tells nothing of a token.
+    tokens: BTreeMap<[u8; 32], ClientCertificate>,
+}
+
+impl Access {
+    /// `None`: the node has neither an authority nor tokens, and every client may do everything.
+    pub fn load(config: &Config) -> Result<Option<Self>, CertificateError> {
+        let needs_identity = config
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.authority.is_some());
+        let tokens = config.token_file.as_deref().map(read_tokens).transpose()?;
+        Ok((needs_identity || tokens.is_some()).then(|| Self {
+            needs_identity,
+            roles: config.roles.clone(),
+            clients: config.clients.clone(),
+            tokens: tokens.unwrap_or_default(),
+        }))
+    }
+
+    pub(crate) fn role(&self, name: Option<&str>) -> Option<Role> {
+        self.roles.get(name?).copied()
+    }
+
+    /// Whether a name that is bound to no group reaches the keys of all.
+    pub(crate) fn check_keys(&self, names: &ClientNames) -> Result<(), Status> {
+        let name = names.common.as_deref();
+        let is_listed = |name: &str| self.clients.iter().any(|client| client == name);
+        match self.role(name) {
+            Some(Role::Operate) => Ok(()),
+            _ if name.is_some_and(is_listed) => Ok(()),
+            None if is_listed("*") && !names.is_token => Ok(()),
+            Some(Role::Read | Role::Write) | None => Err(Status::permission_denied(
+                "the client's name opens no group: a certificate for a group's host name opens that one, and `serve --client NAME` all",
+            )),
+        }
+    }
+}
+
+/// The refusal of a client without a name.
+pub(crate) fn unknown() -> Status {
+    Status::unauthenticated(
+        "the client has shown neither a certificate nor a token that this node knows",
+    )
+}
+
+fn hash(token: &[u8]) -> [u8; 32] {
+    Sha256::digest(token).into()
+}
+
+/// An error names the line, and never quotes it.
+fn read_tokens(path: &Path) -> Result<BTreeMap<[u8; 32], ClientCertificate>, CertificateError> {
+    let file = PemFile {
+        name: "--token-file",
+        path: path.to_owned(),
+    };
+    let mut tokens = BTreeMap::new();
+    let bytes = file.read()?;
+    let text = decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    for (line, number) in text.lines().zip(1..) {
+        let is_good = match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [] => true,
+            [first, ..] if first.starts_with('#') => true,
+            [name, token] if token.len() >= SHORTEST_TOKEN => tokens
+                .insert(hash(token.as_bytes()), ClientCertificate::named(name))
+                .is_none(),
+            _ => false,
+        };
+        if !is_good {
+            return Err(file.unusable(format!(
+                "line {number}: write NAME TOKEN, with a token of its own of {SHORTEST_TOKEN} characters or more (`openssl rand -hex 16`)"
+            )));
+        }
+    }
+    Ok(tokens)
+}

@@ -1,0 +1,105 @@
+//! Who is at the other end of one connection. A stream is admitted once, so its connection ends when a right is taken away.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{Request, header};
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::certificate::ClientCertificate;
+use super::{Access, Guarded, hash, unknown};
+use crate::net::dispatch::is_grpc;
+
+/// How long a connection lives without a name, where each call needs one.
+const STRANGER_TIME: Duration = Duration::from_secs(10);
+
+pub(crate) struct Visitor {
+    access: Option<Guarded>,
+    certificate: Option<ClientCertificate>,
+    /// The hashes of the valid tokens that it has shown.
+    tokens: Mutex<BTreeSet<[u8; 32]>>,
+}
+
+impl Visitor {
+    pub fn new(access: Option<Guarded>, certificate: Option<ClientCertificate>) -> Arc<Self> {
+        Arc::new(Self {
+            access,
+            certificate,
+            tokens: Mutex::default(),
+        })
+    }
+
+    /// Gives a request the name of its token, or else that of the certificate. An unknown token may be one of a group's `Auth`.
+    /// A stranger's call is refused before its message is read.
+    pub fn identify<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+        let Some(access) = self.access.as_ref().map(Guarded::borrow) else {
+            return Ok(());
+        };
+        let token = request.headers().get(header::AUTHORIZATION);
+        let token = token
+            .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "))
+            .map(hash);
+        let named = token.and_then(|token| access.tokens.get(&token));
+        if named.is_some() {
+            request.headers_mut().remove(header::AUTHORIZATION);
+            self.tokens.lock().extend(token);
+        }
+        match named.or(self.certificate.as_ref()) {
+            Some(named) => drop(request.extensions_mut().insert(named.clone())),
+            None if access.needs_identity && is_grpc(request) => return Err(unknown()),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Returns when the connection is to end. To be called before its first request.
+    pub fn lapse(self: Arc<Self>) -> impl Future<Output = ()> {
+        let rules = self
+            .access
+            .as_ref()
+            .map(|access| (access.subscribe(), Arc::clone(&access.borrow())));
+        async move {
+            let Some((mut rules, mut old)) = rules else {
+                return std::future::pending().await;
+            };
+            loop {
+                let is_stranger = || {
+                    old.needs_identity
+                        && self.certificate.is_none()
+                        && self.tokens.lock().is_empty()
+                };
+                tokio::select! {
+                    _ = rules.changed() => {}
+                    () = tokio::time::sleep(STRANGER_TIME), if is_stranger() => if is_stranger() { return },
+                }
+                let new = Arc::clone(&rules.borrow_and_update());
+                if self.loses(&old, &new) {
+                    return;
+                }
+                old = new;
+            }
+        }
+    }
+
+    fn loses(&self, old: &Access, new: &Access) -> bool {
+        let tokens = self.tokens.lock();
+        let names = tokens.iter().map(|token| {
+            [old, new].map(|rules| rules.tokens.get(token).and_then(ClientCertificate::names))
+        });
+        let own = self
+            .certificate
+            .iter()
+            .filter_map(ClientCertificate::names)
+            .map(|names| [Some(names); 2]);
+        names.chain(own).any(|[before, now]| {
+            let Some(names) = now.filter(|_| before.is_none() || before == now) else {
+                return true;
+            };
+            let name = names.common.as_deref();
+            new.role(name) < old.role(name)
+                || (old.check_keys(names).is_ok() && new.check_keys(names).is_err())
+        })
+    }
+}

@@ -1,0 +1,373 @@
+//! A client's address pays for the work that no group pays for.
+//!
+//! Else no rate holds: 1. a client sends malformed calls, calls for no group, or bare frames of HTTP/2; 2. none of them gets as
+//! far as a group's rate; 3. the node's threads are busy with them, and all groups wait.
+//!
+//! Each connection has a balance. Frames and such calls lower it, and a group's calls raise it. A connection with a deficit is
+//! not read until its address has paid, at the rate of a busy group, or until its own allowance has. So a neighbour behind the same
+//! address can hold up a sound connection only for a moment. A new connection is paid for before its handshake ([`Toll`]).
+
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::frames::{DATA, Scanner};
+use super::{Cost, Lane, Tenants};
+
+/// A balance is counted in frames. So many are one request unit.
+const UNIT_FRAMES: u32 = 16;
+const UNIT: i64 = UNIT_FRAMES as i64;
+/// What a new connection has.
+const FIRST_BALANCE: i64 = 64 * UNIT;
+/// What it has instead if its address opens connections as fast as its rate allows. Else each would bring more than it costs.
+const THROTTLED_BALANCE: i64 = 4 * UNIT;
+/// What a connection can save. The frames of many calls arrive before the first call is answered.
+const MOST_BALANCE: i64 = 1024 * UNIT;
+/// A connection gets one frame in this time, for its pings and probes: four units a second.
+const FRAME_TIME: Duration = Duration::from_micros(15_625);
+/// The most that one payment covers under a rate. A bucket forgives a larger debt, and the balance may rise meanwhile.
+const MOST_PAID: u32 = 64 * UNIT_FRAMES;
+/// So many bytes that are decoded for no group are one unit.
+const DECODED_BYTES: usize = 8 << 10;
+/// So many bytes of headers, of settings or of HTTP/1 count as one more frame.
+const CONTROL_BYTES: usize = 256;
+/// Data that is served covers one frame for so many bytes.
+const DATA_BYTES: usize = 4 << 10;
+/// A thread's time that is one unit, as in [`Cost::of_time`].
+const UNIT_TIME: Duration = Duration::from_micros(100);
+
+fn signed(count: usize) -> i64 {
+    i32::try_from(count).unwrap_or(i32::MAX).into()
+}
+
+/// What an address pays for a new connection.
+pub(crate) struct Toll {
+    tenants: Arc<Tenants>,
+    units: u32,
+    /// Each port has its own: a probe of health must not wait behind a flood of the API.
+    lane: Lane,
+}
+
+impl Toll {
+    /// At the API's port: a handshake of TLS.
+    pub fn of_api(tenants: Arc<Tenants>) -> Self {
+        Self {
+            tenants,
+            units: 4,
+            lane: Lane::Background,
+        }
+    }
+
+    /// At the port for metrics: the connection's one page.
+    pub fn of_metrics(tenants: Arc<Tenants>) -> Self {
+        Self {
+            tenants,
+            units: 16,
+            lane: Lane::Scans,
+        }
+    }
+
+    /// Waits until the address has paid. Returns whether its connections are throttled.
+    pub fn pay(&self, from: IpAddr) -> impl Future<Output = bool> + use<> {
+        let (address, cost) = (self.tenants.of_address(from), Cost::of_units(self.units));
+        let lane = self.lane;
+        async move {
+            let turn = address.wait(lane).await;
+            address.charge(lane, cost);
+            turn.is_some()
+        }
+    }
+}
+
+/// One connection's balance.
+#[derive(Debug)]
+pub(crate) struct Balance(AtomicI64);
+
+impl Default for Balance {
+    fn default() -> Self {
+        Self(AtomicI64::new(FIRST_BALANCE))
+    }
+}
+
+impl Balance {
+    fn add(&self, frames: i64) {
+        self.0.fetch_add(frames, Relaxed);
+    }
+
+    /// The new connection's address opens many.
+    pub fn on_throttled(&self) {
+        self.0.store(THROTTLED_BALANCE, Relaxed);
+    }
+
+    /// A call has ended, whose largest message had so many bytes.
+    pub fn on_call(&self, bytes: usize, outcome: Outcome) {
+        self.add(match outcome {
+            Outcome::Paid => UNIT + signed(bytes / DATA_BYTES),
+            Outcome::Failed => -UNIT,
+            Outcome::Served | Outcome::Rejected => -UNIT * (1 + signed(bytes / DECODED_BYTES)),
+        });
+    }
+
+    /// A stream that is served has brought a frame of so many bytes, in which so many messages end.
+    pub fn on_upload(&self, bytes: usize, messages: usize) {
+        self.add((messages > 0 || bytes >= DATA_BYTES).into());
+    }
+
+    /// A thread has worked so long on a request before it reached a group.
+    pub fn on_work(&self, time: Duration) {
+        let frames = (time * UNIT_FRAMES).as_micros() / UNIT_TIME.as_micros();
+        self.add(-signed(usize::try_from(frames).unwrap_or(usize::MAX)));
+    }
+
+    /// So many bytes of an answer leave. A client acknowledges them by frames.
+    pub fn on_answer(&self, bytes: usize) {
+        self.add(3 + signed(bytes / DATA_BYTES));
+    }
+}
+
+/// What a call is for its connection's balance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// Its group has paid.
+    Paid,
+    /// A stream, or a call of the node's own services.
+    Served,
+    /// A page, or a call that a sound client makes too: it has timed out, or found no leader or no room.
+    Failed,
+    /// The request may have been decoded before any group has paid for its bytes.
+    Rejected,
+}
+
+impl Outcome {
+    /// Of a call that has ended with this code.
+    pub fn of_failure(code: Code) -> Self {
+        match code {
+            Code::Cancelled
+            | Code::DeadlineExceeded
+            | Code::ResourceExhausted
+            | Code::Unavailable => Self::Failed,
+            _ => Self::Rejected,
+        }
+    }
+}
+
+/// Counts the frames in a connection's bytes.
+#[derive(Debug)]
+enum Frames {
+    Http1,
+    Http2(Scanner),
+}
+
+impl Frames {
+    fn count(&mut self, mut bytes: &[u8]) -> usize {
+        let Self::Http2(scanner) = self else {
+            return bytes.len().div_ceil(CONTROL_BYTES);
+        };
+        let heads = std::iter::from_fn(|| scanner.next(&mut bytes));
+        heads
+            .map(|head| 1 + usize::from(head.kind != DATA) * head.payload_bytes / CONTROL_BYTES)
+            .sum()
+    }
+}
+
+/// Stands before a connection's reads.
+pub(crate) struct Meter {
+    balance: Arc<Balance>,
+    frames: Frames,
+    from: IpAddr,
+    tenants: Arc<Tenants>,
+    /// Up to when the allowance was given.
+    allowed: Instant,
+    /// It gives the frames that the address has paid for.
+    paying: Option<JoinHandle<i64>>,
+}
+
+impl Meter {
+    /// `preface`: the bytes before the first frame, if the connection speaks HTTP/2.
+    pub fn new(
+        balance: Arc<Balance>,
+        preface: Option<usize>,
+        from: IpAddr,
+        tenants: Arc<Tenants>,
+    ) -> Self {
+        let frames = preface.map_or(Frames::Http1, |bytes| Frames::Http2(Scanner::after(bytes)));
+        Self {
+            balance,
+            frames,
+            from,
+            tenants,
+            allowed: Instant::now(),
+            paying: None,
+        }
+    }
+
+    /// These bytes were read.
+    pub fn count(&mut self, bytes: &[u8]) {
+        self.balance.0.fetch_min(MOST_BALANCE, Relaxed);
+        self.balance.add(-signed(self.frames.count(bytes)));
+    }
+
+    /// Ready when the connection may be read.
+    pub fn poll_paid(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            if let Some(paying) = &mut self.paying {
+                self.balance
+                    .add(ready!(Pin::new(paying).poll(cx)).unwrap_or(0));
+                self.paying = None;
+            }
+            let Some(frames) = self.deficit() else {
+                return Poll::Ready(());
+            };
+            let address = self.tenants.of_address(self.from);
+            let is_limited = address.is_limited();
+            let frames = if is_limited {
+                frames.min(MOST_PAID)
+            } else {
+                frames
+            };
+            let units = frames.div_ceil(UNIT_FRAMES);
+            let (cost, covered) = (Cost::of_units(units), i64::from(units) * UNIT);
+            if is_limited {
+                // A task of its own: a connection that cannot write is not polled, and would keep its address's turn.
+                self.paying = Some(tokio::spawn(async move {
+                    let paid = timeout(frames * FRAME_TIME, address.pay(Lane::Calls, cost));
+                    paid.await.map_or(0, |()| covered)
+                }));
+            } else {
+                address.charge(Lane::Calls, cost);
+                self.balance.add(covered);
+            }
+        }
+    }
+
+    /// The frames that the balance lacks after its allowance.
+    fn deficit(&mut self) -> Option<u32> {
+        if self.balance.0.load(Relaxed) >= 0 {
+            return None;
+        }
+        let periods = self.allowed.elapsed().as_micros() / FRAME_TIME.as_micros();
+        let periods = u32::try_from(periods).unwrap_or(u32::MAX);
+        self.allowed += periods * FRAME_TIME;
+        self.balance.add(FIRST_BALANCE.min(periods.into()));
+        let lacking = (-self.balance.0.load(Relaxed)).min(u32::MAX.into());
+        u32::try_from(lacking).ok().filter(|frames| *frames > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0opaque!!";
+    const FROM: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    fn meter(tenants: &Arc<Tenants>) -> Meter {
+        Meter::new(Arc::default(), Some(0), FROM, Arc::clone(tenants))
+    }
+
+    fn is_read(meter: &mut Meter) -> bool {
+        let mut cx = Context::from_waker(Waker::noop());
+        meter.poll_paid(&mut cx).is_ready()
+    }
+
+    #[test]
+    fn frames_are_found_however_their_bytes_are_cut() {
+        let data = [b"\0\x04\0\0\0\0\0\0\x01", &[6; 1024][..]].concat();
+        let headers = [b"\0\x04\0\x01\0\0\0\0\x01", &[6; 1024][..]].concat();
+        let empty = b"\0\0\0\0\x01\0\0\0\x01";
+        let bytes = [b"preface", PING, &data, empty, &headers, PING].concat();
+        for size in 1..=bytes.len() {
+            let mut frames = Meter::new(Arc::default(), Some(7), FROM, Arc::default()).frames;
+            let counted: usize = bytes.chunks(size).map(|part| frames.count(part)).sum();
+            assert_eq!(counted, 1 + 1 + 1 + 5 + 1, "in parts of {size}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_flood_waits_and_a_sound_connection_of_its_address_does_not() {
+        let tenants = Arc::<Tenants>::default();
+        tenants.of_address(FROM).set_quota(1);
+        let floods: [fn(&mut Meter); 3] = [
+            |meter| meter.count(&PING.repeat(4000)),
+            |meter| (0..200).for_each(|_| meter.balance.on_call(0, Outcome::Failed)),
+            |meter| meter.balance.on_call(4 << 20, Outcome::Rejected),
+        ];
+        for flood in floods {
+            let mut meter = meter(&tenants);
+            (0..3).for_each(|_| flood(&mut meter));
+            assert!(!is_read(&mut meter));
+        }
+        let mut sound = meter(&tenants);
+        for call in 0..100_000 {
+            sound.count(&PING.repeat(4));
+            assert!(is_read(&mut sound));
+            let outcome = match call % 4 {
+                0 => Outcome::of_failure(Code::Unavailable),
+                _ => Outcome::Paid,
+            };
+            sound
+                .balance
+                .on_call(if call % 4 == 0 { 1 << 20 } else { 0 }, outcome);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_small_deficit_does_not_wait_for_the_debts_of_its_neighbours() {
+        let tenants = Arc::<Tenants>::default();
+        let address = tenants.of_address(FROM);
+        address.set_quota(1);
+        address.charge(Lane::Calls, Cost::of_units(2));
+        let _neighbours_turn = address.wait(Lane::Calls).await;
+        let mut meter = meter(&tenants);
+        meter.count(&PING.repeat(1030));
+        let paid = std::future::poll_fn(|cx| meter.poll_paid(cx));
+        assert!(timeout(Duration::from_secs(60), paid).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_had_to_wait_begins_with_little() {
+        let tenants = Arc::<Tenants>::default();
+        tenants.of_address(FROM).set_quota(400);
+        let toll = Toll::of_api(Arc::clone(&tenants));
+        assert!(!toll.pay(FROM).await);
+        tenants
+            .of_address(FROM)
+            .charge(Lane::Background, Cost::of_units(800));
+        let throttled = async { while !toll.pay(FROM).await {} };
+        assert!(timeout(Duration::from_secs(60), throttled).await.is_ok());
+        let mut meter = meter(&tenants);
+        meter.balance.on_throttled();
+        meter.count(&PING.repeat(1000));
+        assert!(meter.deficit().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_probe_does_not_wait_behind_the_connections_of_the_api() {
+        let tenants = Arc::<Tenants>::default();
+        tenants.of_address(FROM).set_quota(1);
+        let is_paid = |toll: Toll| {
+            let mut cx = Context::from_waker(Waker::noop());
+            std::pin::pin!(toll.pay(FROM)).poll(&mut cx).is_ready()
+        };
+        while is_paid(Toll::of_api(Arc::clone(&tenants))) {}
+        assert!(is_paid(Toll::of_metrics(tenants)));
+    }
+
+    #[test]
+    fn a_connection_saves_only_so_much() {
+        let mut meter = meter(&Arc::default());
+        (0..100_000).for_each(|_| meter.balance.on_call(0, Outcome::Paid));
+        meter.count(&PING.repeat(20_000));
+        assert!(meter.deficit().is_some());
+    }
+}

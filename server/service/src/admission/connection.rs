@@ -1,0 +1,287 @@
+//! What one connection holds of the node, and when the connection is ended for it.
+//!
+//! A call counts from its first header until the last byte of its answer has left. So does its request's memory.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::http::{HeaderValue, Response, header};
+use bytes::Bytes;
+use hyper::body::{Body as _, Frame, SizeHint};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::address::{Balance, Outcome};
+use super::budget::{Share, Shares, keeping};
+use super::responses::Held;
+use crate::config::ClientLimits;
+
+/// Bytes a second that a client must read while an answer has waited for a whole period.
+const SLOWEST_READER: u64 = 16 << 10;
+/// Periods that any answer may wait, and that a connection may be without calls.
+const MOST_PERIODS: usize = 30;
+/// Refusals that may wait for one client: they take memory too.
+const MOST_REFUSALS: usize = 1024;
+
+/// What all connections share, by address.
+pub(crate) struct Budgets {
+    calls: Arc<Shares<IpAddr>>,
+    uploads: Arc<Shares<IpAddr>>,
+}
+
+/// One connection.
+pub(crate) struct Account {
+    pub balance: Arc<Balance>,
+    from: IpAddr,
+    budgets: Arc<Budgets>,
+    uploads: Arc<Shares<()>>,
+    /// Each answer that begins to wait for the client holds the mark of that period.
+    period: Mutex<Arc<()>>,
+    calls: AtomicU64,
+    /// Each refusal holds this until it has left.
+    refusals: Arc<()>,
+    flooded: Notify,
+}
+
+/// Why a connection ends.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Verdict {
+    #[error("the connection is idle")]
+    Idle,
+    #[error("the client does not read its answers")]
+    Unread,
+    #[error("the client goes on with too many calls")]
+    Flood,
+}
+
+/// One call.
+pub(crate) struct OpenCall {
+    account: Arc<Account>,
+    place: Result<Share<IpAddr>, Arc<()>>,
+    request: Mutex<Option<(Share<()>, Share<IpAddr>)>>,
+    /// The most that the request has wanted to take.
+    bytes: AtomicUsize,
+    outcome: Mutex<Outcome>,
+}
+
+impl Budgets {
+    pub fn new(limits: &ClientLimits) -> Arc<Self> {
+        Arc::new(Self {
+            calls: Shares::new(limits.calls),
+            uploads: Shares::new(limits.request_bytes),
+        })
+    }
+
+    /// A connection may have three quarters of what its address may have.
+    pub fn account(self: &Arc<Self>, from: IpAddr) -> Arc<Account> {
+        Arc::new(Account {
+            balance: Arc::default(),
+            from,
+            budgets: Arc::clone(self),
+            uploads: Shares::new(self.uploads.most()),
+            period: Mutex::default(),
+            calls: AtomicU64::new(0),
+            refusals: Arc::default(),
+            flooded: Notify::new(),
+        })
+    }
+}
+
+impl Account {
+    /// One more call, with a place if there is one.
+    pub fn open(self: &Arc<Self>) -> Arc<OpenCall> {
+        self.calls.fetch_add(1, Relaxed);
+        if Arc::strong_count(&self.refusals) > MOST_REFUSALS {
+            self.flooded.notify_one();
+        }
+        let place = self
+            .budgets
+            .calls
+            .take(self.from, 1)
+            .ok_or_else(|| Arc::clone(&self.refusals));
+        Arc::new(OpenCall {
+            account: Arc::clone(self),
+            place,
+            request: Mutex::default(),
+            bytes: AtomicUsize::new(0),
+            outcome: Mutex::new(Outcome::Failed),
+        })
+    }
+
+    /// Looks at the connection once a period, until it is to end. It has no calls yet when this is called.
+    pub fn judge(
+        self: Arc<Self>,
+        period: Duration,
+        written: Arc<AtomicU64>,
+    ) -> impl Future<Output = Verdict> {
+        let without_calls = Arc::strong_count(&self);
+        async move {
+            let (mut earlier, mut idle) = (VecDeque::<Weak<()>>::new(), 0);
+            while tokio::time::timeout(period, self.flooded.notified())
+                .await
+                .is_err()
+            {
+                while earlier.front().is_some_and(|mark| mark.strong_count() == 0) {
+                    earlier.pop_front();
+                }
+                let is_slow = written.swap(0, Relaxed) / SLOWEST_READER < period.as_secs().max(1);
+                if earlier.len() >= if is_slow { 1 } else { MOST_PERIODS } {
+                    return Verdict::Unread;
+                }
+                earlier.push_back(Arc::downgrade(&std::mem::take(&mut *self.period.lock())));
+                let is_used =
+                    self.calls.swap(0, Relaxed) > 0 || Arc::strong_count(&self) > without_calls;
+                idle = if is_used { 0 } else { idle + 1 };
+                if idle == MOST_PERIODS {
+                    return Verdict::Idle;
+                }
+            }
+            Verdict::Flood
+        }
+    }
+}
+
+impl OpenCall {
+    pub fn has_place(&self) -> bool {
+        self.place.is_ok()
+    }
+
+    /// Whether the request may take so many bytes.
+    pub fn may_take(&self, bytes: usize) -> bool {
+        let Account {
+            from,
+            budgets,
+            uploads,
+            ..
+        } = &*self.account;
+        self.bytes.fetch_max(bytes, Relaxed);
+        let mut request = self.request.lock();
+        let (own, shared) =
+            request.get_or_insert_with(|| (uploads.nothing(()), budgets.uploads.nothing(*from)));
+        own.grow_to(bytes) && shared.grow_to(bytes)
+    }
+
+    /// The call is answered so.
+    pub fn settle(&self, outcome: Outcome) {
+        *self.outcome.lock() = outcome;
+    }
+
+    /// The balance of the call's connection.
+    pub fn balance(&self) -> &Balance {
+        &self.account.balance
+    }
+
+    /// The same, if the call is served: its messages earn nothing otherwise.
+    pub fn earning(&self) -> Option<&Balance> {
+        matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
+    }
+
+    fn mark(&self) -> Arc<()> {
+        Arc::clone(&self.account.period.lock())
+    }
+
+    /// The same answer, which keeps the call open until it has left.
+    pub fn follow(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
+        let mark = self.mark();
+        if response.body().is_end_stream() {
+            let name = keeping(Bytes::from_static(b"multiraft"), (self, mark));
+            let mut name = HeaderValue::from_maybe_shared(name).expect("it is plain text");
+            name.set_sensitive(true); // else the table of HPACK would keep it
+            response.headers_mut().insert(header::SERVER, name);
+            return response;
+        }
+        let held = response.extensions_mut().remove();
+        response.map(|body| {
+            Body::new(Download {
+                body,
+                call: self,
+                held,
+                waiting: Some(mark),
+            })
+        })
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        let (bytes, outcome) = (*self.bytes.get_mut(), *self.outcome.get_mut());
+        self.balance().on_call(bytes, outcome);
+    }
+}
+
+/// The body of an answer.
+struct Download {
+    body: Body,
+    call: Arc<OpenCall>,
+    held: Option<Held>,
+    /// Since when HTTP has not asked for more.
+    waiting: Option<Arc<()>>,
+}
+
+impl hyper::body::Body for Download {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.waiting = None;
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let counted = |bytes: Bytes| {
+            if let Some(balance) = self.call.earning() {
+                balance.on_answer(bytes.len());
+            }
+            self.waiting = Some(self.call.mark());
+            keeping(
+                bytes,
+                (
+                    Arc::clone(&self.call),
+                    self.held.clone(),
+                    self.waiting.clone(),
+                ),
+            )
+        };
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(counted))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_quiet_call_keeps_its_connection_and_an_unread_answer_ends_it() {
+        for verdict in [Verdict::Idle, Verdict::Unread] {
+            let account = Budgets::new(&ClientLimits::default()).account([127, 0, 0, 1].into());
+            let mut judged =
+                pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
+            let call = account.open();
+            tokio::time::timeout(Duration::from_millis(200), &mut judged)
+                .await
+                .unwrap_err();
+            let _unread =
+                Some(call.follow(Response::default())).filter(|_| verdict == Verdict::Unread);
+            assert_eq!(judged.await, verdict);
+        }
+    }
+}

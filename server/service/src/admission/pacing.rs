@@ -1,0 +1,113 @@
+//! Backpressure for bursts of HTTP/2 frames.
+//!
+//! The `h2` library reads a socket until it is empty. It ends the connection when about 2,000 small DATA frames are unread, or
+//! when too many streams were reset before they were accepted. Ordinary clients reach both limits: etcd's Go client sends one frame
+//! for each lease that is due, and one reset for each call that has timed out.
+//!
+//! ```text
+//! one poll of the connection's task: at most BATCH_FRAMES to h2 ─▶ new calls are accepted ─▶ request streams are drained ─▶ yield
+//! ```
+//! The rest of a burst waits in the socket. Request streams are drained by the same task, so no schedule of threads lets
+//! their frames pile up.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+
+use super::frames::{RST_STREAM, Scanner};
+
+/// Frames that `h2` receives in one poll of its task.
+pub(crate) const BATCH_FRAMES: usize = 256;
+/// More resets than this within [`RESET_PERIOD`] are a flood (CVE-2023-44487).
+const MOST_RESETS: usize = 16 << 10;
+const RESET_PERIOD: Duration = Duration::from_secs(10);
+
+/// The state that a connection's task shares with its socket and its calls.
+#[derive(Default)]
+pub(crate) struct Batches {
+    frames_left: AtomicUsize,
+    readers: Mutex<FuturesUnordered<BoxFuture<'static, ()>>>,
+}
+
+impl Batches {
+    /// Polls `connection`, with one batch of frames for each poll.
+    pub async fn drive<T>(&self, connection: impl Future<Output = T>) -> T {
+        let mut connection = pin!(connection);
+        poll_fn(|cx| {
+            self.frames_left.store(BATCH_FRAMES, Relaxed);
+            let polled = connection.as_mut().poll(cx);
+            let mut readers = self.readers.lock();
+            while readers.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
+            polled
+        })
+        .await
+    }
+
+    /// Polls `reader` after each batch. The caller runs within [`Self::drive`].
+    pub fn add_reader(&self, reader: BoxFuture<'static, ()>) {
+        self.readers.lock().push(reader);
+    }
+}
+
+/// Cuts the bytes of a socket into batches.
+pub(crate) struct Pace {
+    batches: Arc<Batches>,
+    frames: Scanner,
+    /// The start of the current period, and its resets.
+    since: Instant,
+    resets: usize,
+    /// A tunnel carries the resets of many clients, each of which has its own limit at the peer.
+    is_tunnel: bool,
+}
+
+impl Pace {
+    pub fn new(batches: Arc<Batches>, preface_bytes: usize, is_tunnel: bool) -> Self {
+        Self {
+            batches,
+            frames: Scanner::after(preface_bytes),
+            since: Instant::now(),
+            resets: 0,
+            is_tunnel,
+        }
+    }
+
+    /// Ready unless the batch is complete. The task is then scheduled again at once.
+    pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.batches.frames_left.load(Relaxed) > 0 {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Returns how many of these bytes belong to the batch.
+    pub fn admit(&mut self, bytes: &[u8]) -> usize {
+        if self.resets > 0 && self.since.elapsed() >= RESET_PERIOD {
+            self.resets = 0;
+        }
+        let (mut rest, mut left) = (bytes, self.batches.frames_left.load(Relaxed));
+        while left > 0
+            && let Some(head) = self.frames.next(&mut rest)
+        {
+            if head.kind == RST_STREAM && !self.is_tunnel {
+                if self.resets == 0 {
+                    self.since = Instant::now();
+                }
+                self.resets += 1;
+            }
+            // A flood is not paced, so it reaches the limit of `h2`, which ends the connection with ENHANCE_YOUR_CALM.
+            left -= usize::from(self.resets <= MOST_RESETS);
+        }
+        self.batches.frames_left.store(left, Relaxed);
+        bytes.len() - rest.len()
+    }
+}

@@ -1,0 +1,203 @@
+//! The rate of a group or of a client's address: a token bucket for each lane, and the recent load.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+
+use super::cost::Cost;
+use super::fairness::Fairness;
+
+/// Seconds after which a waiting request looks whether its rate has risen.
+const LOOK_SECONDS: f64 = 0.1;
+/// Throttled requests leave together after so many seconds. One by one each would cost a round of Raft, ten times as much.
+const BATCH_SECONDS: f64 = 0.01;
+/// One request, however large, stops its group for at most so many seconds.
+const MOST_DEBT_SECONDS: f64 = 5.0;
+/// A group reports one latency in this time at most, so that no single group speaks for the node.
+const SAMPLE_PERIOD: Duration = Duration::from_millis(20);
+/// A group counts as throttled for so long after a request has waited, and is forgotten after ten times as long.
+const RECENT: Duration = Duration::from_secs(2);
+
+/// Each lane has the group's whole rate, so that a flood of writes ends no leases and stops no watches.
+#[derive(Debug, Clone, Copy)]
+pub enum Lane {
+    /// Writes, and reads of one key.
+    Calls,
+    /// Reads of many keys; an address's connections to the port for metrics.
+    Scans,
+    /// Events.
+    Watches,
+    /// Requests without a user, in a group that has users.
+    Strangers,
+    /// Renewals of leases.
+    Renewals,
+    /// Requests for renewals, which a client repeats while it waits.
+    KeepAlives,
+    /// Hashes of passwords, which any client can ask for.
+    Passwords,
+    /// Exports, and all that needs a thread of its own; an address's new connections to the API.
+    Background,
+}
+
+const LANES: usize = Lane::Background as usize + 1;
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Bucket {
+    fairness: Arc<Fairness>,
+    /// The own rate; 0: it has none.
+    quota: AtomicU32,
+    /// The requests of a lane wait in the order of their arrival.
+    queues: [Arc<tokio::sync::Mutex<()>>; LANES],
+    usage: Mutex<Usage>,
+}
+
+#[derive(Debug)]
+struct Usage {
+    at: Instant,
+    /// Units that each lane has used and its rate has not made up for.
+    used: [f64; LANES],
+    /// Units a second, of about the last second.
+    load: f64,
+    throttled: [Option<Instant>; LANES],
+    sampled: Option<Instant>,
+}
+
+impl Usage {
+    fn load(&self, now: Instant) -> f64 {
+        self.load * (-(now - self.at).as_secs_f64()).exp()
+    }
+
+    fn is_throttled(&self, now: Instant) -> bool {
+        self.throttled
+            .into_iter()
+            .flatten()
+            .any(|at| now - at < RECENT)
+    }
+
+    fn advance(&mut self, now: Instant, rate: Option<f64>) {
+        let seconds = (now - self.at).as_secs_f64();
+        for used in &mut self.used {
+            *used = rate.map_or(0.0, |rate| {
+                (used.min(rate * (1.0 + MOST_DEBT_SECONDS)) - rate * seconds).max(0.0)
+            });
+        }
+        (self.load, self.at) = (self.load(now), now);
+    }
+}
+
+impl Bucket {
+    pub(super) fn new(fairness: Arc<Fairness>) -> Self {
+        let usage = Usage {
+            at: Instant::now(),
+            used: [0.0; LANES],
+            load: 0.0,
+            throttled: [None; LANES],
+            sampled: None,
+        };
+        Self {
+            fairness,
+            quota: AtomicU32::new(0),
+            queues: Default::default(),
+            usage: Mutex::new(usage),
+        }
+    }
+
+    /// The own rate; 0: it has none.
+    pub fn set_quota(&self, units: u32) {
+        self.quota.store(units, Relaxed);
+    }
+
+    /// Makes up for the time that has passed, and gives the rate.
+    fn advance(&self, usage: &mut Usage) -> Option<f64> {
+        let now = Instant::now();
+        let quota = Some(self.quota.load(Relaxed)).filter(|quota| *quota > 0);
+        let rates = [quota.map(f64::from), self.fairness.rate(usage.load(now))];
+        let rate = rates.into_iter().flatten().reduce(f64::min);
+        usage.advance(now, rate);
+        rate
+    }
+
+    /// Whether there is a rate now.
+    pub fn is_limited(&self) -> bool {
+        self.quota.load(Relaxed) > 0 || self.fairness.is_active()
+    }
+
+    /// Seconds until a lane is out of debt.
+    fn debt(&self, lane: Lane) -> Option<f64> {
+        let mut usage = self.usage.lock();
+        let rate = self.advance(&mut usage)?;
+        // A burst is one second of the group's own rate, or of the guaranteed one: a rising ceiling must release no flood.
+        let burst = if self.fairness.is_active() {
+            // The burst must last from one batch to the next, or it would bound the rate.
+            rate.min(self.fairness.guaranteed().into())
+                .max(rate * LOOK_SECONDS)
+        } else {
+            rate
+        };
+        let seconds =
+            Some((usage.used[lane as usize] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
+        usage.throttled[lane as usize] = Some(usage.at);
+        self.fairness.on_heavy(usage.load, usage.at);
+        Some(seconds)
+    }
+
+    /// Waits until a lane is out of debt. The next request of a throttled lane waits for what is returned.
+    pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
+        self.is_limited().then_some(())?;
+        let turn = Arc::clone(&self.queues[lane as usize]).lock_owned().await;
+        while let Some(seconds) = self.debt(lane) {
+            tokio::time::sleep(Duration::from_secs_f64(
+                seconds.clamp(BATCH_SECONDS, LOOK_SECONDS),
+            ))
+            .await;
+        }
+        let throttled = self.usage.lock().throttled[lane as usize];
+        throttled.is_some_and(|at| at.elapsed() < RECENT).then(|| {
+            self.fairness.throttled.inc();
+            turn
+        })
+    }
+
+    /// Waits until a lane is out of debt, however long that takes, and counts more work.
+    pub async fn pay(&self, lane: Lane, cost: Cost) {
+        let _turn = self.wait(lane).await;
+        self.charge(lane, cost);
+    }
+
+    /// Counts work.
+    pub fn charge(&self, lane: Lane, Cost(units): Cost) {
+        let mut usage = self.usage.lock();
+        self.advance(&mut usage);
+        usage.used[lane as usize] += units;
+        usage.load += units;
+        if self.fairness.is_heavy(usage.load) {
+            self.fairness.on_heavy(usage.load, usage.at);
+        }
+    }
+
+    /// A small request of this group has taken so long.
+    pub(super) fn on_served(&self, group: GroupId, latency: Duration, now: Instant) {
+        let mut usage = self.usage.lock();
+        let is_due = usage.sampled.is_none_or(|at| now - at >= SAMPLE_PERIOD);
+        if is_due && !self.fairness.is_heavy(usage.load) && !usage.is_throttled(now) {
+            usage.sampled = Some(now);
+            self.fairness.on_light(group, latency, now);
+        }
+    }
+
+    /// Units a second, and whether requests wait.
+    pub(super) fn load(&self, now: Instant) -> (f64, bool) {
+        let usage = self.usage.lock();
+        (usage.load(now), usage.is_throttled(now))
+    }
+
+    pub(super) fn is_quiet(&self, now: Instant) -> bool {
+        now - self.usage.lock().at > 10 * RECENT
+    }
+}

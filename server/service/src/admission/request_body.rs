@@ -1,0 +1,284 @@
+//! What requests take of the node's memory before they are whole.
+//!
+//! A message is gathered before any service sees it. Else unbounded: 1. a client opens thousands of calls; 2. it sends
+//! 4 MiB less one byte on each; 3. the node runs out of memory, with all its groups.
+//!
+//! A call of one message is whole only with its end. A decoded message can be fifty times as large as its bytes, and
+//! must not wait for a client.
+
+mod gzip;
+mod read_ahead;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Request;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::time::{Sleep, sleep};
+use tonic::Status;
+
+use self::read_ahead::Ahead;
+use super::address::Outcome;
+use super::connection::OpenCall;
+use super::pacing::Batches;
+use crate::groups::BackendError;
+
+/// Smaller messages are not counted: an open call takes as much in any case.
+const SMALL_BYTES: usize = 4 << 10;
+/// How long one message may take from its first byte to its last.
+const MESSAGE_TIME: Duration = Duration::from_secs(60);
+/// A flag and a length stand before each message of gRPC.
+pub(crate) const PREFIX_BYTES: usize = 5;
+/// The largest message that a service takes.
+const MESSAGE_BYTES: usize = 4 << 20;
+/// What a header takes in memory beside its bytes.
+const HEADER_BYTES: usize = 128;
+/// An operator's stream, which is not read ahead: it brings gigabytes, and has to wait for the disk.
+const IMPORT: &str = "/multiraft.admin.v1.Admin/Import";
+const REFLECTION: &str = "/grpc.reflection.";
+/// The calls in which a client sends more than one message.
+const STREAMS: [&str; 5] = [
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    IMPORT,
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
+
+/// Whether a client may send more than one message in this call.
+pub(crate) fn is_stream(path: &str) -> bool {
+    STREAMS.contains(&path)
+}
+
+/// The error for a message beyond [`MESSAGE_BYTES`], with the code that etcd returns.
+fn too_large() -> Status {
+    Status::resource_exhausted(format!(
+        "multiraft: the request has more than {MESSAGE_BYTES} bytes without compression"
+    ))
+}
+
+/// Reads the one message of a call, with its prefix.
+pub(crate) async fn read_message(body: axum::body::Body) -> Result<Bytes, Status> {
+    let read = axum::body::to_bytes(body, PREFIX_BYTES + MESSAGE_BYTES).await;
+    read.map_err(|error| match error.into_inner() {
+        error if error.is::<http_body_util::LengthLimitError>() => too_large(),
+        error => Status::from_error(error),
+    })
+}
+
+/// Whether a request needs [`Upload::for_router`] to decompress it.
+pub(crate) fn is_compressed<B>(request: &Request<B>) -> bool {
+    gzip::is_used(request.headers())
+}
+
+/// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
+pub(crate) struct Upload {
+    body: Incoming,
+    is_stream: bool,
+    /// Each of its messages counts as a call: no group pays for them.
+    is_reflection: bool,
+    /// The last bytes of a call's one message, until the client ends the call.
+    held: Option<Frame<Bytes>>,
+    framing: Framing,
+    head_bytes: usize,
+    /// Bytes that were read ahead, and that the service has not taken.
+    unread_bytes: usize,
+    call: Arc<OpenCall>,
+    /// When the unfinished message has to be whole.
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+/// Where the messages of a call begin and end.
+#[derive(Debug, Default)]
+struct Framing {
+    prefix: [u8; PREFIX_BYTES],
+    /// Bytes of the unfinished message, its prefix included.
+    received: usize,
+    /// The most that was received of one message. The decoder keeps room for it as long as the call lives.
+    largest: usize,
+}
+
+impl Framing {
+    /// Returns how many messages have ended in these bytes.
+    fn feed(&mut self, mut bytes: &[u8]) -> usize {
+        let mut ended = 0;
+        while !bytes.is_empty() {
+            let (part, rest) = bytes.split_at(self.missing().min(bytes.len()));
+            if self.received < PREFIX_BYTES {
+                self.prefix[self.received..][..part.len()].copy_from_slice(part);
+            }
+            bytes = rest;
+            self.received += part.len();
+            self.largest = self.largest.max(self.received);
+            if self.missing() == 0 {
+                (self.received, ended) = (0, ended + 1);
+            }
+        }
+        ended
+    }
+
+    /// Bytes up to the end of the prefix, or behind it up to the end of the message.
+    fn missing(&self) -> usize {
+        let [_, length @ ..] = self.prefix;
+        match self.received.checked_sub(PREFIX_BYTES) {
+            Some(of_message) => u32::from_be_bytes(length) as usize - of_message,
+            None => PREFIX_BYTES - self.received,
+        }
+    }
+}
+
+impl Upload {
+    /// The request with a body that is counted, if there is room for the call.
+    pub fn of(request: Request<Incoming>, call: Arc<OpenCall>) -> Result<Request<Self>, Status> {
+        let is_stream = is_stream(request.uri().path());
+        let headers = request.headers().iter();
+        let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+        let path = request.uri().path_and_query();
+        let head_bytes = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
+        if !call.has_place() || (head_bytes > SMALL_BYTES && !call.may_take(head_bytes)) {
+            return Err(BackendError::Busy.into());
+        }
+        let is_reflection = request.uri().path().starts_with(REFLECTION);
+        Ok(request.map(|body| Self {
+            body,
+            is_stream,
+            is_reflection,
+            held: None,
+            framing: Framing::default(),
+            head_bytes: if head_bytes > SMALL_BYTES {
+                head_bytes
+            } else {
+                0
+            },
+            unread_bytes: 0,
+            call,
+            deadline: None,
+        }))
+    }
+
+    /// The request for any service.
+    pub fn for_router(request: Request<Self>, batches: &Batches) -> Request<axum::body::Body> {
+        let (mut head, upload) = request.into_parts();
+        let call = Arc::clone(&upload.call);
+        let mut body = if upload.is_stream && head.uri.path() != IMPORT {
+            axum::body::Body::new(Ahead::new(upload, batches))
+        } else {
+            axum::body::Body::new(upload)
+        };
+        if gzip::is_used(&head.headers) {
+            head.headers.remove(gzip::ENCODING);
+            body = gzip::decompressed(body, call);
+        }
+        Request::from_parts(head, body)
+    }
+
+    /// A frame of a stream has so many bytes, and the ends of so many messages.
+    fn settle_messages(&self, bytes: usize, ended: usize) {
+        if self.is_reflection {
+            let bytes = self.framing.largest;
+            (0..ended).for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
+        } else if let Some(balance) = self.call.earning() {
+            balance.on_upload(bytes, ended);
+        }
+    }
+
+    /// Ready when the call may wait no longer for its client.
+    fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+        if self.is_stream && self.framing.received == 0 {
+            return Poll::Pending;
+        }
+        let deadline = self
+            .deadline
+            .get_or_insert_with(|| Box::pin(sleep(MESSAGE_TIME)));
+        let late =
+            |()| Status::deadline_exceeded("multiraft: the request did not arrive within a minute");
+        deadline.as_mut().poll(cx).map(late)
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            let frame = match Pin::new(&mut self.body).poll_frame(cx) {
+                Poll::Pending => return self.poll_refusal(cx).map(|refusal| Some(Err(refusal))),
+                Poll::Ready(None) => return Poll::Ready(self.held.take().map(Ok)),
+                Poll::Ready(Some(frame)) => {
+                    frame.map_err(|error| Status::from_error(error.into()))?
+                }
+            };
+            let Some(data) = frame.data_ref().filter(|data| !data.is_empty()) else {
+                continue;
+            };
+            if self.held.is_some() {
+                let surplus = Status::invalid_argument("multiraft: this call takes one message");
+                return Poll::Ready(Some(Err(surplus)));
+            }
+            let ended = self.framing.feed(data);
+            if self.is_stream {
+                self.settle_messages(data.len(), ended);
+            }
+            let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
+            if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
+                return Poll::Ready(Some(Err(BackendError::Busy.into())));
+            }
+            if ended > 0 {
+                if !self.is_stream {
+                    self.held = Some(frame);
+                    continue;
+                }
+                self.deadline = None;
+            }
+            return Poll::Ready(Some(Ok(frame)));
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.held.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_streams_of_the_api_are_known() {
+        for service in multiraft_proto::descriptor_pool().services() {
+            for method in service.methods() {
+                let path = format!("/{}/{}", service.full_name(), method.name());
+                assert_eq!(
+                    STREAMS.contains(&path.as_str()),
+                    method.is_client_streaming(),
+                    "{path}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn messages_are_found_however_their_bytes_are_cut() {
+        let bytes = b"\0\0\0\0\x04four\0\0\0\0\0\0\0\0\0\x09ni";
+        for size in 1..=bytes.len() {
+            let mut framing = Framing::default();
+            let ends: usize = bytes.chunks(size).map(|part| framing.feed(part)).sum();
+            assert_eq!(ends, 2);
+            assert_eq!(
+                (framing.largest, framing.received, framing.missing()),
+                (9, 7, 7)
+            );
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Requests with `grpc-encoding: gzip` are decompressed before a service sees them.
+//!
+//! The decompressed bytes count against the client's memory budget, and the time against its connection's balance.
+//! Tonic's own decompression would count neither.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::body::{Body, BodyDataStream};
+use bytes::{Buf, Bytes, BytesMut};
+use flate2::write::MultiGzDecoder;
+use futures_util::StreamExt;
+use futures_util::stream::try_unfold;
+use hyper::HeaderMap;
+use tonic::Status;
+
+use super::{MESSAGE_BYTES, PREFIX_BYTES, SMALL_BYTES, too_large};
+use crate::admission::connection::OpenCall;
+use crate::groups::BackendError;
+
+pub(super) const ENCODING: &str = "grpc-encoding";
+/// The input of one step. A step's output is at most 32 KiB.
+const STEP_BYTES: usize = 2 << 10;
+/// The task yields after so many steps.
+const STEPS_PER_POLL: usize = 8;
+/// The memory of a decoder.
+const DECODER_BYTES: usize = 80 << 10;
+
+/// Whether the messages of a request may be compressed with gzip.
+pub(super) fn is_used(headers: &HeaderMap) -> bool {
+    headers.get(ENCODING).is_some_and(|name| name == "gzip")
+}
+
+/// The same messages, none of them compressed.
+pub(super) fn decompressed(body: Body, call: Arc<OpenCall>) -> Body {
+    let messages = Messages {
+        body: body.into_data_stream(),
+        buffer: BytesMut::new(),
+        steps: 0,
+        call,
+    };
+    Body::from_stream(try_unfold(messages, |mut messages| async {
+        let next = messages.next().await?;
+        Ok::<_, Status>(next.map(|message| (message, messages)))
+    }))
+}
+
+struct Messages {
+    body: BodyDataStream,
+    buffer: BytesMut,
+    steps: usize,
+    call: Arc<OpenCall>,
+}
+
+impl Messages {
+    /// The next message with its prefix. The service reports an incomplete last message, and an invalid flag.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
+                let length = u32::from_be_bytes(length) as usize;
+                if length > MESSAGE_BYTES {
+                    return Err(too_large());
+                }
+                if self.buffer.len() >= PREFIX_BYTES + length {
+                    let message = self.buffer.split_to(PREFIX_BYTES + length).freeze();
+                    return match flag {
+                        1 => self.inflate(&message[PREFIX_BYTES..]).await.map(Some),
+                        _ => Ok(Some(message)),
+                    };
+                }
+            }
+            match self.body.next().await {
+                Some(Ok(bytes)) => self.buffer.extend_from_slice(&bytes),
+                Some(Err(error)) => return Err(Status::from_error(error.into_inner())),
+                None => return Ok((!self.buffer.is_empty()).then(|| self.buffer.split().freeze())),
+            }
+        }
+    }
+
+    async fn inflate(&mut self, compressed: &[u8]) -> Result<Bytes, Status> {
+        let mut decoder = MultiGzDecoder::new(vec![0; PREFIX_BYTES]);
+        let mut rest = compressed;
+        while !rest.is_empty() {
+            self.steps += 1;
+            if self.steps.is_multiple_of(STEPS_PER_POLL) {
+                self.check_size(decoder.get_ref(), compressed.len() + DECODER_BYTES)?;
+                tokio::task::yield_now().await;
+            }
+            let begin = Instant::now();
+            let written = decoder.write(&rest[..rest.len().min(STEP_BYTES)]);
+            self.call.balance().on_work(begin.elapsed());
+            match written.map_err(|error| invalid(&error))? {
+                0 => return Err(invalid(&io::ErrorKind::WriteZero.into())),
+                taken => rest.advance(taken),
+            }
+        }
+        let mut plain = decoder.finish().map_err(|error| invalid(&error))?;
+        let length = self.check_size(&plain, compressed.len())?;
+        plain[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+        Ok(plain.into())
+    }
+
+    /// Returns the length of the message in `plain`, if it is within the limit and has room beside `other_bytes`.
+    fn check_size(&self, plain: &[u8], other_bytes: usize) -> Result<u32, Status> {
+        let length = u32::try_from(plain.len() - PREFIX_BYTES).ok();
+        let length = length.filter(|length| *length as usize <= MESSAGE_BYTES);
+        let length = length.ok_or_else(too_large)?;
+        let bytes = plain.len() + other_bytes;
+        if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
+            return Err(BackendError::Busy.into());
+        }
+        Ok(length)
+    }
+}
+
+fn invalid(error: &io::Error) -> Status {
+    Status::invalid_argument(format!("multiraft: the request is not valid gzip: {error}"))
+}

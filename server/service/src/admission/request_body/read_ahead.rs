@@ -1,0 +1,124 @@
+//! A stream of requests is read ahead of its service, so that all its bytes are counted.
+//!
+//! Else: 1. a client reads no answers, so that its watch takes no more requests; 2. it sends a MiB more, which HTTP/2 keeps and
+//! nobody counts; 3. it does so on thousands of connections.
+//!
+//! A channel would do as the buffer, but takes a kilobyte more for each of tens of thousands of streams.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{AbortHandle, abortable};
+use hyper::body::{Body, Frame};
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::Upload;
+use crate::admission::connection::OpenCall;
+use crate::admission::pacing::Batches;
+
+/// What the service gets at a time.
+const PIECE_BYTES: usize = 16 << 10;
+
+/// The body that the service reads.
+pub(super) struct Ahead {
+    buffer: Arc<Mutex<Buffer>>,
+    reading: AbortHandle,
+    /// The buffer can outlive a call that is reset, and stays counted.
+    _call: Arc<OpenCall>,
+}
+
+#[derive(Default)]
+struct Buffer {
+    /// A copy: one byte of a frame would keep the connection's whole buffer.
+    bytes: VecDeque<u8>,
+    /// How the stream has ended, behind those bytes.
+    end: Option<Result<(), Status>>,
+    service: Option<Waker>,
+}
+
+/// The reader's side of a buffer. The reader is dropped with its connection, which ends the stream.
+struct Filling(Arc<Mutex<Buffer>>);
+
+impl Drop for Filling {
+    fn drop(&mut self) {
+        let mut buffer = self.0.lock();
+        if buffer.end.is_none() {
+            buffer.take(Some(Err(Status::cancelled("the connection has ended"))));
+        }
+    }
+}
+
+impl Ahead {
+    /// The connection's task reads `upload` after each batch of frames.
+    pub fn new(mut upload: Upload, batches: &Batches) -> Self {
+        let (buffer, call) = (Arc::<Mutex<Buffer>>::default(), Arc::clone(&upload.call));
+        let filled = Filling(Arc::clone(&buffer));
+        let (reader, reading) = abortable(poll_fn(move |cx| {
+            let Filling(filled) = &filled;
+            loop {
+                upload.unread_bytes = filled.lock().bytes.len();
+                let frame = ready!(Pin::new(&mut upload).poll_frame(cx));
+                if filled.lock().take(frame) {
+                    return Poll::Ready(());
+                }
+            }
+        }));
+        batches.add_reader(reader.map(drop).boxed());
+        Self {
+            buffer,
+            reading,
+            _call: call,
+        }
+    }
+}
+
+impl Buffer {
+    /// Returns whether the stream has ended.
+    fn take(&mut self, frame: Option<Result<Frame<Bytes>, Status>>) -> bool {
+        match frame {
+            Some(Ok(frame)) => self.bytes.extend(&*frame.into_data().unwrap_or_default()),
+            Some(Err(status)) => self.end = Some(Err(status)),
+            None => self.end = Some(Ok(())),
+        }
+        if let Some(service) = self.service.take() {
+            service.wake();
+        }
+        self.end.is_some()
+    }
+}
+
+impl Body for Ahead {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let buffer = &mut *self.buffer.lock();
+        let piece: Vec<u8> = match buffer.bytes.len() {
+            0 => {
+                let Some(end) = &mut buffer.end else {
+                    buffer.service = Some(cx.waker().clone());
+                    return Poll::Pending;
+                };
+                return Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err));
+            }
+            1..=PIECE_BYTES => std::mem::take(&mut buffer.bytes).into(),
+            _ => buffer.bytes.drain(..PIECE_BYTES).collect(),
+        };
+        Poll::Ready(Some(Ok(Frame::data(piece.into()))))
+    }
+}
+
+impl Drop for Ahead {
+    fn drop(&mut self) {
+        self.reading.abort();
+    }
+}

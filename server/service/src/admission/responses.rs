@@ -1,0 +1,183 @@
+//! What answers on their way to clients take of the node's memory.
+//!
+//! A client that asks for all it has and reads nothing holds each answer here, as a whole. In an etcd that hurts its tenant
+//! alone, here everybody. So all answers together have a bound, and beyond it a client is told to come again.
+//! No single group gets all of it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use bytesize::ByteSize;
+use multiraft_engine::types::GroupId;
+use prost::Message;
+use tonic::{Response as Reply, Status};
+
+use super::budget::{Share, Shares, keeping};
+use crate::groups::backend::BackendError;
+
+/// Answers are counted in whole units of this size. An open call takes as much in any case.
+const UNIT_BYTES: usize = 4 << 10;
+/// What a group may have, whatever the others hold.
+const FLOOR_BYTES: usize = 64 << 10;
+/// A write whose answer may have values begins only with so much room: more than any one value.
+const WRITE_BYTES: usize = 2 << 20;
+
+/// See the module's documentation.
+#[derive(Debug, Clone)]
+pub struct Answers {
+    all: Arc<Shares<GroupId>>,
+    /// For answers to writes, which cannot be asked for again.
+    reserve: Arc<Shares<GroupId>>,
+}
+
+/// Goes with an answer as long as it is here: in its extensions, then with its bytes.
+#[derive(Debug, Clone)]
+pub struct Held(#[expect(dead_code, reason = "it lives")] Arc<Share<GroupId>>);
+
+/// An answer that is counted while it is read.
+pub struct Growing {
+    share: Share<GroupId>,
+    bytes: usize,
+    most: usize,
+}
+
+impl Answers {
+    /// With so many bytes for all.
+    pub fn new(bytes: usize) -> Self {
+        Self {
+            all: Shares::with_floor(bytes, FLOOR_BYTES),
+            reserve: Shares::with_floor(bytes / 4, WRITE_BYTES),
+        }
+    }
+
+    /// An answer without bytes so far.
+    pub fn begin(&self, group: GroupId) -> Growing {
+        Growing {
+            share: self.all.nothing(group),
+            bytes: 0,
+            most: self.all.most(),
+        }
+    }
+
+    /// Counts an answer of this size.
+    pub fn hold(&self, group: GroupId, bytes: usize) -> Result<Option<Held>, Status> {
+        let mut answer = self.begin(group);
+        if answer.add(bytes) {
+            Ok(answer.end())
+        } else {
+            Err(answer.refusal())
+        }
+    }
+
+    /// A reply that counts against its group until the client has it.
+    pub fn reply<T: Message>(&self, group: GroupId, response: T) -> Result<Reply<T>, Status> {
+        let held = self.hold(group, response.encoded_len())?;
+        Ok(counted(response, held))
+    }
+
+    /// The most that one group can have.
+    pub fn most(&self) -> usize {
+        self.all.most()
+    }
+
+    /// Whether a write may begin whose answer may have values.
+    pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
+        self.reserve
+            .has_room(group, WRITE_BYTES)
+            .then_some(())
+            .ok_or(BackendError::Busy)
+    }
+
+    /// As [`Self::reply`], for a write that has taken effect.
+    pub fn reply_to_write<T: Message>(&self, group: GroupId, response: T) -> Option<Reply<T>> {
+        let bytes = response.encoded_len();
+        let held = match self.hold(group, bytes) {
+            Ok(held) => held,
+            Err(_) => Some(Held(Arc::new(self.reserve.take(group, bytes)?))),
+        };
+        Some(counted(response, held))
+    }
+
+    /// Room for events, which cannot be asked for in parts: a quarter of a group's room does for any size. Large events leave a
+    /// little for small ones, so that stuck watchers do not silence the others.
+    pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+        let bytes = bytes.min(self.most() / 4);
+        if bytes >= FLOOR_BYTES / 2 && !self.all.has_room(group, bytes + self.most() / 64) {
+            return None;
+        }
+        self.all.take(group, bytes)
+    }
+
+    /// The same bytes, counted as long as they live.
+    pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
+        let share = self.all.overdraw(group, bytes.len());
+        keeping(bytes, share)
+    }
+}
+
+impl Growing {
+    /// Whether there is room for so many more bytes.
+    pub fn add(&mut self, bytes: usize) -> bool {
+        self.bytes += bytes;
+        self.bytes <= self.most && self.share.grow_to(self.bytes / UNIT_BYTES * UNIT_BYTES)
+    }
+
+    /// Why there was none.
+    pub fn refusal(&self) -> Status {
+        if self.bytes <= self.most {
+            return BackendError::Busy.into();
+        }
+        Status::resource_exhausted(format!(
+            "multiraft: the answer would have more than {}: read it in pages with a limit, or raise `serve --answer-memory`",
+            ByteSize(self.most as u64)
+        ))
+    }
+
+    /// The answer is whole.
+    pub fn end(self) -> Option<Held> {
+        (self.bytes >= UNIT_BYTES).then(|| Held(Arc::new(self.share)))
+    }
+}
+
+/// A reply with its count.
+pub fn counted<T>(response: T, held: Option<Held>) -> Reply<T> {
+    let mut reply = Reply::new(response);
+    if let Some(held) = held {
+        reply.extensions_mut().insert(held);
+    }
+    reply
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use super::*;
+
+    const GROUP: GroupId = GroupId(1);
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn large_answers_have_a_bound_together() {
+        let answers = Answers::new(16 * MIB);
+        let refusal = |bytes| answers.hold(GROUP, bytes).unwrap_err().message().to_owned();
+        assert!(refusal(12 * MIB + 1).contains("in pages"));
+        let first = answers.hold(GROUP, 12 * MIB).unwrap();
+        assert!(refusal(UNIT_BYTES).contains("too many requests"));
+        assert!(answers.hold(GROUP, UNIT_BYTES - 1).unwrap().is_none());
+        let others =
+            [2, 3, 4, 5].map(|group| answers.hold(GroupId(group), (4 * MIB) >> group).unwrap());
+        answers.hold(GroupId(6), MIB).unwrap_err();
+        answers.hold(GroupId(6), FLOOR_BYTES).unwrap();
+        drop((first, others));
+        assert!(answers.room_for(GROUP, 100 * MIB).is_some());
+    }
+
+    #[test]
+    fn an_answer_is_counted_as_long_as_its_bytes_are_somewhere() {
+        let answers = Answers::new(MIB);
+        let part = answers.count(GROUP, vec![0; MIB].into()).slice(..1);
+        assert!(answers.room_for(GROUP, 1).is_none());
+        drop(part);
+        assert!(answers.room_for(GROUP, 1).is_some());
+    }
+}

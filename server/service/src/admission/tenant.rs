@@ -1,0 +1,97 @@
+//! One group's use of this node: its rate, and its watches.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use multiraft_engine::types::GroupId;
+use multiraft_proto::console::WatchLoad;
+use parking_lot::Mutex;
+
+use super::cost::Cost;
+use super::fairness::Fairness;
+use super::rate::{Bucket, Lane};
+
+/// Bytes of a watched key that are shown.
+const SHOWN_KEY_BYTES: usize = 80;
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Tenant {
+    pub(super) group: GroupId,
+    /// The group's rate.
+    pub bucket: Bucket,
+    watches: Mutex<Vec<Weak<WatchCount>>>,
+    /// The replica here has applied all that was committed before this moment.
+    pub confirmed: Mutex<Option<Instant>>,
+}
+
+/// The small costs of one watching task. They are paid a unit at a time, so that the tasks of a group seldom meet at its lock.
+#[derive(Debug, Default)]
+pub struct Unpaid(f64);
+
+impl Unpaid {
+    /// Adds a cost, and waits for the group's rate if it is time to pay.
+    pub async fn add(&mut self, tenant: &Tenant, Cost(units): Cost) {
+        self.0 += units;
+        if self.0 >= 1.0 {
+            tenant.bucket.pay(Lane::Watches, Cost(self.0)).await;
+            self.0 = 0.0;
+        }
+    }
+}
+
+/// The events of one watch.
+#[derive(Debug)]
+pub struct WatchCount {
+    key: Vec<u8>,
+    is_range: bool,
+    /// How many it was told.
+    pub events: AtomicU64,
+}
+
+impl Tenant {
+    pub(super) fn new(group: GroupId, fairness: Arc<Fairness>) -> Self {
+        Self {
+            group,
+            bucket: Bucket::new(fairness),
+            watches: Mutex::default(),
+            confirmed: Mutex::default(),
+        }
+    }
+
+    /// The counter of a new watch.
+    pub fn count_watch(&self, key: &[u8], range_end: &[u8]) -> Arc<WatchCount> {
+        let count = Arc::new(WatchCount {
+            key: key[..key.len().min(SHOWN_KEY_BYTES)].to_vec(),
+            is_range: !range_end.is_empty(),
+            events: AtomicU64::new(0),
+        });
+        let mut watches = self.watches.lock();
+        if watches.len() == watches.capacity() {
+            watches.retain(|watch| watch.strong_count() > 0);
+            let alive = watches.len();
+            watches.reserve(alive);
+        }
+        watches.push(Arc::downgrade(&count));
+        count
+    }
+
+    /// So many of the watches, the busiest first.
+    pub fn busiest_watches(&self, most: usize) -> Vec<WatchLoad> {
+        let mut all: Vec<_> = self
+            .watches
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect();
+        all.sort_by_cached_key(|watch| std::cmp::Reverse(watch.events.load(Relaxed)));
+        let shown = all.iter().take(most).map(|watch| WatchLoad {
+            key: watch.key.clone(),
+            is_range: watch.is_range,
+            events: watch.events.load(Relaxed),
+        });
+        shown.collect()
+    }
+}

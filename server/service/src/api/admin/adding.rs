@@ -1,0 +1,101 @@
+//! Another node becomes a member because a client of this one asks for it, as `group add` does from outside.
+
+use std::time::Duration;
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::groups::NewMember;
+use multiraft_server_client::{Error, Options};
+use tonic::{Code, Status};
+
+use super::AdminService;
+use crate::groups::{Backend, convert};
+
+/// How long a client waits for the role of a member that is in the group already. The member goes on without him.
+const ROLE_PATIENCE: Duration = Duration::from_secs(3);
+/// Tries of about a minute in which a member with much to catch up with gets its role.
+const MOST_TRIES: usize = 60;
+
+impl AdminService {
+    /// Has the node at this address join a group. The address is its Raft address, if another group here has it as a
+    /// member, or that of its API. Returns when it is a member: if the group is large, its role comes later.
+    pub(crate) async fn add(
+        &self,
+        group: GroupId,
+        address: &PeerAddress,
+        role: Role,
+    ) -> Result<NodeId, Status> {
+        if self.node.about.has_tls || self.node.gate.backend().access().is_some() {
+            return Err(Status::failed_precondition(format!(
+                "multiraft: nodes with certificates or tokens take commands from operators, and this node is none: `multiraft group \
+                 add {group} --new HOST:PORT`, with the address of the new node's API"
+            )));
+        }
+        let known = self.node.events.node_at(address);
+        let clients = self.node.transport.client_addresses();
+        let api = known.and_then(|node| clients.get(&node)).unwrap_or(address);
+        let new = NewMember::meet(&api.to_string(), &Options::default(), None, role).await;
+        let new = new.map_err(refused)?;
+        let node = convert::node_id(new.member.node_id)?;
+        let membership = self.group(group).await?.membership;
+        if membership.members.contains_key(&node) {
+            return Err(url_exists());
+        }
+        let mut joining = tokio::spawn(join(new, group, convert::member_configs(&membership)));
+        let is_member = self.insist(group, || {}, |s| s.membership.members.contains_key(&node));
+        let is_listed = async {
+            let listed = is_member.await;
+            tokio::time::sleep(ROLE_PATIENCE).await;
+            listed
+        };
+        tokio::select! {
+            joined = &mut joining => {
+                let joined = joined.map_err(|error| Status::internal(error.to_string()))?;
+                joined.map_err(refused)?;
+            }
+            listed = is_listed => drop(listed?),
+        }
+        // This node may hear of it last.
+        self.insist(group, || {}, |s| s.membership.members.contains_key(&node))
+            .await?;
+        Ok(node)
+    }
+}
+
+/// Until the node has its role.
+async fn join(
+    new: NewMember,
+    group: GroupId,
+    members: Vec<multiraft_proto::node::MemberConfig>,
+) -> Result<(), Error> {
+    let mut tries = 1;
+    loop {
+        match new.join(group.0, members.clone()).await {
+            Err(failure) if tries < MOST_TRIES && is_catching_up(&failure) => tries += 1,
+            joined => return joined,
+        }
+    }
+}
+
+fn is_catching_up(failure: &Error) -> bool {
+    match failure {
+        Error::Timeout { .. } => true,
+        Error::Status { status, .. } => status.code() == Code::DeadlineExceeded,
+        _ => false,
+    }
+}
+
+/// In etcd's words: the member is there.
+pub(crate) fn url_exists() -> Status {
+    Status::failed_precondition("etcdserver: Peer URLs already exists")
+}
+
+fn refused(failure: Error) -> Status {
+    match failure {
+        Error::Status { status, .. } => *status,
+        other => Status::unavailable(format!(
+            "multiraft: {other}: the URL must be that of a running node, by its API's address"
+        )),
+    }
+}

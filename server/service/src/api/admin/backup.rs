@@ -1,0 +1,343 @@
+//! A group as a snapshot of an etcd, out of a node and into another cluster.
+//!
+//! ```text
+//! export  the group at one moment ─ on a blocking thread ─▶ a file of etcd, part by part, then its SHA-256
+//! import  parts ─▶ a file without a name ─ its hash is right ─▶ a snapshot of the new group ─▶ the group
+//! ```
+//! Neither side holds more than a few parts at once. What the file has in it is known to [`multiraft_kv::backup`].
+
+mod upload;
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::{GroupId, Index};
+use multiraft_kv::backup::{self, BEGINNING};
+use multiraft_proto::admin::import_request::Part;
+use multiraft_proto::admin::{ImportRequest, ImportResponse};
+use multiraft_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use self::upload::Upload;
+use super::{AdminService, LOOK_PERIOD};
+use crate::api::etcd::ETCD_VERSION;
+use crate::groups::{BackendError, convert};
+
+/// Data in a part.
+const PART_BYTES: usize = 256 << 10;
+/// Parts on their way.
+const PARTS_QUEUED: usize = 8;
+/// A client that sends nothing, or takes nothing, for so long has gone.
+const STALLED: Duration = Duration::from_secs(60);
+/// Copies that are on their way at once, out and in. Each holds a thread that may block; reads of keys need such threads too.
+pub(super) const MAX_COPIES: usize = 16;
+/// Those of one group: whoever may read it alone leaves places to the others.
+pub(super) const MAX_COPIES_OF_GROUP: usize = 2;
+/// Bytes a second of a whole copy below which the other end counts as gone, after the first [`STALLED`]: with a part a
+/// minute it would have its place for days.
+const LEAST_RATE: u64 = 128 << 10;
+
+type Parts = mpsc::Sender<Result<SnapshotResponse, Status>>;
+
+/// A copy's place among all, and among those of its group.
+type Place = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+
+/// Whether a copy of which so much has come or gone takes too long.
+fn is_too_slow(taken: Duration, bytes: u64) -> bool {
+    taken > STALLED + Duration::from_secs(bytes / LEAST_RATE)
+}
+
+impl AdminService {
+    /// A copy of a group that has applied at least this entry.
+    pub(crate) fn copy_out(
+        &self,
+        group: GroupId,
+        needed: Index,
+    ) -> Result<ReceiverStream<Result<SnapshotResponse, Status>>, Status> {
+        let place = self.place(group)?;
+        let host = self.node.host.clone();
+        let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
+        tokio::task::spawn_blocking(move || {
+            let _place = place;
+            let unreadable = |is_damage: bool, text: String| {
+                if is_damage {
+                    host.report_damage(group, text.clone());
+                }
+                Status::unavailable(text)
+            };
+            let is_wanted = || !sender.is_closed();
+            let backup = host.machine().backup(group, needed, &is_wanted);
+            let copied = backup
+                .map_err(|error| unreadable(error.is_damage(), error.to_string()))
+                .and_then(|backup| {
+                    let mut out = Outgoing::new(&sender, &backup);
+                    let written = backup.write_to(&mut out).and_then(|()| out.end());
+                    written.map_err(|error| {
+                        unreadable(error.kind() == ErrorKind::InvalidData, error.to_string())
+                    })
+                });
+            if let Err(status) = copied {
+                tracing::warn!(%group, %status, "a copy was cut off");
+                sender.try_send(Err(status)).ok(); // a client that takes nothing is not told
+            }
+        });
+        Ok(ReceiverStream::new(receiver))
+    }
+
+    fn place(&self, group: GroupId) -> Result<Place, Status> {
+        let taken = |count, whose| {
+            Status::resource_exhausted(format!(
+                "{count} copies {whose} are on their way from or to this node: try again when one is done"
+            ))
+        };
+        let of_group = self.copies_of.try_take(group);
+        let of_group = of_group.ok_or_else(|| taken(MAX_COPIES_OF_GROUP, "of the group"))?;
+        let place = Arc::clone(&self.copies).try_acquire_owned();
+        let place = place.map_err(|_| taken(MAX_COPIES, "of groups"))?;
+        Ok((place, of_group))
+    }
+
+    fn only_import(&self, group: GroupId) -> Result<OnlyImport, Status> {
+        OnlyImport::begin(group, &self.imports).ok_or_else(|| {
+            Status::aborted(format!(
+                "an import of group {group} has not ended yet: try again in a moment"
+            ))
+        })
+    }
+
+    /// Starts a group from a copy.
+    pub(super) async fn copy_in(
+        &self,
+        mut parts: Streaming<ImportRequest>,
+    ) -> Result<ImportResponse, Status> {
+        let first = next(&mut parts).await?.unwrap_or_default();
+        let part = match (first.part, &first.options) {
+            (None, Some(_)) => next(&mut parts).await?.and_then(|second| second.part),
+            (part, _) => part,
+        };
+        let options = first.options.unwrap_or_default();
+        let Some(Part::Group(config)) = part else {
+            return Err(Status::invalid_argument(
+                "the first part of an import must be the group to start",
+            ));
+        };
+        let (group, membership) = convert::group(Some(config))?;
+        tracing::info!(target: "audit", call = "Import", group = group.0);
+        let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
+        let (done, response) = oneshot::channel();
+        let name = Some(options.name).filter(|name| !name.is_empty());
+        let view = Upload {
+            parts: receiver,
+            dir: PathBuf::from(&self.node.about.data_dir),
+            quota: self.node.gate.backend().quota_of(group, name),
+            bump: options.bump_revision,
+            done: Some(done),
+            _held: (self.place(group)?, self.only_import(group)?),
+        };
+        let importing = self
+            .node
+            .host
+            .import(group, membership, BEGINNING, Box::new(view));
+        let (imported, ()) = tokio::join!(importing, pump(&mut parts, sender));
+        imported.map_err(|error| convert::import_status(&error))?;
+        let response = response.await.map_err(|_| {
+            Status::internal(format!(
+                "group {group} has begun, but not with the state that was sent: delete it"
+            ))
+        })?;
+        self.begun(group).await?;
+        Ok(response)
+    }
+
+    /// Waits until a group that was imported has its state in the store and leads itself, however large that state is. A
+    /// client that leaves ends the call.
+    async fn begun(&self, group: GroupId) -> Result<(), Status> {
+        loop {
+            let status = self.group(group).await?;
+            if status.applied > BEGINNING.0 && status.leader == Some(self.node.about.node) {
+                return Ok(());
+            }
+            if let Some(failure) = status.failure {
+                return Err(Status::unavailable(format!(
+                    "group {group} does not begin: {failure}"
+                )));
+            }
+            if self.node.host.metrics().fenced.get() != 0 {
+                return Err(BackendError::Fenced.into());
+            }
+            tokio::time::sleep(LOOK_PERIOD).await;
+        }
+    }
+}
+
+/// The one import of a group that is under way here. Of two, one would begin with the other's state.
+struct OnlyImport {
+    group: GroupId,
+    all: Arc<Mutex<BTreeSet<GroupId>>>,
+}
+
+impl OnlyImport {
+    /// `None`: there is one among `all` already.
+    fn begin(group: GroupId, all: &Arc<Mutex<BTreeSet<GroupId>>>) -> Option<Self> {
+        let is_first = all.lock().insert(group);
+        is_first.then(|| Self {
+            group,
+            all: Arc::clone(all),
+        })
+    }
+}
+
+impl Drop for OnlyImport {
+    fn drop(&mut self) {
+        self.all.lock().remove(&self.group);
+    }
+}
+
+/// A copy on its way out. For threads that may block.
+struct Outgoing<'a> {
+    to: &'a Parts,
+    part: Vec<u8>,
+    /// Bytes that were not sent yet.
+    remaining: u64,
+    /// Bytes that were.
+    sent: u64,
+    began: Instant,
+    revision: i64,
+    hasher: Sha256,
+}
+
+impl<'a> Outgoing<'a> {
+    fn new(to: &'a Parts, backup: &backup::Backup) -> Self {
+        Self {
+            to,
+            part: Vec::with_capacity(PART_BYTES),
+            remaining: backup.bytes(),
+            sent: 0,
+            began: Instant::now(),
+            revision: backup.revision(),
+            hasher: Sha256::new(),
+        }
+    }
+
+    fn send_part(&mut self) -> io::Result<()> {
+        let part = std::mem::replace(&mut self.part, Vec::with_capacity(PART_BYTES));
+        self.hasher.update(&part);
+        self.remaining -= part.len() as u64;
+        self.sent += part.len() as u64;
+        if is_too_slow(self.began.elapsed(), self.sent) {
+            return Err(io::Error::other("the copy is taken too slowly"));
+        }
+        self.send(part)
+    }
+
+    /// Waits for a slow client, but not for one that takes nothing any more.
+    fn send(&self, blob: Vec<u8>) -> io::Result<()> {
+        let part = SnapshotResponse {
+            header: Some(ResponseHeader {
+                revision: self.revision,
+                ..ResponseHeader::default()
+            }),
+            remaining_bytes: self.remaining,
+            blob: blob.into(),
+            version: ETCD_VERSION.to_owned(),
+        };
+        let sent = Handle::current().block_on(self.to.send_timeout(Ok(part), STALLED));
+        sent.map_err(|_| io::Error::other("nobody takes the copy any more"))
+    }
+
+    /// Sends what is left, and the hash.
+    fn end(mut self) -> io::Result<()> {
+        if !self.part.is_empty() {
+            self.send_part()?;
+        }
+        let hash = self.hasher.finalize_reset().to_vec();
+        self.send(hash)
+    }
+}
+
+impl Write for Outgoing<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(PART_BYTES - self.part.len());
+        self.part.extend_from_slice(&bytes[..taken]);
+        if self.part.len() == PART_BYTES {
+            self.send_part()?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+async fn next(parts: &mut Streaming<ImportRequest>) -> Result<Option<ImportRequest>, Status> {
+    let next = tokio::time::timeout(STALLED, parts.next()).await;
+    let next = next.map_err(|_| {
+        Status::deadline_exceeded(format!("no part of the import came for {STALLED:?}"))
+    })?;
+    next.transpose()
+}
+
+/// Hands data on, and `None` when there is no more, unless that was cut off.
+async fn pump(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<u8>>>) {
+    let (began, mut bytes) = (Instant::now(), 0);
+    loop {
+        let request = next(parts).await;
+        let data = match request.map(|request| request?.part) {
+            Ok(Some(Part::Data(data))) => Some(data),
+            Ok(None) => None,
+            Ok(Some(Part::Group(_))) => return,
+            Err(error) => {
+                tracing::warn!(%error, "an import was cut off");
+                return;
+            }
+        };
+        bytes += data.as_ref().map_or(0, |data| data.len() as u64);
+        if is_too_slow(began.elapsed(), bytes) {
+            tracing::warn!(bytes, "an import was cut off: it came too slowly");
+            return;
+        }
+        let is_last = data.is_none();
+        if to.send(data).await.is_err() || is_last {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_has_its_place_for_as_long_as_it_goes_on() {
+        let second = Duration::from_secs(1);
+        assert!(!is_too_slow(STALLED, 0));
+        assert!(is_too_slow(STALLED + second, 0));
+        assert!(!is_too_slow(STALLED + 10 * second, 10 * LEAST_RATE));
+        // The largest group by default, from a client that takes a part whenever it must.
+        let part_a_minute = STALLED * 10;
+        assert!(is_too_slow(part_a_minute, 10 * PART_BYTES as u64));
+    }
+
+    #[test]
+    fn a_group_is_imported_once_at_a_time() {
+        let all = Arc::default();
+        let first = OnlyImport::begin(GroupId(7), &all);
+        assert!(first.is_some());
+        for _ in 0..2 {
+            assert!(OnlyImport::begin(GroupId(7), &all).is_none());
+        }
+        assert!(OnlyImport::begin(GroupId(8), &all).is_some());
+        drop(first);
+        assert!(OnlyImport::begin(GroupId(7), &all).is_some());
+    }
+}

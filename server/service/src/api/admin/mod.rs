@@ -1,0 +1,337 @@
+//! `multiraft.admin.v1.Admin`: what operators ask a node.
+//!
+//! A call returns when what it asked for is so, as this node knows it; until then it asks again. So
+//! repeating a call that was cut off is safe.
+
+mod adding;
+mod backup;
+mod members;
+mod naming;
+mod status;
+mod upkeep;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use adding::url_exists;
+use multiraft_engine::host::Host;
+use multiraft_engine::raft::membership::{MemberRole, Membership};
+use multiraft_engine::shard::GroupStatus;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_kv::KvMachine;
+use multiraft_logdb::LogDb;
+use multiraft_proto::admin::admin_server::Admin;
+use multiraft_proto::admin::{
+    BootstrapGroupsRequest, BootstrapGroupsResponse, CompactLogRequest, CompactLogResponse,
+    DemoteMemberRequest, DemoteMemberResponse, DrainRequest, DrainResponse, ExportRequest,
+    ImportRequest, ImportResponse, JoinGroupsRequest, JoinGroupsResponse, MakeSnapshotRequest,
+    MakeSnapshotResponse, NameGroupRequest, NameGroupResponse, PromoteMemberRequest,
+    PromoteMemberResponse, RecoverQuorumRequest, RecoverQuorumResponse, RefusedGroup,
+    RemoveMemberRequest, RemoveMemberResponse, StatusRequest, StatusResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse,
+};
+use multiraft_proto::etcdserverpb::SnapshotResponse;
+use multiraft_proto::node::GroupConfig;
+use multiraft_transport::TcpTransport;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::access::certificate::expiry;
+use crate::access::tls::Certificates;
+use crate::admission::concurrency::Turns;
+use crate::groups::events::EventHub;
+use crate::groups::local::HostBackend;
+use crate::groups::{Gate, convert};
+
+/// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
+pub const CORRUPT_EXPORT: &str = "multiraft-corrupt";
+
+/// How long a call waits for what it has asked for, if its client does not give up sooner.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// How often it looks.
+const LOOK_PERIOD: Duration = Duration::from_millis(20);
+/// Looks after which it asks again: a leader gives up handing over after an election timeout.
+const LOOKS_PER_REQUEST: u32 = 50;
+
+/// What does not change while a node runs.
+#[derive(Debug, Clone)]
+pub struct About {
+    /// The node.
+    pub node: NodeId,
+    /// Its cluster.
+    pub cluster_id: u64,
+    /// Drawn when its data directory was made.
+    pub incarnation: u64,
+    /// Where clients reach its gRPC services.
+    pub api_address: String,
+    /// Where its peers reach it.
+    pub raft_address: String,
+    /// Where its data is.
+    pub data_dir: String,
+    /// Whether its gRPC services have a certificate.
+    pub has_tls: bool,
+}
+
+/// The parts of a running node that its services stand on.
+#[derive(Clone)]
+pub struct NodeParts {
+    /// Who it is.
+    pub about: About,
+    /// Its groups.
+    pub host: Arc<Host<KvMachine>>,
+    /// Their log.
+    pub log: Arc<LogDb>,
+    /// What is known of them.
+    pub events: Arc<EventHub>,
+    /// The way to its peers.
+    pub transport: Arc<TcpTransport>,
+    /// The way of requests to its groups.
+    pub gate: Gate<HostBackend>,
+    /// What its API shows clients.
+    pub certificates: Option<Certificates>,
+}
+
+impl NodeParts {
+    /// When the certificates for clients and for peers expire, in seconds since 1970.
+    pub fn expiries(&self) -> [Option<i64>; 2] {
+        let shown = [
+            self.certificates.as_ref().map(Certificates::shown),
+            self.transport.certificate(),
+        ];
+        shown.map(|shown| expiry(&shown?))
+    }
+}
+
+/// The service on a running node.
+pub struct AdminService {
+    pub(crate) node: NodeParts,
+    /// A place for each copy that is being made.
+    copies: Arc<Semaphore>,
+    /// Those of one group.
+    copies_of: Turns,
+    /// Groups that are being imported.
+    imports: Arc<Mutex<BTreeSet<GroupId>>>,
+}
+
+impl AdminService {
+    /// Serves this node.
+    pub fn new(node: NodeParts) -> Self {
+        Self {
+            node,
+            copies: Arc::new(Semaphore::new(backup::MAX_COPIES)),
+            copies_of: Turns::new(backup::MAX_COPIES_OF_GROUP),
+            imports: Arc::default(),
+        }
+    }
+
+    /// The state of a group that must be here.
+    async fn group(&self, group: GroupId) -> Result<GroupStatus, Status> {
+        let found = self.node.host.status(&[group]).await.pop();
+        found.ok_or_else(|| Status::not_found(format!("group {group} is not on this node")))
+    }
+
+    /// Asks for something until the group's state shows that it is so.
+    async fn insist(
+        &self,
+        group: GroupId,
+        ask: impl Fn(),
+        is_so: impl Fn(&GroupStatus) -> bool,
+    ) -> Result<GroupStatus, Status> {
+        let insisting = async {
+            let mut looks = 0;
+            loop {
+                let status = self.group(group).await?;
+                if is_so(&status) {
+                    return Ok(status);
+                }
+                if looks == 0 {
+                    ask();
+                }
+                looks = (looks + 1) % LOOKS_PER_REQUEST;
+                tokio::time::sleep(LOOK_PERIOD).await;
+            }
+        };
+        let too_long = |_| {
+            Status::unavailable(format!(
+                "group {group} did not get there: look at its status"
+            ))
+        };
+        tokio::time::timeout(PATIENCE, insisting)
+            .await
+            .map_err(too_long)?
+    }
+
+    /// Has `to` lead a group.
+    async fn hand_over(&self, group: GroupId, to: NodeId) -> Result<GroupStatus, Status> {
+        let ask = || self.node.host.transfer_leadership(group, to);
+        self.insist(group, ask, |s| s.leader == Some(to)).await
+    }
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    type ExportStream = ReceiverStream<Result<SnapshotResponse, Status>>;
+
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        let StatusRequest { group_ids, names } = request.into_inner();
+        let mut wanted: Vec<GroupId> = group_ids.into_iter().map(GroupId).collect();
+        for name in names {
+            wanted.push(self.group_named(name)?);
+        }
+        self.tell_status(&wanted).await.map(Response::new)
+    }
+
+    async fn bootstrap_groups(
+        &self,
+        request: Request<BootstrapGroupsRequest>,
+    ) -> Result<Response<BootstrapGroupsResponse>, Status> {
+        let groups = memberships(request.into_inner().groups)?;
+        let failed = self.node.host.bootstrap_all(groups).await;
+        let refused = refused_groups(&failed, convert::bootstrap_status);
+        Ok(Response::new(BootstrapGroupsResponse { refused }))
+    }
+
+    async fn join_groups(
+        &self,
+        request: Request<JoinGroupsRequest>,
+    ) -> Result<Response<JoinGroupsResponse>, Status> {
+        let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
+        let groups = memberships(request.into_inner().groups)?;
+        let failed = self.node.host.join_all(groups, patience).await;
+        let refused = refused_groups(&failed, convert::join_status);
+        Ok(Response::new(JoinGroupsResponse { refused }))
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<TransferLeadershipRequest>,
+    ) -> Result<Response<TransferLeadershipResponse>, Status> {
+        let TransferLeadershipRequest { group_id, node_id } = request.into_inner();
+        let (group, to) = (convert::group_id(group_id)?, convert::node_id(node_id)?);
+        let status = self.group(group).await?;
+        if convert::role_in(&status, to) != Some(MemberRole::Voter) {
+            return Err(Status::failed_precondition(format!(
+                "node {to} cannot lead group {group}: it is no voter with data there"
+            )));
+        }
+        let term = self.hand_over(group, to).await?.term.0;
+        Ok(Response::new(TransferLeadershipResponse { term }))
+    }
+
+    async fn make_snapshot(
+        &self,
+        request: Request<MakeSnapshotRequest>,
+    ) -> Result<Response<MakeSnapshotResponse>, Status> {
+        let group = convert::group_id(request.into_inner().group_id)?;
+        let index = self.snapshot_of(group).await?.snapshot.0;
+        Ok(Response::new(MakeSnapshotResponse { index }))
+    }
+
+    async fn promote_member(
+        &self,
+        request: Request<PromoteMemberRequest>,
+    ) -> Result<Response<PromoteMemberResponse>, Status> {
+        let PromoteMemberRequest { group_id, node_id } = request.into_inner();
+        let (group, node) = (convert::group_id(group_id)?, convert::node_id(node_id)?);
+        let members = self.promote(group, node).await?;
+        Ok(Response::new(PromoteMemberResponse { members }))
+    }
+
+    async fn demote_member(
+        &self,
+        request: Request<DemoteMemberRequest>,
+    ) -> Result<Response<DemoteMemberResponse>, Status> {
+        let DemoteMemberRequest { group_id, node_id } = request.into_inner();
+        let (group, node) = (convert::group_id(group_id)?, convert::node_id(node_id)?);
+        let members = self.demote(group, node).await?;
+        Ok(Response::new(DemoteMemberResponse { members }))
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<RemoveMemberRequest>,
+    ) -> Result<Response<RemoveMemberResponse>, Status> {
+        let RemoveMemberRequest { group_id, node_id } = request.into_inner();
+        let (group, node) = (convert::group_id(group_id)?, convert::node_id(node_id)?);
+        let members = self.remove(group, node).await?;
+        Ok(Response::new(RemoveMemberResponse { members }))
+    }
+
+    async fn compact_log(
+        &self,
+        request: Request<CompactLogRequest>,
+    ) -> Result<Response<CompactLogResponse>, Status> {
+        let group = convert::group_id(request.into_inner().group_id)?;
+        let first_index = self.compact(group).await?.0;
+        Ok(Response::new(CompactLogResponse { first_index }))
+    }
+
+    async fn name_group(
+        &self,
+        request: Request<NameGroupRequest>,
+    ) -> Result<Response<NameGroupResponse>, Status> {
+        self.name(request.into_inner()).await?;
+        Ok(Response::new(NameGroupResponse {}))
+    }
+
+    async fn drain(
+        &self,
+        _request: Request<DrainRequest>,
+    ) -> Result<Response<DrainResponse>, Status> {
+        Ok(Response::new(self.lead_nothing().await))
+    }
+
+    async fn recover_quorum(
+        &self,
+        request: Request<RecoverQuorumRequest>,
+    ) -> Result<Response<RecoverQuorumResponse>, Status> {
+        self.recover(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn export(
+        &self,
+        request: Request<ExportRequest>,
+    ) -> Result<Response<Self::ExportStream>, Status> {
+        let group = convert::group_id(request.into_inner().group_id)?;
+        self.group(group).await?;
+        let read = self.node.host.read_index(group).await;
+        let index = read.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut response = Response::new(self.copy_out(group, index)?);
+        if self.node.gate.is_corrupt(group).await {
+            let mark = MetadataValue::from_static("1");
+            response.metadata_mut().insert(CORRUPT_EXPORT, mark);
+        }
+        Ok(response)
+    }
+
+    async fn import(
+        &self,
+        request: Request<Streaming<ImportRequest>>,
+    ) -> Result<Response<ImportResponse>, Status> {
+        self.copy_in(request.into_inner()).await.map(Response::new)
+    }
+}
+
+/// One malformed group fails the whole batch, before anything is done.
+fn memberships(groups: Vec<GroupConfig>) -> Result<Vec<(GroupId, Membership)>, Status> {
+    groups.into_iter().map(Some).map(convert::group).collect()
+}
+
+fn refused_groups<E>(failed: &[(GroupId, E)], status: fn(&E) -> Status) -> Vec<RefusedGroup> {
+    let refused = |(group, error): &(GroupId, E)| {
+        let status = status(error);
+        RefusedGroup {
+            group_id: group.0,
+            code: status.code().into(),
+            message: status.message().to_owned(),
+        }
+    };
+    failed.iter().map(refused).collect()
+}

@@ -1,0 +1,42 @@
+//! Names of groups.
+
+use multiraft_kv::Response;
+use multiraft_kv::command::{self, encode_command};
+use multiraft_proto::admin::NameGroupRequest;
+use multiraft_proto::kv_command::GroupName;
+use tonic::Status;
+
+use super::AdminService;
+use crate::groups::status::refused;
+use crate::groups::{Backend, convert};
+
+impl AdminService {
+    /// Through the group's log, so that each member has the name with the group's state.
+    pub(super) async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
+        let group = convert::group_id(request.group_id)?;
+        let NameGroupRequest { name, replaces, .. } = request;
+        let called = self.node.host.machine().groups_named(&name);
+        if let Some(other) = called.into_iter().find(|other| *other != group) {
+            return Err(Status::already_exists(format!(
+                "group {other} is called {name} already: clients would not know which one they mean"
+            )));
+        }
+        let request = command::Request::Name(GroupName { name, replaces });
+        let command = encode_command(request).map_err(refused)?;
+        let outcome = self
+            .node
+            .gate
+            .backend()
+            .propose(group, command, None)
+            .await?;
+        match outcome.result.map_err(refused)? {
+            Response::Named => Ok(()),
+            other => {
+                tracing::error!(%group, ?other, "the outcome is not that of the request");
+                Err(Status::unavailable(
+                    "the name may have been given: look, or ask again",
+                ))
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The state of a node and its groups.
+
+use std::collections::BTreeMap;
+
+use multiraft_engine::shard::GroupStatus;
+use multiraft_engine::traits::Log;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_logdb::LogSpace;
+use multiraft_proto::admin::{LogStatus, PeerStatus, StatusResponse};
+use multiraft_server_client::{GROUP_METADATA, Named};
+use tonic::Status;
+
+use super::AdminService;
+use crate::groups::condition::condition;
+use crate::groups::{BackendError, convert};
+
+impl AdminService {
+    /// The group of this name. If it is not here any more, the refusal tells its id.
+    pub(super) fn group_named(&self, name: String) -> Result<GroupId, Status> {
+        let once = self.node.host.machine().group_once_named(&name);
+        let found = self.node.gate.find(Named::Name(name));
+        found.map_err(|error| {
+            let is_unknown = matches!(error, BackendError::UnknownName(_));
+            let refusal = Status::from(error);
+            match once.filter(|_| is_unknown) {
+                Some(group) => about(group, refusal),
+                None => refusal,
+            }
+        })
+    }
+
+    /// What this node knows of itself and of these groups, or of all if none is named.
+    pub(super) async fn tell_status(&self, wanted: &[GroupId]) -> Result<StatusResponse, Status> {
+        let groups = self.node.host.status(wanted).await;
+        let is_missing = |id: &&GroupId| !groups.iter().any(|g| g.group == **id);
+        if let Some(missing) = wanted.iter().find(is_missing) {
+            let refusal = Status::not_found(format!("group {missing} is not on this node"));
+            return Err(about(*missing, refusal));
+        }
+        let space = self.node.log.space();
+        let shown = groups.iter().map(|group| {
+            let log_bytes = space.groups.get(&group.group).copied();
+            let name = self.node.host.machine().name(group.group);
+            convert::group_status(
+                group,
+                log_bytes.unwrap_or_default(),
+                name.unwrap_or_default(),
+            )
+        });
+        Ok(StatusResponse {
+            node_id: self.node.about.node.get(),
+            cluster_id: self.node.about.cluster_id,
+            incarnation: self.node.about.incarnation,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            peer_protocol: multiraft_transport::handshake::version(),
+            command_format: multiraft_kv::command::FORMAT,
+            api_address: self.node.about.api_address.clone(),
+            raft_address: self.node.about.raft_address.clone(),
+            data_dir: self.node.about.data_dir.clone(),
+            groups: shown.collect(),
+            peers: self.peers(&groups),
+            log: Some(self.log_status(&space)),
+            condition: condition(&self.node.host, &self.node.log).into(),
+        })
+    }
+
+    pub(crate) fn log_status(&self, space: &LogSpace) -> LogStatus {
+        let (GroupId(pinned_by), pinned_bytes) = space.pinned_by.unwrap_or((GroupId(0), 0));
+        LogStatus {
+            file_bytes: space.file_bytes,
+            live_bytes: space.live_bytes,
+            pinned_by,
+            pinned_bytes,
+            free_bytes: space.free_bytes,
+            has_room: self.node.log.has_room(),
+        }
+    }
+
+    /// The other members of these groups.
+    fn peers(&self, groups: &[GroupStatus]) -> Vec<PeerStatus> {
+        let connected = self.node.events.connected();
+        let clients = self.node.transport.client_addresses();
+        let members = groups.iter().flat_map(|group| &group.membership.members);
+        let others = members.filter(|(node, _)| **node != self.node.about.node);
+        let peers: BTreeMap<NodeId, PeerStatus> = others
+            .map(|(&node, member)| {
+                let peer = PeerStatus {
+                    node_id: node.get(),
+                    address: member.address.to_string(),
+                    connected: connected.contains(&node),
+                    api_address: clients
+                        .get(&node)
+                        .map_or_else(String::new, ToString::to_string),
+                };
+                (node, peer)
+            })
+            .collect();
+        peers.into_values().collect()
+    }
+}
+
+/// A refusal with the id of the group that is not here, as metadata: so `group leave` can be repeated by name.
+fn about(group: GroupId, mut refusal: Status) -> Status {
+    let metadata = refusal.metadata_mut();
+    metadata.insert(GROUP_METADATA, group.0.into());
+    refusal
+}

@@ -1,0 +1,357 @@
+//! The console: whether the cluster is well, and if not, where.
+//!
+//! ```text
+//! page ─ JSON ─▶ http ─▶ the node's gRPC services, behind their roles and audit ◀─ `multiraft top`
+//!                        Console ─▶ this node's report, and by the Raft port those of its peers ─▶ merge ─▶ diagnosis
+//! ```
+//! Nothing is gathered while nobody looks. Many viewers cost no more than one round of reports a second.
+
+mod diagnosis;
+mod history;
+mod http;
+mod identity;
+pub mod merge;
+mod report;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_proto::admin::group_status::Role as ReplicaRole;
+use multiraft_proto::console::console_server::Console;
+use multiraft_proto::console::inquiry::About;
+use multiraft_proto::console::{
+    GroupRequest, GroupResponse, IdentitiesRequest, Inquiry, Node, OverviewRequest,
+    OverviewResponse, Replica, Report, UpkeepRequest, UpkeepResponse,
+};
+use multiraft_server_client::Named;
+use multiraft_server_client::address::parse_host;
+use multiraft_transport::inquiry::INQUIRY_TIME;
+use prost::Message;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::JoinSet;
+use tonic::{Request, Response, Status};
+
+pub(crate) use self::http::router;
+use self::identity::Conflict;
+use self::report::Reporter;
+use crate::access::Role;
+use crate::api::admin::AdminService;
+
+/// How long an overview is shown again.
+const FRESH: Duration = Duration::from_secs(1);
+/// How long conflicts are shown again. Finding them takes the membership and the name of every replica.
+const CONFLICTS_FRESH: Duration = Duration::from_secs(5);
+/// How long a node may take for a report.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Nodes that are asked, whatever their peers tell.
+const MOST_NODES: usize = 256;
+
+/// The service.
+pub(crate) struct ConsoleService {
+    reporter: Arc<Reporter>,
+    seen: Mutex<Seen>,
+    /// A peer serves only a few inquiries at a time.
+    group_turns: Semaphore,
+}
+
+#[derive(Default)]
+struct Seen {
+    at: Option<Instant>,
+    /// The last one of each node, also of a node that is silent now.
+    reports: BTreeMap<u32, Report>,
+    overview: Arc<OverviewResponse>,
+    conflicts_at: Option<Instant>,
+    conflicts: Vec<Conflict>,
+}
+
+impl ConsoleService {
+    pub fn new(admin: Arc<AdminService>) -> Arc<Self> {
+        Arc::new(Self {
+            reporter: Arc::new(Reporter::new(admin)),
+            seen: Mutex::default(),
+            group_turns: Semaphore::new(2),
+        })
+    }
+
+    /// Keeps the history and answers peers, until it is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let answering = async {
+            let (mut inquiries, mut tasks) =
+                (self.reporter.node().transport.inquiries(), JoinSet::new());
+            while let Some(mut inquiry) = inquiries.recv().await {
+                while tasks.try_join_next().is_some() {}
+                let backend = self.reporter.node().gate.backend();
+                if let Some(answer) = backend.answer_peer(inquiry.from, &inquiry.question) {
+                    drop(inquiry.answer.send(answer));
+                    continue;
+                }
+                let about = Inquiry::decode(&inquiry.question[..])
+                    .ok()
+                    .and_then(|asked| asked.about);
+                let reporter = Arc::clone(&self.reporter);
+                tasks.spawn(async move {
+                    tokio::select! {
+                        report = reporter.answer(inquiry.from, about) => drop(inquiry.answer.send(report.encode_to_vec())),
+                        () = inquiry.answer.closed() => {}
+                    }
+                });
+            }
+        };
+        tokio::join!(answering, self.reporter.history.keep(self.reporter.node()));
+    }
+
+    /// The report of any node, or why there is none.
+    fn ask(
+        &self,
+        id: u32,
+        address: &str,
+        about: About,
+    ) -> impl Future<Output = Result<Report, String>> + use<> {
+        let (reporter, address) = (Arc::clone(&self.reporter), parse_host(address));
+        let patience = if matches!(about, About::Upkeep(_)) {
+            INQUIRY_TIME
+        } else {
+            PATIENCE
+        };
+        async move {
+            let (node, about) = (NodeId::new(id).ok_or("there is no node 0")?, Some(about));
+            let report = if node == reporter.node().about.node {
+                tokio::time::timeout(patience, reporter.answer(node, about))
+                    .await
+                    .map_err(|_| "its shards are too slow")?
+            } else {
+                let address = address.map(|(host, port)| PeerAddress {
+                    host,
+                    port: port.unwrap_or_default(),
+                })?;
+                let question = Inquiry { about }.encode_to_vec();
+                let answer = reporter
+                    .node()
+                    .transport
+                    .inquire(node, &address, &question, patience)
+                    .await;
+                Report::decode(&answer.map_err(|error| error.to_string())?[..])
+                    .map_err(|error| error.to_string())?
+            };
+            if report.error.is_empty() {
+                Ok(report)
+            } else {
+                Err(report.error)
+            }
+        }
+    }
+
+    /// Asks this node, its peers, and theirs.
+    async fn gather(&self, before: &BTreeMap<u32, Report>) -> BTreeMap<u32, Report> {
+        let (mut reports, mut asking) = (BTreeMap::<u32, Report>::new(), JoinSet::new());
+        let own = &self.reporter.node().about;
+        let peers = self
+            .reporter
+            .peers()
+            .into_iter()
+            .map(|peer| (peer.node_id, peer.address));
+        let mut found: Vec<_> = peers
+            .chain([(own.node.get(), own.raft_address.clone())])
+            .collect();
+        loop {
+            for (id, address) in found.drain(..) {
+                if reports.len() < MOST_NODES && !reports.contains_key(&id) {
+                    reports.insert(id, Report::default());
+                    let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
+                    asking.spawn(async move { (id, address, asked.await) });
+                }
+            }
+            let Some(Ok((id, address, answer))) = asking.join_next().await else {
+                return reports;
+            };
+            let mut report = answer.unwrap_or_else(|silence| {
+                let last = before.get(&id).cloned().unwrap_or_default();
+                let node = Some(Node {
+                    silence,
+                    ..last.node.unwrap_or_default()
+                });
+                Report {
+                    node,
+                    groups: last.groups,
+                    ..Report::default()
+                }
+            });
+            let node = report.node.get_or_insert_default();
+            (node.node_id, node.raft_address) = (id, address);
+            found.extend(
+                report
+                    .peers
+                    .iter()
+                    .map(|peer| (peer.node_id, peer.address.clone())),
+            );
+            reports.insert(id, report);
+        }
+    }
+
+    async fn look(&self) -> Arc<OverviewResponse> {
+        let mut seen = self.seen.lock().await;
+        if seen.at.is_none_or(|at| at.elapsed() >= FRESH) {
+            let reports = self.gather(&seen.reports).await;
+            let mut overview = merge::overview(self.reporter.node().about.node.get(), &reports);
+            self.explain_worst(&mut overview).await;
+            if seen
+                .conflicts_at
+                .is_none_or(|at| at.elapsed() >= CONFLICTS_FRESH)
+            {
+                seen.conflicts = self.conflicts(&overview.nodes).await;
+                seen.conflicts_at = Some(Instant::now());
+            }
+            merge::add_conflicts(&mut overview, &seen.conflicts);
+            (seen.at, seen.reports, seen.overview) =
+                (Some(Instant::now()), reports, overview.into());
+        }
+        Arc::clone(&seen.overview)
+    }
+
+    /// The conflicts among the nodes that answer. A node of an older version does not know the question.
+    async fn conflicts(&self, nodes: &[Node]) -> Vec<Conflict> {
+        let live = nodes.iter().filter(|node| node.silence.is_empty());
+        let asking = live.map(|node| {
+            let id = node.node_id;
+            let asked = self.ask(
+                id,
+                &node.raft_address,
+                About::Identities(IdentitiesRequest {}),
+            );
+            async move { Some((id, asked.await.ok()?.identities?)) }
+        });
+        let reports = asking.collect::<JoinSet<_>>().join_all().await;
+        identity::conflicts(&reports.into_iter().flatten().collect())
+    }
+
+    /// The worst group is shown with its cause at once.
+    async fn explain_worst(&self, overview: &mut OverviewResponse) {
+        let Some(worst) = overview
+            .problems
+            .iter_mut()
+            .find(|problem| problem.group_id != 0)
+        else {
+            return;
+        };
+        let nodes = &mut overview.nodes.clone();
+        let replicas = self.replicas(nodes, worst.group_id.to_string()).await;
+        let mut found = diagnosis::of_group(&replicas, nodes).into_iter();
+        if let Some(same) = found
+            .find(|problem| (problem.group_id, problem.health) == (worst.group_id, worst.health))
+        {
+            *worst = same;
+        }
+    }
+
+    fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
+        Ok(self
+            .reporter
+            .node()
+            .gate
+            .role(request.extensions())?
+            .unwrap_or(Role::Read))
+    }
+
+    /// The replicas of a group. A node that fails to answer is marked as silent: it may well have one.
+    async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
+        let _turn = self.group_turns.acquire().await;
+        let about = About::Group(GroupRequest { group });
+        let live = nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, node)| node.silence.is_empty());
+        let asking = live.map(|(at, node)| {
+            let asked = self.ask(node.node_id, &node.raft_address, about.clone());
+            async move { (at, asked.await) }
+        });
+        let mut replicas = Vec::new();
+        for (at, answer) in asking.collect::<JoinSet<_>>().join_all().await {
+            match answer {
+                Ok(report) => replicas.extend(report.replica.map(|replica| Replica {
+                    node_id: nodes[at].node_id,
+                    ..replica
+                })),
+                Err(silence) => (nodes[at].silence, nodes[at].is_connected) = (silence, true),
+            }
+        }
+        replicas.sort_by_key(|replica| {
+            let informed = replica
+                .status
+                .as_ref()
+                .map(|s| (s.term, s.role() == ReplicaRole::Leader, s.commit_index));
+            (Reverse(informed), replica.node_id)
+        });
+        replicas
+    }
+}
+
+#[tonic::async_trait]
+impl Console for ConsoleService {
+    async fn overview(
+        &self,
+        request: Request<OverviewRequest>,
+    ) -> Result<Response<OverviewResponse>, Status> {
+        let role = self
+            .role(&request)?
+            .flag()
+            .trim_start_matches('-')
+            .to_owned();
+        Ok(Response::new(OverviewResponse {
+            role,
+            ..OverviewResponse::clone(&*self.look().await)
+        }))
+    }
+
+    async fn group(
+        &self,
+        request: Request<GroupRequest>,
+    ) -> Result<Response<GroupResponse>, Status> {
+        let (role, named) = (
+            self.role(&request)?,
+            request.into_inner().group.parse::<Named>()?,
+        );
+        let nodes = &mut self.look().await.nodes.clone();
+        let mut replicas = self.replicas(nodes, named.to_string()).await;
+        let found = replicas
+            .iter()
+            .find_map(|replica| Some(replica.status.as_ref()?.group_id));
+        let id = found.ok_or_else(|| {
+            Status::not_found(format!("no node that answers has the group {named}"))
+        })?;
+        if matches!(named, Named::Name(_)) {
+            replicas = self.replicas(nodes, id.to_string()).await; // a replica without data knows no name
+        }
+        for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
+            replica.watches.clear();
+            replica.leases.clear();
+        }
+        let mut problems = diagnosis::of_group(&replicas, nodes);
+        let conflicts = &self.seen.lock().await.conflicts;
+        let own = conflicts
+            .iter()
+            .filter(|conflict| conflict.groups().contains(&id));
+        diagnosis::add_conflicts(&mut problems, own, nodes);
+        Ok(Response::new(GroupResponse { replicas, problems }))
+    }
+
+    async fn upkeep(
+        &self,
+        request: Request<UpkeepRequest>,
+    ) -> Result<Response<UpkeepResponse>, Status> {
+        let (request, overview) = (request.into_inner(), self.look().await);
+        let id = request.node_id;
+        let node = overview.nodes.iter().find(|node| node.node_id == id);
+        let node = node.ok_or_else(|| Status::not_found(format!("no group has a node {id}")))?;
+        let report = self
+            .ask(id, &node.raft_address, About::Upkeep(request))
+            .await;
+        let outcome = report
+            .map_err(|error| Status::unavailable(format!("node {id}: {error}")))?
+            .outcome;
+        Ok(Response::new(UpkeepResponse { outcome }))
+    }
+}

@@ -1,0 +1,292 @@
+//! What is wrong, why, and which command mends it.
+
+mod conflict;
+mod group;
+
+use std::cmp::Reverse;
+
+use bytesize::ByteSize;
+use multiraft_proto::admin::NodeCondition;
+use multiraft_proto::console::{Health, Node, Problem, Remedy};
+
+pub(super) use self::conflict::add_conflicts;
+pub(super) use self::group::of_group;
+use crate::groups::route::host_of;
+
+/// A member that lacks so many entries lags.
+pub(super) const LAG_ENTRIES: u64 = 1000;
+/// Groups with the same trouble that the overview lists.
+const MOST_LISTED: usize = 3;
+/// A certificate is a problem for so many days before it expires.
+const CERTIFICATE_DAYS: i64 = 21;
+/// A disk is a problem below so many free bytes.
+const LOW_DISK_BYTES: u64 = 1 << 30;
+
+fn problem(
+    health: Health,
+    title: String,
+    cause: impl Into<String>,
+    remedies: Vec<Remedy>,
+) -> Problem {
+    Problem {
+        health: health.into(),
+        title,
+        cause: cause.into(),
+        remedies,
+        ..Problem::default()
+    }
+}
+
+fn remedy(text: impl Into<String>, command: impl Into<String>) -> Remedy {
+    Remedy {
+        text: text.into(),
+        command: command.into(),
+        is_last_resort: false,
+    }
+}
+
+fn last_resort(text: impl Into<String>, command: String) -> Remedy {
+    Remedy {
+        is_last_resort: true,
+        ..remedy(text, command)
+    }
+}
+
+pub(super) fn is_down(node: &Node) -> bool {
+    !node.silence.is_empty() && !node.is_connected
+}
+
+/// The flag that reaches some of the nodes.
+fn endpoints(nodes: &[Node], is_wanted: impl Fn(u32) -> bool) -> String {
+    let wanted = nodes
+        .iter()
+        .filter(|node| !is_down(node) && is_wanted(node.node_id));
+    format!(
+        "--endpoint {}",
+        list(wanted.map(|node| &node.api_address), ",")
+    )
+}
+
+fn list(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+    items
+        .into_iter()
+        .map(|item| item.to_string())
+        .collect::<Vec<_>>()
+        .join(separator)
+}
+
+fn start(id: u32, nodes: &[Node]) -> Remedy {
+    let node = nodes.iter().find(|node| node.node_id == id);
+    let host = node.map_or("its machine", |node| host_of(&node.raft_address));
+    remedy(
+        format!(
+            "Start node {id} again: run this on {host}. It catches up by itself, and nothing is lost."
+        ),
+        "systemctl restart multiraft",
+    )
+}
+
+fn title(id: u32, name: &str, health: Health) -> String {
+    let state = match health {
+        Health::NoLeader => "has no leader",
+        Health::Damaged => "has a damaged replica",
+        Health::Quota => "is running out of its quota",
+        Health::Lagging => "has a lagging member",
+        Health::Degraded => "is missing a member",
+        Health::Healthy => "is well",
+    };
+    format!("{} {state}", label(id, name))
+}
+
+fn label(id: u32, name: &str) -> String {
+    if name.is_empty() {
+        format!("Group {id}")
+    } else {
+        format!("Group {name} (id {id})")
+    }
+}
+
+/// A console on the small side of a partition sees the same as one whose peers are down.
+fn partition(nodes: &[Node]) -> Option<Problem> {
+    let (all, up) = (
+        nodes.len(),
+        nodes.iter().filter(|node| !is_down(node)).count(),
+    );
+    let cause = format!(
+        "It reaches {up} of {all} nodes, itself included. The others may be serving without it: open the console of one of them before you change anything."
+    );
+    (2 * up <= all).then(|| {
+        problem(
+            Health::NoLeader,
+            "This node may be the one that is cut off".to_owned(),
+            cause,
+            Vec::new(),
+        )
+    })
+}
+
+/// A node that is down stands for all groups that merely miss it.
+pub(super) fn of_cluster(
+    nodes: &[Node],
+    groups: &[(u32, Health)],
+    name: impl Fn(u32) -> Option<String>,
+) -> Vec<Problem> {
+    let mut problems: Vec<_> = nodes
+        .iter()
+        .filter_map(|node| {
+            Some(Problem {
+                node_id: node.node_id,
+                ..of_node(node, nodes)?
+            })
+        })
+        .collect();
+    for (health, effect) in [
+        (Health::NoLeader, "Its clients cannot write."),
+        (Health::Damaged, "One copy of its data cannot be used."),
+        (Health::Quota, "At its quota it takes no new data."),
+        (
+            Health::Lagging,
+            "It serves, but that member cannot stand in for another.",
+        ),
+        (
+            Health::Degraded,
+            "It serves, with fewer copies than it should have.",
+        ),
+    ] {
+        if health == Health::Degraded && nodes.iter().any(is_down) {
+            continue;
+        }
+        let these = groups
+            .iter()
+            .filter(|group| group.1 == health)
+            .map(|group| group.0);
+        let count = these.clone().count();
+        let cause = if count > MOST_LISTED {
+            format!("{effect} It is one of {count} such groups.")
+        } else {
+            effect.to_owned()
+        };
+        problems.extend(these.take(MOST_LISTED).map(|group_id| Problem {
+            group_id,
+            ..problem(
+                health,
+                title(group_id, &name(group_id).unwrap_or_default(), health),
+                &cause,
+                Vec::new(),
+            )
+        }));
+    }
+    problems.sort_by_key(|problem| (Reverse(problem.health), problem.node_id));
+    partition(nodes).into_iter().chain(problems).collect()
+}
+
+fn of_silent_node(node: &Node, nodes: &[Node]) -> Problem {
+    let Node {
+        node_id: id,
+        silence,
+        raft_address,
+        ..
+    } = node;
+    if node.is_connected {
+        let cause = format!("Its peers still reach it. The console was told: {silence}.");
+        return problem(
+            Health::Degraded,
+            format!("Node {id} does not answer the console"),
+            cause,
+            Vec::new(),
+        );
+    }
+    let mut cause = format!(
+        "Its groups are missing a member. It does not answer at {raft_address}: {silence}."
+    );
+    if node.version.is_empty() {
+        cause += " Groups without a replica on a running node are not shown.";
+    }
+    let command = format!(
+        "multiraft node decommission {id} {}",
+        endpoints(nodes, |_| true)
+    );
+    let remedies = vec![
+        start(*id, nodes),
+        last_resort(
+            "Only if it is lost for good: take it out of all its groups.",
+            command,
+        ),
+    ];
+    problem(
+        Health::NoLeader,
+        format!("Node {id} is down"),
+        cause,
+        remedies,
+    )
+}
+
+fn of_node(node: &Node, nodes: &[Node]) -> Option<Problem> {
+    if !node.silence.is_empty() {
+        return Some(of_silent_node(node, nodes));
+    }
+    let id = node.node_id;
+    let found = |health, state: &str, cause: &str, remedies| {
+        Some(problem(
+            health,
+            format!("Node {id} {state}"),
+            cause,
+            remedies,
+        ))
+    };
+    let make_room = || {
+        vec![remedy(
+            "Enlarge the disk, or delete other files on it. Never delete files in the data directory.",
+            "",
+        )]
+    };
+    let restart = || {
+        vec![remedy(
+            "Look for errors of the disk in the node's log, then restart it.",
+            "journalctl -u multiraft -n 50",
+        )]
+    };
+    match (
+        node.condition(),
+        node.certificate_days,
+        node.log.map(|log| log.free_bytes),
+    ) {
+        (NodeCondition::Failed, ..) => found(
+            Health::Damaged,
+            "has failed",
+            "Its log or its store has failed. It serves nothing until it is restarted.",
+            restart(),
+        ),
+        (NodeCondition::Stuck, ..) => found(
+            Health::Damaged,
+            "is stuck",
+            "Its store applies nothing. It has handed over its groups.",
+            restart(),
+        ),
+        (NodeCondition::DiskFull, ..) => found(
+            Health::Quota,
+            "has a full disk",
+            "It refuses writes, and goes on by itself when there is room.",
+            make_room(),
+        ),
+        (NodeCondition::Serving, Some(days @ ..CERTIFICATE_DAYS), _) => {
+            let cause = if days < 0 {
+                "A certificate has expired.".to_owned()
+            } else {
+                format!("Days until a certificate expires: {days}.")
+            };
+            let renew = remedy(
+                "Move the old files away, make new ones, and copy them to the node. It needs no restart.",
+                format!("multiraft certs node --node {id} --host HOST"),
+            );
+            found(Health::Quota, "needs new certificates", &cause, vec![renew])
+        }
+        (NodeCondition::Serving, _, Some(free @ 1..LOW_DISK_BYTES)) => found(
+            Health::Quota,
+            "is running out of disk",
+            &format!("{} are free.", ByteSize(free)),
+            make_room(),
+        ),
+        (NodeCondition::Serving, ..) => None,
+    }
+}

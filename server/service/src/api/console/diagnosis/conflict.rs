@@ -1,0 +1,64 @@
+//! Conflicts between groups or their members, as problems.
+
+use multiraft_proto::console::{Health, Node, Problem};
+
+use super::{MOST_LISTED, endpoints, label, last_resort, list, problem, remedy};
+use crate::api::console::identity::Conflict;
+
+/// Adds the first conflicts to problems that are sorted worst first.
+pub fn add_conflicts<'a>(
+    problems: &mut Vec<Problem>,
+    conflicts: impl Iterator<Item = &'a Conflict> + Clone,
+    nodes: &[Node],
+) {
+    let count = conflicts.clone().count();
+    let found = conflicts.take(MOST_LISTED).map(|conflict| {
+        let mut problem = describe(conflict, nodes);
+        if count > MOST_LISTED {
+            problem.cause = format!("{} It is one of {count} such conflicts.", problem.cause);
+        }
+        problem
+    });
+    let at = problems.partition_point(|problem| problem.health() > Health::Damaged);
+    problems.splice(at..at, found);
+}
+
+fn describe(conflict: &Conflict, nodes: &[Node]) -> Problem {
+    let group_id = conflict.groups()[0];
+    let reach = endpoints(nodes, |id| match conflict {
+        Conflict::Histories { nodes, .. } => nodes.contains(&id),
+        Conflict::Name { nodes, .. } => nodes.contains(&id),
+    });
+    let (title, cause, remedies) = match conflict {
+        Conflict::Histories { name, nodes: [one, other], .. } => (
+            format!("{} has members that disagree about its identity", label(group_id, name)),
+            format!(
+                "The replicas on nodes {one} and {other} do not have one history: the group was created twice, a wiped node was \
+                 bootstrapped again, or lost nodes came back after a quorum recovery. They may give different answers, or one of \
+                 them does not count as a member."
+            ),
+            vec![
+                remedy(
+                    "Compare the replicas, and decide which data to keep. Export both sides if both have taken writes.",
+                    format!("multiraft group status {group_id} {reach}"),
+                ),
+                last_resort(
+                    "Delete each replica of the wrong side, then add its node to the group again.",
+                    format!("multiraft group leave {group_id} --node NODE {reach}"),
+                ),
+            ],
+        ),
+        Conflict::Name { name, groups, .. } => (
+            format!("Groups {} have the same name, {name}", list(groups, " and ")),
+            "A client that uses the name reaches one group or the other, depending on the node that it asks.".to_owned(),
+            vec![remedy(
+                "Rename all of them but one.",
+                format!("multiraft group rename {} NEW-NAME {reach}", groups.last().unwrap_or(&group_id)),
+            )],
+        ),
+    };
+    Problem {
+        group_id,
+        ..problem(Health::Damaged, title, cause, remedies)
+    }
+}

@@ -1,0 +1,52 @@
+//! The rates and latencies of this node's last five minutes.
+
+use std::time::{Duration, Instant};
+
+use multiraft_proto::console::Series;
+use parking_lot::Mutex;
+
+use crate::api::admin::NodeParts;
+use crate::telemetry::process::cpu_time;
+
+const PERIOD: Duration = Duration::from_secs(2);
+pub(super) const SAMPLES: usize = 150;
+
+/// The series, and the cores that the process used in the last period.
+#[derive(Default)]
+pub(super) struct History(pub Mutex<(Series, f64)>);
+
+impl History {
+    /// Never ends.
+    #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
+    pub async fn keep(&self, node: &NodeParts) {
+        let read = || {
+            (
+                Instant::now(),
+                cpu_time(),
+                node.host.metrics().committed.get(),
+                node.log.metrics().syncs.get(),
+            )
+        };
+        loop {
+            let before = read();
+            tokio::time::sleep(PERIOD).await;
+            let (now, served) = (read(), node.gate.tenants().traces.take_served());
+            let time = now.0 - before.0;
+            let rate = |count: u64| count as f32 / time.as_secs_f32();
+            let millis = |quantile| served.micros.value_at_quantile(quantile) as f32 / 1000.0;
+            let (series, cores) = &mut *self.0.lock();
+            *cores = now.1.saturating_sub(before.1).div_duration_f64(time);
+            for (values, value) in [
+                (&mut series.puts, rate(served.writes)),
+                (&mut series.gets, rate(served.reads)),
+                (&mut series.p50, millis(0.5)),
+                (&mut series.p99, millis(0.99)),
+                (&mut series.entries, rate(now.2 - before.2)),
+                (&mut series.syncs, rate(now.3 - before.3)),
+            ] {
+                values.truncate(SAMPLES - 1);
+                values.insert(0, value);
+            }
+        }
+    }
+}

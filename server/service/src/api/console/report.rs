@@ -1,0 +1,402 @@
+//! What this node tells a console of itself.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use multiraft_engine::shard::GroupSummary;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_logdb::LogSpace;
+use multiraft_proto::admin::PeerStatus;
+use multiraft_proto::admin::admin_server::Admin;
+use multiraft_proto::console::inquiry::About;
+use multiraft_proto::console::upkeep_request::Action;
+use multiraft_proto::console::{
+    Activity, Event, GroupLoad, Health, Identities, LeaseLoad, Node, Replica, Report, SlowRequest,
+    Transfer,
+};
+use multiraft_server_client::event::describe;
+use tokio::sync::Mutex;
+use tonic::{Request, Status};
+
+use super::diagnosis::LAG_ENTRIES;
+use super::history::History;
+use super::identity;
+use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, pack};
+use crate::api::admin::{AdminService, NodeParts};
+use crate::config::is_near_quota;
+use crate::groups::condition::condition;
+use crate::groups::{Backend, convert};
+use crate::telemetry::process;
+
+/// Watches and leases that are told of.
+const MOST_LISTED: usize = 8;
+/// Bad groups whose names are told.
+const MOST_NAMES: usize = 64;
+/// How long a report is given again, and how long what it says of the log: that look holds up the log's writer.
+const FRESH: Duration = Duration::from_millis(500);
+const LOG_FRESH: Duration = Duration::from_secs(10);
+const DAY_SECONDS: i64 = 24 * 60 * 60;
+
+pub(super) struct Reporter {
+    admin: Arc<AdminService>,
+    pub history: History,
+    report: Cached<Report>,
+    identities: Cached<Identities>,
+    log: Cached<Arc<LogSpace>>,
+}
+
+#[derive(Default)]
+struct Cached<T>(Mutex<Option<(Instant, T)>>);
+
+impl<T: Clone> Cached<T> {
+    async fn get(&self, fresh: Duration, make: impl Future<Output = T>) -> T {
+        match &mut *self.0.lock().await {
+            Some((at, value)) if at.elapsed() < fresh => value.clone(),
+            stale => stale.insert((Instant::now(), make.await)).1.clone(),
+        }
+    }
+}
+
+impl Reporter {
+    pub fn new(admin: Arc<AdminService>) -> Self {
+        Self {
+            admin,
+            history: History::default(),
+            report: Cached::default(),
+            identities: Cached::default(),
+            log: Cached::default(),
+        }
+    }
+
+    pub fn node(&self) -> &NodeParts {
+        &self.admin.node
+    }
+
+    pub async fn answer(&self, from: NodeId, about: Option<About>) -> Report {
+        let report = match about {
+            Some(About::Overview(_)) => Ok(self.report.get(FRESH, self.overview()).await),
+            Some(About::Group(asked)) => {
+                self.replica(from, &asked.group)
+                    .await
+                    .map(|replica| Report {
+                        replica,
+                        ..Report::default()
+                    })
+            }
+            Some(About::Upkeep(asked)) => {
+                self.upkeep(from, asked.action).await.map(|outcome| Report {
+                    outcome,
+                    ..Report::default()
+                })
+            }
+            Some(About::Identities(_)) => Ok(Report {
+                identities: Some(
+                    self.identities
+                        .get(FRESH, identity::report(self.node()))
+                        .await,
+                ),
+                ..Report::default()
+            }),
+            None => Err(Status::unimplemented(
+                "its version does not know the question",
+            )),
+        };
+        report.unwrap_or_else(|status| Report {
+            error: status.message().to_owned(),
+            ..Report::default()
+        })
+    }
+
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        let (connected, clients) = (
+            self.node().events.connected(),
+            self.node().transport.client_addresses(),
+        );
+        let peers = self
+            .node()
+            .transport
+            .peers()
+            .into_iter()
+            .map(|(node, address)| PeerStatus {
+                node_id: node.get(),
+                address: address.to_string(),
+                connected: connected.contains(&node),
+                api_address: clients
+                    .get(&node)
+                    .map(ToString::to_string)
+                    .unwrap_or_default(),
+            });
+        peers.collect()
+    }
+
+    async fn overview(&self) -> Report {
+        let NodeParts {
+            about,
+            host,
+            log,
+            events,
+            gate,
+            ..
+        } = self.node();
+        let summaries = host.survey(&events.connected()).await;
+        let mut groups: Vec<_> = summaries
+            .iter()
+            .map(|summary| (summary.group.0, health(summary)))
+            .collect();
+        for (group, bytes, is_corrupt) in host.machine().survey() {
+            if (is_corrupt || is_near_quota(bytes, gate.backend().group_quota(group)))
+                && let Ok(at) = groups.binary_search_by_key(&group.0, |(id, _)| *id)
+            {
+                groups[at].1 = groups[at].1.max(if is_corrupt {
+                    Health::Damaged
+                } else {
+                    Health::Quota
+                });
+            }
+        }
+        let bad = groups
+            .iter()
+            .filter(|(_, health)| *health > Health::Degraded);
+        let names = bad
+            .take(MOST_NAMES)
+            .filter_map(|&(id, _)| Some((id, host.machine().name(GroupId(id))?)))
+            .collect();
+        let now = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .as_secs()
+            .cast_signed();
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let space = self.admin.log_status(&*self.space().await);
+        let node = Node {
+            api_address: about.api_address.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            condition: condition(host, log).into(),
+            groups: count(groups.len()),
+            leads: count(
+                summaries
+                    .iter()
+                    .filter(|summary| summary.leader == Some(about.node))
+                    .count(),
+            ),
+            cores: self.history.0.lock().1,
+            memory_bytes: process::resident_bytes().unwrap_or_default(),
+            log: Some(space),
+            certificate_days: self
+                .node()
+                .expiries()
+                .into_iter()
+                .flatten()
+                .min()
+                .map(|end| (end - now).div_euclid(DAY_SECONDS)),
+            ..Node::default()
+        };
+        Report {
+            node: Some(node),
+            peers: self.peers(),
+            groups: Some(pack(&groups)),
+            names,
+            activity: Some(self.activity()),
+            ..Report::default()
+        }
+    }
+
+    async fn space(&self) -> Arc<LogSpace> {
+        self.log
+            .get(LOG_FRESH, async { Arc::new(self.node().log.space()) })
+            .await
+    }
+
+    fn activity(&self) -> Activity {
+        let NodeParts {
+            about,
+            host,
+            events,
+            gate,
+            ..
+        } = self.node();
+        let node_id = about.node.get();
+        let busiest =
+            gate.tenants()
+                .busiest(MOST_BUSIEST)
+                .into_iter()
+                .map(|(group, units, is_throttled)| GroupLoad {
+                    group_id: group.0,
+                    name: host.machine().name(group).unwrap_or_default(),
+                    units,
+                    is_throttled,
+                });
+        let events = events.newest(MOST_EVENTS).into_iter().map(|event| {
+            let told = describe(&event);
+            let fields = told.fields.iter().filter(|(name, _)| *name != "group");
+            Event {
+                node_id,
+                group_id: told
+                    .group()
+                    .and_then(|id| id.parse().ok())
+                    .unwrap_or_default(),
+                kind: told.kind.to_owned(),
+                text: fields
+                    .map(|(name, value)| format!("{name} {value}"))
+                    .collect::<Vec<_>>()
+                    .join(", "),
+                time: told.time,
+            }
+        });
+        let slow = gate
+            .tenants()
+            .traces
+            .newest(MOST_SLOW)
+            .into_iter()
+            .map(|slow| SlowRequest { node_id, ..slow });
+        let series = Some(self.history.0.lock().0.clone());
+        Activity {
+            series,
+            busiest: busiest.collect(),
+            events: events.collect(),
+            slow: slow.collect(),
+        }
+    }
+
+    /// Watches and leases tell of a group's data, so only its members learn of them.
+    async fn replica(&self, from: NodeId, group: &str) -> Result<Option<Replica>, Status> {
+        let NodeParts {
+            about,
+            host,
+            events,
+            gate,
+            transport,
+            ..
+        } = self.node();
+        let Ok(group) = gate.find(group.parse()?) else {
+            return Ok(None);
+        };
+        let Some(status) = host.status(&[group]).await.pop() else {
+            return Ok(None);
+        };
+        let log_bytes = self
+            .space()
+            .await
+            .groups
+            .get(&group)
+            .copied()
+            .unwrap_or_default();
+        let status = Some(convert::group_status(
+            &status,
+            log_bytes,
+            host.machine().name(group).unwrap_or_default(),
+        ));
+        let transfers = transport
+            .transfers()
+            .into_iter()
+            .filter(|(snapshot, _)| snapshot.group == group);
+        let mut replica = Replica {
+            node_id: about.node.get(),
+            status,
+            bytes: host.machine().bytes_now(group),
+            quota: gate.backend().group_quota(group),
+            leaders: events.leaders(group),
+            transfers: transfers
+                .map(|(snapshot, (sent_bytes, bytes))| Transfer {
+                    node_id: snapshot.to.get(),
+                    sent_bytes,
+                    bytes,
+                })
+                .collect(),
+            is_corrupt: host.machine().is_corrupt(group),
+            ..Replica::default()
+        };
+        if gate.backend().check_local(group).is_err() {
+            return Ok(Some(replica));
+        }
+        // A group that is busy or being loaded is still told of.
+        let asked = gate.ask(group, move |machine| {
+            Ok((
+                machine.size(group)?,
+                machine.largest_leases(group, MOST_LISTED)?,
+            ))
+        });
+        let asked = tokio::time::timeout(FRESH, asked)
+            .await
+            .ok()
+            .and_then(Result::ok);
+        let (size, leases) = asked.unwrap_or(((0, replica.bytes), Vec::new()));
+        (replica.revision, replica.bytes) = size;
+        if gate.backend().is_member(group, from.get().into()) {
+            replica.watches = gate.tenant(group).busiest_watches(MOST_LISTED);
+            replica.leases = leases
+                .into_iter()
+                .map(|(keys, id, ttl)| LeaseLoad {
+                    id,
+                    ttl,
+                    keys: keys as u64,
+                })
+                .collect();
+        }
+        Ok(Some(replica))
+    }
+
+    async fn upkeep(&self, from: NodeId, action: Option<Action>) -> Result<String, Status> {
+        let action =
+            action.ok_or_else(|| Status::invalid_argument("say what the node is to do"))?;
+        if from != self.node().about.node {
+            let is_member = |group| {
+                self.node()
+                    .gate
+                    .backend()
+                    .is_member(GroupId(group), from.get().into())
+            };
+            let is_allowed = match action {
+                Action::Drain(_) => self.node().transport.peers().contains_key(&from),
+                Action::Snapshot(request) => is_member(request.group_id),
+                Action::Transfer(request) => is_member(request.group_id),
+            };
+            if !is_allowed {
+                return Err(Status::permission_denied(
+                    "it takes this only from a fellow member: use its own console, or the command",
+                ));
+            }
+            tracing::info!(target: "audit", call = "Upkeep", peer = %from, ?action);
+        }
+        Ok(match action {
+            Action::Drain(request) => {
+                let done = self.admin.drain(Request::new(request)).await?.into_inner();
+                format!(
+                    "Groups handed over: {}. Groups that the node still leads: {}.",
+                    done.moved,
+                    done.kept.len()
+                )
+            }
+            Action::Snapshot(request) => {
+                let done = self
+                    .admin
+                    .make_snapshot(Request::new(request))
+                    .await?
+                    .into_inner();
+                format!("The snapshot covers the log up to entry {}.", done.index)
+            }
+            Action::Transfer(request) => {
+                let done = self
+                    .admin
+                    .transfer_leadership(Request::new(request))
+                    .await?
+                    .into_inner();
+                format!("Node {} leads in term {}.", request.node_id, done.term)
+            }
+        })
+    }
+}
+
+fn health(summary: &GroupSummary) -> Health {
+    if summary.leader.is_none() || !summary.has_quorum {
+        Health::NoLeader
+    } else if summary.is_halted {
+        Health::Damaged
+    } else if summary.lag.max(summary.unapplied) >= LAG_ENTRIES {
+        Health::Lagging
+    } else if summary.is_complete {
+        Health::Healthy
+    } else {
+        Health::Degraded
+    }
+}

@@ -1,0 +1,324 @@
+//! `etcdserverpb.Auth`: users, their roles, and what those may do.
+//!
+//! The rules are the machine's ([`multiraft_kv::auth`]). Here passwords become hashes before they go anywhere.
+
+use std::sync::Arc;
+use std::thread::available_parallelism;
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, password};
+use multiraft_kv::{KvError, KvMachine, Refusal, command};
+use multiraft_proto::etcdserverpb::auth_server::Auth;
+use multiraft_proto::etcdserverpb::{
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
+    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
+    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
+    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
+    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
+    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
+    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
+};
+use multiraft_proto::kv_command::auth_change::Change;
+use multiraft_proto::kv_command::{AuthChange, AuthEnabling};
+use tokio::sync::Semaphore;
+use tonic::{Request, Response as Reply, Status};
+
+use crate::admission::Lane;
+use crate::admission::concurrency::Turns;
+use crate::groups::backend::Backend;
+use crate::groups::gate::Gate;
+use crate::groups::outcome::Answer;
+use crate::groups::status::refused;
+
+/// The service.
+#[derive(Debug)]
+pub struct AuthService<B> {
+    gate: Gate<B>,
+    /// For passwords that are hashed at a time: half of the cores go on with all else, however many log in.
+    hashing: Arc<Semaphore>,
+    /// A group that has many of them waits for itself, and not the others for it.
+    turns: Turns,
+}
+
+type Answered<A> = Result<Reply<A>, Status>;
+
+impl<B: Backend> AuthService<B> {
+    /// Behind this gate.
+    pub fn new(gate: Gate<B>) -> Self {
+        let cores = available_parallelism().map_or(1, usize::from);
+        let hashing = Arc::new(Semaphore::new((cores / 2).max(1)));
+        let turns = Turns::new(1);
+        Self {
+            gate,
+            hashing,
+            turns,
+        }
+    }
+
+    /// Does work that hashes one password. It has its leave until the end, also if the client has gone.
+    async fn hashing<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        work: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.turns.take(group).await;
+        self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before what all groups share
+        let shared = Arc::clone(&self.hashing).acquire_owned().await;
+        let leave = shared.expect("nobody closes it");
+        let done = self
+            .gate
+            .ask_in(turn, Some(Lane::Passwords), group, move |machine| {
+                let _leave = leave;
+                work(machine)
+            });
+        done.await
+    }
+
+    /// The hash of a new password. Only root of a group that is here gets in line for one.
+    async fn hash<T: Sync>(
+        &self,
+        request: &Request<T>,
+        password: String,
+    ) -> Result<String, Status> {
+        let (group, from) = self.gate.sender(request)?;
+        self.gate.barrier(group, false).await?;
+        self.gate.check(group, &from, Need::Root).await?;
+        let hash = move |_: &KvMachine| Ok(password::hash(&password).map_err(Refusal::Auth)?);
+        self.hashing(group, hash).await
+    }
+
+    /// Puts a change of the rules into the group's log.
+    async fn change<T, A: Answer>(
+        &self,
+        request: Request<T>,
+        change: impl FnOnce(T) -> Change,
+    ) -> Answered<A> {
+        let (group, from) = self.gate.sender(&request)?;
+        let change = Some(change(request.into_inner()));
+        let request = command::Request::Auth(AuthChange { change });
+        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+    }
+
+    /// Asks the rules something, once all that was committed before is applied here.
+    async fn ask<T: Send + 'static, A: Send + 'static>(
+        &self,
+        request: Request<T>,
+        ask: impl FnOnce(&Rules, &Caller, T) -> Result<A, AuthRefusal> + Send + 'static,
+    ) -> Result<(Option<ResponseHeader>, A), Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = request.into_inner();
+        let needed = self.gate.barrier(group, false).await?;
+        let told = self.gate.ask(group, move |machine| {
+            machine.ask_auth(group, needed, &from, |rules, caller| {
+                ask(rules, caller, request)
+            })
+        });
+        let (header, answer) = told.await?;
+        let mut header = Some(header);
+        self.gate.sign(&mut header);
+        Ok((header, answer))
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Auth for AuthService<B> {
+    async fn auth_enable(
+        &self,
+        request: Request<AuthEnableRequest>,
+    ) -> Answered<AuthEnableResponse> {
+        let token_key = rand::random::<[u8; 32]>().to_vec();
+        self.change(request, |_| Change::Enable(AuthEnabling { token_key }))
+            .await
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<AuthDisableRequest>,
+    ) -> Answered<AuthDisableResponse> {
+        self.change(request, Change::Disable).await
+    }
+
+    async fn auth_status(
+        &self,
+        request: Request<AuthStatusRequest>,
+    ) -> Answered<AuthStatusResponse> {
+        let status = self.ask(request, |rules, caller, _| rules.status(caller));
+        let (header, (enabled, auth_revision)) = status.await?;
+        Ok(Reply::new(AuthStatusResponse {
+            header,
+            enabled,
+            auth_revision,
+        }))
+    }
+
+    async fn authenticate(
+        &self,
+        request: Request<AuthenticateRequest>,
+    ) -> Answered<AuthenticateResponse> {
+        let group = self.gate.group(&request)?;
+        let AuthenticateRequest { name, password } = request.into_inner();
+        let needed = self.gate.barrier(group, false).await?;
+        let given = self.hashing(group, move |machine| {
+            machine.authenticate(group, needed, &name, &password)
+        });
+        let (header, token) = given.await?;
+        let mut header = Some(header);
+        self.gate.sign(&mut header);
+        Ok(Reply::new(AuthenticateResponse { header, token }))
+    }
+
+    async fn user_add(
+        &self,
+        mut request: Request<AuthUserAddRequest>,
+    ) -> Answered<AuthUserAddResponse> {
+        let user = request.get_mut();
+        let password = std::mem::take(&mut user.password);
+        if !user.options.is_some_and(|options| options.no_password) {
+            request.get_mut().hashed_password = self.hash(&request, password).await?;
+        }
+        self.change(request, Change::UserAdd).await
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<AuthUserGetRequest>,
+    ) -> Answered<AuthUserGetResponse> {
+        let group = self.gate.group(&request)?;
+        let roles = self.ask(request, |rules, caller, request| {
+            rules.user_roles(caller, &request.name)
+        });
+        let (header, roles) = roles.await?;
+        self.gate
+            .answers()
+            .reply(group, AuthUserGetResponse { header, roles })
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<AuthUserListRequest>,
+    ) -> Answered<AuthUserListResponse> {
+        let group = self.gate.group(&request)?;
+        let users = self.ask(request, |rules, caller, _| rules.users(caller));
+        let (header, users) = users.await?;
+        self.gate
+            .answers()
+            .reply(group, AuthUserListResponse { header, users })
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<AuthUserDeleteRequest>,
+    ) -> Answered<AuthUserDeleteResponse> {
+        self.change(request, Change::UserDelete).await
+    }
+
+    async fn user_change_password(
+        &self,
+        mut request: Request<AuthUserChangePasswordRequest>,
+    ) -> Answered<AuthUserChangePasswordResponse> {
+        let user = request.get_mut();
+        let password = std::mem::take(&mut user.password);
+        if password.is_empty() {
+            let checked = password::check(&user.hashed_password); // the client's own, as in etcd
+            checked.map_err(|refusal| refused(Refusal::Auth(refusal)))?;
+        } else {
+            request.get_mut().hashed_password = self.hash(&request, password).await?;
+        }
+        self.change(request, Change::UserChangePassword).await
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<AuthUserGrantRoleRequest>,
+    ) -> Answered<AuthUserGrantRoleResponse> {
+        self.change(request, Change::UserGrantRole).await
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<AuthUserRevokeRoleRequest>,
+    ) -> Answered<AuthUserRevokeRoleResponse> {
+        self.change(request, Change::UserRevokeRole).await
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<AuthRoleAddRequest>,
+    ) -> Answered<AuthRoleAddResponse> {
+        self.change(request, Change::RoleAdd).await
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<AuthRoleGetRequest>,
+    ) -> Answered<AuthRoleGetResponse> {
+        let group = self.gate.group(&request)?;
+        let perm = self.ask(request, |rules, caller, request| {
+            rules.permissions(caller, &request.role)
+        });
+        let (header, perm) = perm.await?;
+        self.gate
+            .answers()
+            .reply(group, AuthRoleGetResponse { header, perm })
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<AuthRoleListRequest>,
+    ) -> Answered<AuthRoleListResponse> {
+        let group = self.gate.group(&request)?;
+        let roles = self.ask(request, |rules, caller, _| rules.roles(caller));
+        let (header, roles) = roles.await?;
+        self.gate
+            .answers()
+            .reply(group, AuthRoleListResponse { header, roles })
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<AuthRoleDeleteRequest>,
+    ) -> Answered<AuthRoleDeleteResponse> {
+        self.change(request, Change::RoleDelete).await
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<AuthRoleGrantPermissionRequest>,
+    ) -> Answered<AuthRoleGrantPermissionResponse> {
+        self.change(request, Change::RoleGrantPermission).await
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<AuthRoleRevokePermissionRequest>,
+    ) -> Answered<AuthRoleRevokePermissionResponse> {
+        self.change(request, Change::RoleRevokePermission).await
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::groups::testing::{GROUPS, GroupOfOne, is_in_debt};
+
+    #[tokio::test]
+    async fn wrong_passwords_hold_up_only_other_passwords() {
+        let backend = GroupOfOne::new();
+        *backend.rate.lock().unwrap() = 1;
+        let service = AuthService::new(Gate::new(backend));
+        let hashed = service.hashing(GROUPS[0], |_| {
+            std::thread::sleep(Duration::from_millis(5));
+            Ok(())
+        });
+        hashed.await.unwrap();
+        let tenant = service.gate.tenant(GROUPS[0]);
+        assert!(is_in_debt(&tenant, Lane::Passwords));
+        assert!(!is_in_debt(&tenant, Lane::Background));
+    }
+}

@@ -1,0 +1,259 @@
+//! `etcdserverpb.Cluster`: the members of a group.
+
+mod reach;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use multiraft_engine::raft::membership::{self, MemberRole, Membership};
+use multiraft_engine::traits::{MAX_HOST_BYTES, PeerAddress};
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_kv::auth::Need;
+use multiraft_proto::etcdserverpb::cluster_server::Cluster;
+use multiraft_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+    MemberUpdateRequest, MemberUpdateResponse,
+};
+use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::GROUP_METADATA;
+use tonic::codegen::http::Uri;
+use tonic::{Request, Response as Reply, Status};
+
+use self::reach::Choice;
+use crate::api::admin::{AdminService, url_exists};
+use crate::groups::backend::{Backend, BackendError};
+use crate::groups::gate::Gate;
+use crate::groups::local::addresses::Entry;
+use crate::groups::route::{Authority, host_of};
+
+/// The service.
+pub struct ClusterService<B> {
+    gate: Gate<B>,
+    /// Changes memberships, with the same care as for operators.
+    admin: Arc<AdminService>,
+}
+
+/// How the client that asks for members has reached this node.
+struct Asked {
+    authority: Option<String>,
+    choice: Choice,
+}
+
+impl<B: Backend> ClusterService<B> {
+    /// Behind this gate, on the node of that service.
+    pub fn new(gate: Gate<B>, admin: Arc<AdminService>) -> Self {
+        Self { gate, admin }
+    }
+
+    fn asked<T>(&self, request: &Request<T>) -> Result<Asked, Status> {
+        let authority = request.extensions().get::<Authority>();
+        let authority = authority.map(|Authority(name)| name.clone());
+        let choice = self.choice(request, authority.as_deref())?;
+        Ok(Asked { authority, choice })
+    }
+
+    fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
+        let routes = self.gate.backend().routes();
+        if let Some(authority) = authority
+            && routes.in_host(authority)?.is_some()
+            && let Some((label, domain)) = host_of(authority).split_once('.')
+        {
+            let domain = domain.trim_end_matches('.');
+            return Ok(Choice::Host {
+                label: label.to_owned(),
+                shared_domain: (!domain.eq_ignore_ascii_case(&routes.own))
+                    .then(|| domain.to_owned()),
+            });
+        }
+        if request.metadata().contains_key(GROUP_METADATA)
+            || self.gate.certified(request.extensions())?.is_some()
+        {
+            return Ok(Choice::Carried);
+        }
+        Ok(Choice::Default(routes.default))
+    }
+
+    /// The members as etcd shows them. A witness serves no client, so it has no client URL.
+    fn members(&self, membership: &Membership, asked: &Asked) -> Vec<Member> {
+        let own = self.admin.node.about.node;
+        let peers = self.admin.node.gate.backend().peer_entries();
+        let url = |node: NodeId, role: MemberRole| {
+            let address = if role == MemberRole::Witness {
+                return None;
+            } else if node == own {
+                self.own_address(asked, &peers)
+            } else {
+                asked.choice.address_at(peers.get(&node.get())?)?
+            };
+            let scheme = if self.admin.node.about.has_tls {
+                "https"
+            } else {
+                "http"
+            };
+            Some(format!("{scheme}://{address}"))
+        };
+        let members = membership.members.iter();
+        let member = |(&node, member): (&NodeId, &membership::Member)| Member {
+            id: u64::from(node.get()),
+            name: format!("node-{node}"),
+            peer_ur_ls: vec![format!("http://{}", member.address)],
+            client_ur_ls: url(node, member.role).into_iter().collect(),
+            is_learner: member.role == MemberRole::Learner,
+        };
+        members.map(member).collect()
+    }
+
+    /// The address that the client has used, which may lead through a proxy. But etcd's 3.5 clients send their first endpoint
+    /// to every node: if it is a peer's, this node gives the address that it advertises.
+    fn own_address(&self, asked: &Asked, peers: &BTreeMap<u32, Entry>) -> String {
+        let Some(authority) = &asked.authority else {
+            return self.admin.node.about.api_address.clone();
+        };
+        let mut of_peers = peers
+            .values()
+            .filter_map(|peer| asked.choice.address_at(peer));
+        let is_peers = of_peers.any(|address| address.eq_ignore_ascii_case(authority));
+        let own = self.admin.node.gate.backend().own_entry();
+        let advertised = own.and_then(|own| asked.choice.address_at(&own));
+        advertised
+            .filter(|_| is_peers)
+            .unwrap_or_else(|| authority.clone())
+    }
+
+    fn membership(&self, group: GroupId) -> Result<Membership, Status> {
+        let membership = self.admin.node.events.membership(group);
+        Ok(membership.ok_or(BackendError::UnknownGroup(group))?)
+    }
+
+    /// Refuses an address that another member than this one has.
+    fn check_free(
+        &self,
+        group: GroupId,
+        address: &PeerAddress,
+        own: Option<NodeId>,
+    ) -> Result<(), Status> {
+        let members = self.membership(group)?.members;
+        let mut others = members.iter().filter(|(node, _)| Some(**node) != own);
+        if others.any(|(_, member)| member.address == *address) {
+            return Err(url_exists());
+        }
+        Ok(())
+    }
+
+    fn member(&self, group: GroupId, id: u64) -> Result<NodeId, Status> {
+        let membership = self.membership(group)?;
+        let node = u32::try_from(id).ok().and_then(NodeId::new);
+        let node = node.filter(|node| membership.members.contains_key(node));
+        node.ok_or_else(|| Status::not_found("etcdserver: member not found"))
+    }
+}
+
+/// The one address in the URLs of a member.
+fn peer_address(urls: &[String]) -> Result<PeerAddress, Status> {
+    let bad = || Status::invalid_argument("etcdserver: given member URLs are invalid");
+    let [url] = urls else {
+        return Err(bad());
+    };
+    let url: Uri = url.parse().map_err(|_| bad())?;
+    let is_plain = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
+    let port = url.port_u16().filter(|port| *port > 0 && is_plain);
+    let host = url.host().unwrap_or_default();
+    let host = host.trim_start_matches('[').trim_end_matches(']'); // of IPv6
+    match port {
+        Some(port) if !host.is_empty() && host.len() <= MAX_HOST_BYTES => Ok(PeerAddress {
+            host: host.to_owned(),
+            port,
+        }),
+        Some(_) | None => Err(bad()),
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Cluster for ClusterService<B> {
+    async fn member_add(
+        &self,
+        request: Request<MemberAddRequest>,
+    ) -> Result<Reply<MemberAddResponse>, Status> {
+        let (asked, group) = (
+            self.asked(&request)?,
+            self.gate.admit(&request, Need::Root).await?,
+        );
+        let request = request.into_inner();
+        let address = peer_address(&request.peer_ur_ls)?;
+        self.check_free(group, &address, None)?;
+        let role = if request.is_learner {
+            Role::Observer
+        } else {
+            Role::Member
+        };
+        let added = u64::from(self.admin.add(group, &address, role).await?.get());
+        let members = self.members(&self.membership(group)?, &asked);
+        let member = members.iter().find(|member| member.id == added).cloned();
+        let header = self.gate.header(group, 0);
+        Ok(Reply::new(MemberAddResponse {
+            header,
+            member,
+            members,
+        }))
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<MemberRemoveRequest>,
+    ) -> Result<Reply<MemberRemoveResponse>, Status> {
+        let asked = self.asked(&request)?;
+        let group = self.gate.admit(&request, Need::Root).await?;
+        let member = self.member(group, request.into_inner().id)?;
+        self.admin.remove(group, member).await?;
+        let members = self.members(&self.membership(group)?, &asked);
+        let header = self.gate.header(group, 0);
+        Ok(Reply::new(MemberRemoveResponse { header, members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<MemberUpdateRequest>,
+    ) -> Result<Reply<MemberUpdateResponse>, Status> {
+        let (asked, group) = (
+            self.asked(&request)?,
+            self.gate.admit(&request, Need::Root).await?,
+        );
+        let request = request.into_inner();
+        let member = self.member(group, request.id)?;
+        let address = peer_address(&request.peer_ur_ls)?;
+        self.check_free(group, &address, Some(member))?;
+        self.admin.relocate(group, member, address).await?;
+        let members = self.members(&self.membership(group)?, &asked);
+        let header = self.gate.header(group, 0);
+        Ok(Reply::new(MemberUpdateResponse { header, members }))
+    }
+
+    async fn member_list(
+        &self,
+        request: Request<MemberListRequest>,
+    ) -> Result<Reply<MemberListResponse>, Status> {
+        let asked = self.asked(&request)?;
+        let group = self.gate.admit(&request, Need::Known).await?;
+        if request.into_inner().linearizable {
+            self.gate.barrier(group, false).await?;
+        }
+        Ok(Reply::new(MemberListResponse {
+            header: self.gate.header(group, 0),
+            members: self.members(&self.membership(group)?, &asked),
+        }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<MemberPromoteRequest>,
+    ) -> Result<Reply<MemberPromoteResponse>, Status> {
+        let asked = self.asked(&request)?;
+        let group = self.gate.admit(&request, Need::Root).await?;
+        let member = self.member(group, request.into_inner().id)?;
+        self.admin.promote(group, member).await?;
+        let members = self.members(&self.membership(group)?, &asked);
+        let header = self.gate.header(group, 0);
+        Ok(Reply::new(MemberPromoteResponse { header, members }))
+    }
+}

@@ -1,0 +1,116 @@
+//! The address under which a client reaches its group on another node.
+//!
+//! A client may replace its endpoints with those of `MemberList` (`Sync` of etcd's Go client). So each address must choose the
+//! client's group on the node that it leads to. Otherwise: 1. a client asks `g7.localhost`; 2. it is given an IP address;
+//! 3. its next write goes into the default group.
+
+use std::net::IpAddr;
+
+use multiraft_engine::types::GroupId;
+
+use crate::groups::local::addresses::Entry;
+
+/// The group domain of every node.
+const LOCALHOST: &str = "localhost";
+
+/// How a client has chosen its group.
+pub(super) enum Choice {
+    /// By metadata or by its certificate, which it also sends to other nodes.
+    Carried,
+    /// Not at all: it uses this default group.
+    Default(GroupId),
+    /// By a host name.
+    Host {
+        /// `orders` of `orders.example.com`.
+        label: String,
+        /// `example.com`, unless that is the name of the asked node alone.
+        shared_domain: Option<String>,
+    },
+}
+
+impl Choice {
+    /// Host and port for the client. `None`: no host name chooses its group on that node.
+    pub fn address_at(&self, peer: &Entry) -> Option<String> {
+        let address = peer.address()?;
+        let (label, shared_domain) = match self {
+            Self::Default(group) if ![0, group.0].contains(&peer.default_group) => {
+                (format!("g{group}"), None)
+            }
+            Self::Carried | Self::Default(_) => return Some(address.to_string()),
+            Self::Host {
+                label,
+                shared_domain,
+            } => (label.clone(), shared_domain.as_deref()),
+        };
+        let domain = domain_at(peer, shared_domain)?;
+        Some(format!("{label}.{domain}:{}", address.port))
+    }
+}
+
+/// The best of a peer's group domains: its own name, the client's domain, `localhost` if it is local, or any other.
+fn domain_at<'a>(peer: &'a Entry, shared_domain: Option<&str>) -> Option<&'a str> {
+    let domains = peer.domains.iter().map(String::as_str);
+    let mut domains = domains.filter(|domain| *domain != LOCALHOST);
+    let find = |name: &str| domains.clone().find(|d| d.eq_ignore_ascii_case(name));
+    let preferred = find(&peer.host).or_else(|| find(shared_domain?));
+    preferred
+        .or_else(|| is_loopback(&peer.host).then_some(LOCALHOST))
+        .or_else(|| domains.next())
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == LOCALHOST || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_chooses_the_clients_group_or_is_left_out() {
+        let host = |shared_domain: Option<&str>| Choice::Host {
+            label: "orders".to_owned(),
+            shared_domain: shared_domain.map(str::to_owned),
+        };
+        let default = |group| Choice::Default(GroupId(group));
+        let all = Some("all.test");
+        for (choice, peer, domains, want) in [
+            (Choice::Carried, "10.0.0.2", "", Some("10.0.0.2:7")),
+            (default(1), "two.test", "two.test", Some("two.test:7")),
+            (default(5), "two.test", "two.test", Some("g5.two.test:7")),
+            (default(5), "10.0.0.2", "", None),
+            (
+                host(None),
+                "two.test",
+                "one.test two.test",
+                Some("orders.two.test:7"),
+            ),
+            (
+                host(all),
+                "two.test",
+                "all.test two.test",
+                Some("orders.two.test:7"),
+            ),
+            (
+                host(all),
+                "10.0.0.2",
+                "a.test all.test",
+                Some("orders.all.test:7"),
+            ),
+            (host(all), "10.0.0.2", "b.test", Some("orders.b.test:7")),
+            (host(all), "127.0.0.1", "b.test", Some("orders.localhost:7")),
+            (host(all), "two.test", "", None),
+            (host(Some(LOCALHOST)), "10.0.0.2", "", None),
+        ] {
+            let domains = domains.split_whitespace().chain([LOCALHOST]);
+            let peer = Entry {
+                node: 2,
+                host: peer.to_owned(),
+                port: 7,
+                domains: domains.map(str::to_owned).collect(),
+                default_group: 1,
+            };
+            assert_eq!(choice.address_at(&peer).as_deref(), want, "{peer:?}");
+        }
+    }
+}

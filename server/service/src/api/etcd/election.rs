@@ -1,0 +1,164 @@
+//! `v3electionpb.Election`: one of many candidates leads, until it resigns or its lease ends.
+
+use multiraft_proto::v3electionpb::election_server::Election;
+use multiraft_proto::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+use prost::Message;
+use tonic::{Request, Response as Reply, Status};
+
+use super::lease::grant_if_none;
+use super::streamed::{Messages, Sink, Source, produce};
+use super::wait_queue::{Line, Place};
+use crate::groups::backend::{Backend, BackendError};
+use crate::groups::binding::Binding;
+use crate::groups::gate::Gate;
+
+/// The service.
+#[derive(Debug, Clone)]
+pub struct ElectionService<B> {
+    gate: Gate<B>,
+}
+
+impl<B: Backend> ElectionService<B> {
+    /// Behind this gate.
+    pub fn new(gate: Gate<B>) -> Self {
+        Self { gate }
+    }
+
+    /// The answers of `Observe`.
+    pub(super) async fn leaders(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Source<LeaderResponse>, Status> {
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let group = binding.group;
+        self.gate.barrier(group, true).await?;
+        let name = request.into_inner().name;
+        let line = Line::new(self.gate.clone(), group, from, &name);
+        let gate = self.gate.clone();
+        // The line keeps the name, and so do both ends of its range.
+        let room = gate.tenants().room_for_watch(group, 3 * name.len());
+        let room = room.ok_or(BackendError::Busy)?;
+        Ok(produce(move |sink| async move {
+            let _room = room;
+            binding.guard(observe(gate, &binding, line, sink)).await
+        }))
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Election for ElectionService<B> {
+    type ObserveStream = Messages<LeaderResponse>;
+
+    async fn campaign(
+        &self,
+        request: Request<CampaignRequest>,
+    ) -> Result<Reply<CampaignResponse>, Status> {
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let group = binding.group;
+        let CampaignRequest { name, lease, value } = request.into_inner();
+        let lease = grant_if_none(&self.gate, group, &from, lease).await?;
+        let line = Line::new(self.gate.clone(), group, from, &name);
+        let (place, header) = binding.guard(line.join(lease, value).await?.wait()).await?;
+        let leader = LeaderKey {
+            name,
+            key: place.key,
+            rev: place.revision,
+            lease,
+        };
+        let leader = Some(leader);
+        Ok(Reply::new(CampaignResponse { header, leader }))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<ProclaimRequest>,
+    ) -> Result<Reply<ProclaimResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let ProclaimRequest { leader, value } = request.into_inner();
+        let (name, place) = place_of(leader)?;
+        let line = Line::new(self.gate.clone(), group, from, &name);
+        let header = line.change(&place, value).await?;
+        // As etcd says it: somebody else leads, or nobody.
+        let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
+        Ok(Reply::new(ProclaimResponse { header }))
+    }
+
+    async fn leader(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Reply<LeaderResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let name = request.into_inner().name;
+        let line = Line::new(self.gate.clone(), group, from, &name);
+        let (header, first) = line.first().await?;
+        let kv = Some(first.ok_or_else(|| Status::unknown("election: no leader"))?);
+        let header = Some(header);
+        self.gate
+            .answers()
+            .reply(group, LeaderResponse { header, kv })
+    }
+
+    async fn observe(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Reply<Self::ObserveStream>, Status> {
+        self.leaders(request).await.map(Source::into_reply)
+    }
+
+    async fn resign(
+        &self,
+        request: Request<ResignRequest>,
+    ) -> Result<Reply<ResignResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let (name, place) = place_of(request.into_inner().leader)?;
+        let header = Line::new(self.gate.clone(), group, from, &name)
+            .resign(&place)
+            .await?;
+        Ok(Reply::new(ResignResponse { header }))
+    }
+}
+
+/// Tells each leader, and each value that it proclaims, until the client goes.
+async fn observe<B: Backend>(
+    gate: Gate<B>,
+    binding: &Binding<B>,
+    line: Line<B>,
+    sink: Sink<LeaderResponse>,
+) -> Result<(), Status> {
+    let group = binding.group;
+    let mut news = gate.backend().machine().news(group);
+    let mut last = 0;
+    loop {
+        news.mark_unchanged();
+        let (header, first) = line.first().await?;
+        binding.check()?;
+        // The key shares its memory with the value.
+        let holder = first
+            .as_ref()
+            .map(|kv| line.keep(&kv.key).map(|key| (key, kv.mod_revision)))
+            .transpose()?;
+        if let Some(kv) = first.filter(|kv| kv.mod_revision != last) {
+            last = kv.mod_revision;
+            let held = gate.answers().hold(group, kv.encoded_len())?;
+            let response = LeaderResponse {
+                header: Some(header),
+                kv: Some(kv),
+            };
+            sink.send(response, held).await;
+        }
+        line.next(&mut news, holder).await?;
+    }
+}
+
+fn place_of(leader: Option<LeaderKey>) -> Result<(bytes::Bytes, Place), Status> {
+    let missing = || Status::unknown("\"leader\" field must be provided"); // etcd has no code for it
+    let leader = leader.ok_or_else(missing)?;
+    let place = Place {
+        key: leader.key,
+        revision: leader.rev,
+    };
+    Ok((leader.name, place))
+}

@@ -1,0 +1,390 @@
+//! `etcdserverpb.KV`: keys are read and changed.
+
+use std::time::{Duration, Instant};
+
+use multiraft_engine::backoff::Backoff;
+use multiraft_engine::host::Stage;
+use multiraft_engine::types::{GroupId, Index};
+use multiraft_kv::check::{check_delete, check_put, check_range, check_txn};
+use multiraft_kv::machine::Consultation;
+use multiraft_kv::{Credentials, Refusal, command, is_in_key_order};
+use multiraft_proto::etcdserverpb::kv_server::Kv;
+use multiraft_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+};
+use prost::Message;
+use tonic::{Code, Request, Response as Reply, Status};
+
+use super::streamed::{Messages, Sink, Source, produce};
+use crate::admission::Ticket;
+use crate::admission::responses::{Held, counted};
+use crate::groups::backend::{Backend, BackendError};
+use crate::groups::gate::{Gate, txn_bytes, unanswered};
+use crate::groups::outcome::Answer;
+use crate::groups::status::refused;
+use crate::telemetry::traces::Kind;
+
+/// Bytes of keys and values in one part of a streamed range, about.
+const PART_BYTES: usize = 1 << 20;
+/// How long a range waits for other answers to leave. An API server lists all it has at once when it starts.
+const ROOM_PATIENCE: Duration = Duration::from_secs(3);
+
+/// The service; give it to `KvServer::new`.
+#[derive(Debug, Clone)]
+pub struct KvService<B> {
+    gate: Gate<B>,
+}
+
+impl<B: Backend> KvService<B> {
+    /// Behind this gate.
+    pub fn new(gate: Gate<B>) -> Self {
+        Self { gate }
+    }
+
+    /// The answers of `RangeStream`.
+    pub(super) async fn in_parts(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Source<RangeStreamResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = request.into_inner();
+        if is_in_key_order(&request) {
+            let count = RangeRequest {
+                count_only: true,
+                ..request.clone()
+            };
+            let (last, _) = self.read(group, from.clone(), count).await?;
+            return Ok(produce(|sink| {
+                Self::new(self.gate.clone()).read_parts(group, from, request, last, sink)
+            }));
+        }
+        let (whole, held) = self.read(group, from, request).await?;
+        Ok(produce(|sink| async move {
+            for part in parts(whole) {
+                sink.send(streamed(part), held.clone()).await;
+            }
+            Ok(())
+        }))
+    }
+
+    async fn read(
+        &self,
+        group: GroupId,
+        from: Credentials,
+        request: RangeRequest,
+    ) -> Result<(RangeResponse, Option<Held>), Status> {
+        check_range(&request).map_err(refused)?;
+        let ask = |is_serializable| self.read_after(group, &from, &request, is_serializable);
+        with_room(|| here_or_newest(request.serializable, ask)).await
+    }
+
+    /// Reads a range part by part, as fast as its client takes them. `last` has its revision and its count.
+    async fn read_parts(
+        self,
+        group: GroupId,
+        from: Credentials,
+        mut request: RangeRequest,
+        mut last: RangeResponse,
+        sink: Sink<RangeStreamResponse>,
+    ) -> Result<(), Status> {
+        last.more = (1..last.count).contains(&request.limit);
+        if request.revision <= 0 {
+            request.revision = last.header.unwrap_or_default().revision;
+        }
+        loop {
+            let read = || async {
+                let mut ticket = self
+                    .gate
+                    .ticket(group, &from, Kind::Scan, request.encoded_len())
+                    .await?;
+                let (needed, request) = (
+                    self.barrier(&mut ticket, group, true).await?,
+                    request.clone(),
+                );
+                let read = self
+                    .gate
+                    .read_counted(group, &from, move |machine, from, goes_on| {
+                        machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
+                    });
+                read.await.inspect(|((kvs, _), _)| {
+                    ticket.succeed(kvs.iter().map(Message::encoded_len).sum());
+                })
+            };
+            let ((kvs, rest), held) = with_room(read).await?;
+            let Some(rest) = rest else {
+                sink.send(streamed(RangeResponse { kvs, ..last }), held)
+                    .await;
+                return Ok(());
+            };
+            request = rest;
+            if !kvs.is_empty() {
+                sink.send(
+                    streamed(RangeResponse {
+                        kvs,
+                        ..RangeResponse::default()
+                    }),
+                    held,
+                )
+                .await;
+            }
+        }
+    }
+
+    async fn read_after(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: &RangeRequest,
+        is_serializable: bool,
+    ) -> Result<(RangeResponse, Option<Held>), Status> {
+        let kind = if request.range_end.is_empty() {
+            Kind::Get
+        } else {
+            Kind::Scan
+        };
+        let mut ticket = self
+            .gate
+            .ticket(
+                group,
+                from,
+                kind,
+                request.key.len() + request.range_end.len(),
+            )
+            .await?;
+        let needed = self.barrier(&mut ticket, group, is_serializable).await?;
+        let now = self
+            .gate
+            .backend()
+            .machine()
+            .range_now(group, needed, from, request);
+        let (mut response, held) = if let Some(Ok(response)) = now {
+            let held = self.gate.answers().hold(group, response.encoded_len())?;
+            (response, held)
+        } else {
+            let request = request.clone();
+            let read = self
+                .gate
+                .read_counted(group, from, move |machine, from, goes_on| {
+                    machine.range_while(group, needed, from, &request, goes_on)
+                });
+            Box::pin(read).await?
+        };
+        self.gate.sign(&mut response.header);
+        ticket.succeed(response.encoded_len());
+        Ok((response, held))
+    }
+
+    /// A read waits for its peers, and then for the store: the stages before each take no time.
+    async fn barrier(
+        &self,
+        ticket: &mut Ticket<'_>,
+        group: GroupId,
+        is_serializable: bool,
+    ) -> Result<Index, Status> {
+        ticket.stamp(&[Stage::Admission, Stage::Log]);
+        let needed = self.gate.barrier(group, is_serializable).await?;
+        ticket.stamp(&[Stage::Peers, Stage::Apply]);
+        ticket.before_reading().await?;
+        Ok(needed)
+    }
+
+    async fn write<A: Answer>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: command::Request,
+    ) -> Result<Reply<A>, Status> {
+        if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
+            self.gate.answers().check_reserve(group)?;
+        }
+        let response = self.gate.propose(group, from, request).await?;
+        self.gate
+            .answers()
+            .reply_to_write(group, response)
+            .ok_or_else(unanswered)
+    }
+
+    /// Answers a transaction that only reads, as a range is answered: also where the disk is full, and, if it wants no more,
+    /// without a quorum. `None`: the group has forgotten meanwhile what was being read.
+    async fn consult(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        needs: Consultation,
+        request: &TxnRequest,
+    ) -> Result<Option<Reply<TxnResponse>>, Status> {
+        let ask = |is_serializable| self.consult_after(group, from, request, is_serializable);
+        here_or_newest(needs == Consultation::Serializable, ask).await
+    }
+
+    async fn consult_after(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: &TxnRequest,
+        is_serializable: bool,
+    ) -> Result<Option<Reply<TxnResponse>>, Status> {
+        let mut ticket = self
+            .gate
+            .ticket(group, from, Kind::Scan, txn_bytes(request))
+            .await?;
+        let needed = self.barrier(&mut ticket, group, is_serializable).await?;
+        if let Some(reach) = self
+            .gate
+            .backend()
+            .machine()
+            .reach_of_consulted(group, request)
+        {
+            self.gate.work(group, &reach).await?;
+        }
+        let request = request.clone();
+        let answer = self
+            .gate
+            .read_counted(group, from, move |machine, from, goes_on| {
+                machine.consult(group, needed, from, &request, goes_on)
+            });
+        let (response, held) = answer.await?;
+        Ok(response.map(|mut response| {
+            self.gate.sign(&mut response.header);
+            ticket.succeed(response.encoded_len());
+            counted(response, held)
+        }))
+    }
+}
+
+/// Asks again for a while if the answer finds no room.
+async fn with_room<T, F: Future<Output = Result<T, Status>>>(
+    ask: impl Fn() -> F,
+) -> Result<T, Status> {
+    let begin = Instant::now();
+    let mut backoff = Backoff::between(ROOM_PATIENCE / 16, ROOM_PATIENCE / 2);
+    loop {
+        match ask().await {
+            Err(status)
+                if begin.elapsed() < ROOM_PATIENCE
+                    && status.message() == BackendError::Busy.to_string() =>
+            {
+                backoff.pause().await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
+/// Asks what is here, if the client is content with that, else what is newest.
+///
+/// A client that is content may name a revision that is not here yet: another node has told it of that one. So it is answered
+/// when this node has it. Else: 1. a transaction of etcd's client library reads its first key at one node, and all others at that
+/// revision, wherever its client's turn leads; 2. that node is a moment behind, and the transaction fails for good.
+async fn here_or_newest<T, F: Future<Output = Result<T, Status>>>(
+    is_serializable: bool,
+    ask: impl Fn(bool) -> F,
+) -> Result<T, Status> {
+    match ask(is_serializable).await {
+        Err(ahead) if is_serializable && is_future(&ahead) => {
+            ask(false).await.map_err(|_| ahead) // as without a quorum
+        }
+        answer => answer,
+    }
+}
+
+fn is_future(status: &Status) -> bool {
+    status.code() == Code::OutOfRange && status.message() == Refusal::FutureRevision.to_string()
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Kv for KvService<B> {
+    type RangeStreamStream = Messages<RangeStreamResponse>;
+
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Reply<RangeResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let (response, held) = self.read(group, from, request.into_inner()).await?;
+        Ok(counted(response, held))
+    }
+
+    async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Reply<Self::RangeStreamStream>, Status> {
+        self.in_parts(request).await.map(Source::into_reply)
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Reply<PutResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = request.into_inner();
+        check_put(&request).map_err(refused)?;
+        self.write(group, &from, command::Request::Put(request))
+            .await
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Reply<DeleteRangeResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = request.into_inner();
+        check_delete(&request).map_err(refused)?;
+        let request = command::Request::DeleteRange(request);
+        self.write(group, &from, request).await
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Reply<TxnResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = request.into_inner();
+        check_txn(&request).map_err(refused)?;
+        if let Some(needs) = Consultation::of(&request)
+            && let Some(response) = self.consult(group, &from, needs, &request).await?
+        {
+            return Ok(response);
+        }
+        self.write(group, &from, command::Request::Txn(request))
+            .await
+    }
+
+    /// Readers below the revision are refused when this returns; the space comes back a little later, also for
+    /// `physical`.
+    async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Reply<CompactionResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = command::Request::Compact(request.into_inner());
+        self.write(group, &from, request).await
+    }
+}
+
+fn streamed(part: RangeResponse) -> RangeStreamResponse {
+    RangeStreamResponse {
+        range_response: Some(part),
+    }
+}
+
+/// A range in parts; only the last one has more than keys.
+fn parts(mut whole: RangeResponse) -> impl Iterator<Item = RangeResponse> {
+    let mut kvs = std::mem::take(&mut whole.kvs).into_iter().peekable();
+    let mut last = Some(whole);
+    std::iter::from_fn(move || {
+        last.as_ref()?;
+        let mut part = RangeResponse::default();
+        let mut bytes = 0;
+        while bytes < PART_BYTES
+            && let Some(kv) = kvs.next()
+        {
+            bytes += kv.encoded_len();
+            part.kvs.push(kv);
+        }
+        if kvs.peek().is_none()
+            && let Some(last) = last.take()
+        {
+            part = RangeResponse {
+                kvs: part.kvs,
+                ..last
+            };
+        }
+        Some(part)
+    })
+}
+
+#[cfg(test)]
+mod tests;

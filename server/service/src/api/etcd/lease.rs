@@ -1,0 +1,191 @@
+//! `etcdserverpb.Lease`: keys that go when their owner is silent.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use keep_alive::{keep_alive, paid};
+use multiraft_engine::types::GroupId;
+use multiraft_kv::auth::Need;
+use multiraft_kv::check::check_lease;
+use multiraft_kv::{Credentials, command};
+use multiraft_proto::etcdserverpb::lease_server::Lease;
+use multiraft_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response as Reply, Status, Streaming};
+
+use crate::admission::Cost;
+use crate::admission::responses::counted;
+use crate::groups::backend::Backend;
+use crate::groups::binding::Binding;
+use crate::groups::gate::Gate;
+use crate::groups::status::refused;
+
+mod keep_alive;
+
+/// The shortest time that a lease is granted for, seconds: an election may take as long.
+const MIN_SECONDS: i64 = 2;
+/// How long a lease lives that no client has asked for, as in etcd.
+const SESSION_SECONDS: i64 = 60;
+/// Answers to renewals that wait for a client to read them.
+const MOST_ANSWERS: usize = 64;
+
+/// The service.
+#[derive(Debug, Clone)]
+pub struct LeaseService<B> {
+    gate: Gate<B>,
+}
+
+impl<B: Backend> LeaseService<B> {
+    /// Behind this gate.
+    pub fn new(gate: Gate<B>) -> Self {
+        Self { gate }
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Lease for LeaseService<B> {
+    type LeaseKeepAliveStream =
+        Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
+
+    async fn lease_grant(
+        &self,
+        request: Request<LeaseGrantRequest>,
+    ) -> Result<Reply<LeaseGrantResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let mut request = request.into_inner();
+        check_lease(&request).map_err(refused)?;
+        request.ttl = request.ttl.max(MIN_SECONDS);
+        if request.id == 0 {
+            request.id = rand::random_range(1..i64::MAX);
+        }
+        let request = command::Request::LeaseGrant(request);
+        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<LeaseRevokeRequest>,
+    ) -> Result<Reply<LeaseRevokeResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let request = command::Request::LeaseRevoke(request.into_inner());
+        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+    }
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<LeaseKeepAliveRequest>>,
+    ) -> Result<Reply<Self::LeaseKeepAliveStream>, Status> {
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (group, binding) = (binding.group, Arc::new(binding));
+        let sender = Arc::new((self.gate.clone(), from));
+        let payer = Arc::clone(&sender);
+        let requests = paid(request.into_inner(), move || {
+            let payer = Arc::clone(&payer);
+            async move {
+                let (gate, from) = &*payer;
+                gate.pay_for_keep_alives(group, from, Cost::of_units(1))
+                    .await;
+            }
+        });
+        let bound = Arc::clone(&binding);
+        let renew = move |id| {
+            let (sender, binding) = (Arc::clone(&sender), Arc::clone(&bound));
+            let request = command::Request::LeaseRenew(LeaseKeepAliveRequest { id });
+            async move {
+                let (gate, from) = &*sender;
+                binding.check()?;
+                let renewed = gate.propose(group, from, request).await;
+                binding.check().and(renewed)
+            }
+        };
+        let (answers, stream) = mpsc::channel(MOST_ANSWERS);
+        let gate = self.gate.clone();
+        let room = move |bytes| gate.tenants().room_in_stream(group, bytes);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = keep_alive(requests, answers.clone(), room, renew) => {}
+                status = binding.broken() => drop(answers.send(Err(status)).await),
+            }
+        });
+        Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<LeaseTimeToLiveRequest>,
+    ) -> Result<Reply<LeaseTimeToLiveResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        let needed = self.gate.barrier(group, false).await?;
+        let need = if keys { Need::Lease(id) } else { Need::Known };
+        let lease = self
+            .gate
+            .read_counted(group, &from, move |machine, from, goes_on| {
+                machine.check(group, from, &need)?;
+                machine.lease_while(group, needed, id, keys.then_some(goes_on))
+            });
+        let ((header, lease), held) = lease.await?;
+        let mut response = LeaseTimeToLiveResponse {
+            header: Some(header),
+            id,
+            ttl: -1, // there is no such lease
+            ..LeaseTimeToLiveResponse::default()
+        };
+        if let Some(lease) = lease {
+            let remaining = self.gate.backend().lease_remaining(group, needed, id);
+            let remaining = remaining.await?.unwrap_or(lease.remaining);
+            response.ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
+            response.granted_ttl = lease.ttl;
+            response.keys = lease.keys;
+        }
+        self.gate.sign(&mut response.header);
+        Ok(counted(response, held))
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<LeaseLeasesRequest>,
+    ) -> Result<Reply<LeaseLeasesResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let needed = self.gate.barrier(group, false).await?;
+        let leases = self.gate.ask(group, move |machine| {
+            machine.check(group, &from, &Need::Leases)?;
+            machine.leases(group, needed)
+        });
+        let (header, ids) = leases.await?;
+        let mut response = LeaseLeasesResponse {
+            header: Some(header),
+            leases: ids.into_iter().map(|id| LeaseStatus { id }).collect(),
+        };
+        self.gate.sign(&mut response.header);
+        self.gate.answers().reply(group, response)
+    }
+}
+
+/// The lease that a client names, or a new one that nobody renews: for clients that ask for a lock without one.
+pub(super) async fn grant_if_none<B: Backend>(
+    gate: &Gate<B>,
+    group: GroupId,
+    from: &Credentials,
+    id: i64,
+) -> Result<i64, Status> {
+    if id != 0 {
+        return Ok(id);
+    }
+    let request = LeaseGrantRequest {
+        ttl: SESSION_SECONDS,
+        id: rand::random_range(1..i64::MAX),
+    };
+    let request = command::Request::LeaseGrant(request);
+    let granted: LeaseGrantResponse = gate.propose(group, from, request).await?;
+    Ok(granted.id)
+}
+
+#[cfg(test)]
+mod tests;

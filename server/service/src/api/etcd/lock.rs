@@ -1,0 +1,57 @@
+//! `v3lockpb.Lock`: a lock that its holder keeps as long as its lease lives.
+
+use bytes::Bytes;
+use multiraft_kv::command;
+use multiraft_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
+use multiraft_proto::v3lockpb::lock_server::Lock;
+use multiraft_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use tonic::{Request, Response as Reply, Status};
+
+use super::lease::grant_if_none;
+use super::wait_queue::Line;
+use crate::groups::backend::Backend;
+use crate::groups::binding::Binding;
+use crate::groups::gate::Gate;
+
+/// The service.
+#[derive(Debug, Clone)]
+pub struct LockService<B> {
+    gate: Gate<B>,
+}
+
+impl<B: Backend> LockService<B> {
+    /// Behind this gate.
+    pub fn new(gate: Gate<B>) -> Self {
+        Self { gate }
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Lock for LockService<B> {
+    async fn lock(&self, request: Request<LockRequest>) -> Result<Reply<LockResponse>, Status> {
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
+        let lease = grant_if_none(&self.gate, group, &from, lease).await?;
+        let line = Line::new(self.gate.clone(), group, from, &name);
+        let (place, header) = binding
+            .guard(line.join(lease, Bytes::new()).await?.wait())
+            .await?;
+        let key = place.key;
+        Ok(Reply::new(LockResponse { header, key }))
+    }
+
+    async fn unlock(
+        &self,
+        request: Request<UnlockRequest>,
+    ) -> Result<Reply<UnlockResponse>, Status> {
+        let (group, from) = self.gate.sender(&request)?;
+        let delete = DeleteRangeRequest {
+            key: request.into_inner().key,
+            ..DeleteRangeRequest::default()
+        };
+        let delete = command::Request::DeleteRange(delete);
+        let deleted: DeleteRangeResponse = self.gate.propose(group, &from, delete).await?;
+        let header = deleted.header;
+        Ok(Reply::new(UnlockResponse { header }))
+    }
+}

@@ -1,0 +1,269 @@
+//! `etcdserverpb.Maintenance`: the state of one replica, and what an operator does to it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::host::Host;
+use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::shard::GroupStatus;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_kv::auth::Need;
+use multiraft_kv::machine::Hash;
+use multiraft_kv::{Credentials, KvMachine, Refusal, command};
+use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
+use multiraft_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use multiraft_proto::etcdserverpb::maintenance_server::Maintenance;
+use multiraft_proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+    StatusResponse,
+};
+use tokio_stream::StreamExt;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Response as Reply, Status};
+
+use super::ETCD_VERSION;
+use crate::admission::{Cost, Lane};
+use crate::api::admin::AdminService;
+use crate::groups::backend::{Backend, BackendError};
+use crate::groups::gate::Gate;
+use crate::groups::status::refused;
+
+/// How long handing over may take.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// How often it is asked for, and looked at.
+const LOOK_PERIOD: Duration = Duration::from_millis(20);
+
+/// The service.
+pub struct MaintenanceService<B> {
+    gate: Gate<B>,
+    host: Arc<Host<KvMachine>>,
+    admin: Arc<AdminService>,
+}
+
+impl<B: Backend> MaintenanceService<B> {
+    /// Behind this gate, on the host that it leads to.
+    pub fn new(gate: Gate<B>, host: Arc<Host<KvMachine>>, admin: Arc<AdminService>) -> Self {
+        Self { gate, host, admin }
+    }
+
+    async fn replica(&self, group: GroupId) -> Result<GroupStatus, Status> {
+        let found = self.host.status(&[group]).await.pop();
+        Ok(found.ok_or(BackendError::UnknownGroup(group))?)
+    }
+
+    /// All that a group has now.
+    async fn alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, Status> {
+        let corrupt = self.gate.ask(group, move |m| m.corrupt_members(group));
+        let corrupt = corrupt.await?.into_iter();
+        let corrupt = corrupt.map(|member_id| AlarmMember {
+            member_id,
+            alarm: AlarmType::Corrupt as i32,
+        });
+        let no_space = AlarmMember {
+            member_id: self.gate.backend().header_info().member_id,
+            alarm: AlarmType::Nospace as i32,
+        };
+        let is_full = self.gate.is_full(group);
+        Ok(is_full
+            .then_some(no_space)
+            .into_iter()
+            .chain(corrupt)
+            .collect())
+    }
+
+    async fn hash_at(&self, group: GroupId, revision: i64) -> Result<Hash, Status> {
+        self.gate.barrier(group, true).await?;
+        let hash = self
+            .gate
+            .ask(group, move |machine| machine.hash(group, revision));
+        let mut hash = hash.await?;
+        let mut header = Some(hash.header);
+        self.gate.sign(&mut header);
+        hash.header = header.unwrap_or_default();
+        Ok(hash)
+    }
+}
+
+#[tonic::async_trait]
+impl<B: Backend> Maintenance for MaintenanceService<B> {
+    type SnapshotStream = BoxStream<SnapshotResponse>;
+
+    /// A full disk, or a group at its quota, is told as etcd's alarm of that kind. It ends by itself when there is room
+    /// again, so that nothing is to be disarmed. CORRUPT is kept in the group's state.
+    async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Reply<AlarmResponse>, Status> {
+        let is_question = request.get_ref().action == AlarmAction::Get as i32;
+        let need = if is_question { Need::Known } else { Need::Root };
+        let group = self.gate.admit(&request, need).await?;
+        self.gate.barrier(group, true).await?;
+        let request = request.into_inner();
+        if request.action == AlarmAction::Activate as i32 {
+            return Err(Status::unimplemented(
+                "multiraft: alarms are raised by the nodes themselves",
+            ));
+        }
+        let mut alarms = self.alarms(group).await?;
+        alarms.retain(|alarm| {
+            request.alarm == AlarmType::None as i32 || request.alarm == alarm.alarm
+        });
+        let ends = request.action == AlarmAction::Deactivate as i32
+            && request.alarm == AlarmType::Corrupt as i32
+            && !alarms.is_empty();
+        if ends {
+            let end = command::Request::Alarm(request);
+            let ended = self.gate.propose(group, &Credentials::None, end).await?;
+            return Ok(Reply::new(ended));
+        }
+        let header = self.gate.header(group, 0);
+        Ok(Reply::new(AlarmResponse { header, alarms }))
+    }
+
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Reply<StatusResponse>, Status> {
+        let group = self.gate.admit(&request, Need::Known).await?;
+        let replica = self.replica(group).await?;
+        let alarms = self.alarms(group).await?;
+        let alarms = alarms.iter().map(|alarm| {
+            let kind = alarm.alarm().as_str_name();
+            format!("memberID:{} alarm:{kind} ", alarm.member_id) // as Go prints the message
+        });
+        let size = self.gate.ask(group, move |machine| machine.size(group));
+        let (revision, bytes) = size.await?;
+        // Never 0, as of an etcd: `etcdctl endpoint status` divides by it.
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX).max(1);
+        let failure = replica.failure.map(|failure| failure.to_string());
+        let no_leader = "etcdserver: no leader".to_owned();
+        let no_leader = replica.leader.is_none().then_some(no_leader);
+        Ok(Reply::new(StatusResponse {
+            header: self.gate.header(group, revision),
+            version: ETCD_VERSION.to_owned(),
+            db_size: bytes,
+            leader: replica.leader.map_or(0, |leader| u64::from(leader.get())),
+            raft_index: replica.commit.0,
+            raft_term: replica.term.0,
+            raft_applied_index: replica.applied.0,
+            errors: failure.into_iter().chain(no_leader).chain(alarms).collect(),
+            db_size_in_use: bytes,
+            db_size_quota: i64::try_from(self.gate.backend().group_quota(group))
+                .unwrap_or(i64::MAX),
+            is_learner: replica.member_role == Some(MemberRole::Learner),
+            ..StatusResponse::default()
+        }))
+    }
+
+    /// There is nothing to do: space comes back by itself.
+    async fn defragment(
+        &self,
+        request: Request<DefragmentRequest>,
+    ) -> Result<Reply<DefragmentResponse>, Status> {
+        let group = self.gate.admit(&request, Need::Root).await?;
+        self.gate.barrier(group, true).await?;
+        let header = self.gate.header(group, 0);
+        Ok(Reply::new(DefragmentResponse { header }))
+    }
+
+    async fn hash(&self, request: Request<HashRequest>) -> Result<Reply<HashResponse>, Status> {
+        let group = self.gate.admit(&request, Need::Root).await?;
+        let Hash { hash, header, .. } = self.hash_at(group, 0).await?;
+        let header = Some(header);
+        Ok(Reply::new(HashResponse { header, hash }))
+    }
+
+    async fn hash_kv(
+        &self,
+        request: Request<HashKvRequest>,
+    ) -> Result<Reply<HashKvResponse>, Status> {
+        let group = self.gate.admit(&request, Need::Root).await?;
+        let hash = self.hash_at(group, request.into_inner().revision).await?;
+        Ok(Reply::new(HashKvResponse {
+            header: Some(hash.header),
+            hash: hash.hash,
+            compact_revision: hash.compacted,
+            hash_revision: hash.revision,
+        }))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<SnapshotRequest>,
+    ) -> Result<Reply<Self::SnapshotStream>, Status> {
+        let group = self.gate.admit(&request, Need::Root).await?;
+        let index = self.gate.barrier(group, false).await?;
+        if self.gate.is_corrupt(group).await {
+            return Err(refused(Refusal::Corrupt));
+        }
+        let tenant = self.gate.tenant(group);
+        let paced = self.admin.copy_out(group, index)?.then(move |part| {
+            let tenant = Arc::clone(&tenant);
+            async move {
+                tenant.bucket.wait(Lane::Background).await;
+                part.inspect(|part| {
+                    tenant
+                        .bucket
+                        .charge(Lane::Background, Cost::of_answer(part.blob.len()));
+                })
+            }
+        });
+        Ok(Reply::new(Box::pin(paced)))
+    }
+
+    async fn move_leader(
+        &self,
+        request: Request<MoveLeaderRequest>,
+    ) -> Result<Reply<MoveLeaderResponse>, Status> {
+        let group = self.gate.admit(&request, Need::Root).await?;
+        let target = u32::try_from(request.into_inner().target_id).ok();
+        let target = target.and_then(NodeId::new);
+        let replica = self.replica(group).await?;
+        let heir = target.filter(|id| replica.membership.members.contains_key(id));
+        let heir =
+            heir.ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
+        let moving = async {
+            while self.replica(group).await?.leader != Some(heir) {
+                self.host.transfer_leadership(group, heir);
+                tokio::time::sleep(LOOK_PERIOD).await;
+            }
+            Ok::<(), Status>(())
+        };
+        let moved = tokio::time::timeout(PATIENCE, moving).await;
+        moved.map_err(|_| {
+            Status::unavailable("etcdserver: request timed out, leader transfer took too long")
+        })??;
+        let header = self.gate.header(group, 0);
+        Ok(Reply::new(MoveLeaderResponse { header }))
+    }
+
+    /// No downgrade is ever under way, and an etcd 3.6 refuses any version but the one before.
+    async fn downgrade(
+        &self,
+        request: Request<DowngradeRequest>,
+    ) -> Result<Reply<DowngradeResponse>, Status> {
+        let group = self.gate.admit(&request, Need::Root).await?;
+        let request = request.into_inner();
+        if request.action() == DowngradeAction::Cancel {
+            return Ok(Reply::new(DowngradeResponse {
+                header: self.gate.header(group, 0),
+                version: "3.6".to_owned(),
+            }));
+        }
+        Err(match minor(&request.version) {
+            None => Status::invalid_argument("etcdserver: wrong downgrade target version format"),
+            Some((3, 5)) => Status::unimplemented(
+                "multiraft: a group does not become an etcd 3.5, but one can be restored from its snapshot",
+            ),
+            Some(_) => Status::invalid_argument("etcdserver: invalid downgrade target version"),
+        })
+    }
+}
+
+/// Major and minor number of a version such as `3.5` or `3.5.1`.
+fn minor(version: &str) -> Option<(u64, u64)> {
+    let numbers = version.split('.').map(|number| number.parse().ok());
+    match numbers.collect::<Option<Vec<u64>>>()?[..] {
+        [major, minor] | [major, minor, _] => Some((major, minor)),
+        _ => None,
+    }
+}

@@ -1,0 +1,156 @@
+//! Streams of large answers, each of which is counted until its client has it, and no longer.
+//!
+//! An encoder of tonic keeps room for its largest message as long as its stream lives. So the router gives these calls to the
+//! services' methods past the generated servers.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use axum::Router;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use bytes::{BufMut, Bytes};
+use hyper::body::Frame;
+use multiraft_proto::codec::MessageCodec;
+use prost::Message;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
+use tonic::codec::Codec;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Request, Response as Reply, Status, Streaming};
+
+use super::election::ElectionService;
+use super::kv::KvService;
+use crate::admission::budget::keeping;
+use crate::admission::request_body::PREFIX_BYTES;
+use crate::admission::responses::Held;
+use crate::groups::{Backend, Gate};
+
+pub(crate) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
+const OBSERVE: &str = "/v3electionpb.Election/Observe";
+
+pub(super) type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// The messages of a stream, each with its count.
+pub(super) struct Source<T> {
+    messages: mpsc::Receiver<Result<(T, Option<Held>), Status>>,
+    has_ended: bool,
+}
+
+impl<T: Send + 'static> Source<T> {
+    /// For a generated server.
+    pub fn into_reply(self) -> Reply<Messages<T>> {
+        Reply::new(Box::pin(
+            ReceiverStream::new(self.messages).map(|next| next.map(|(message, _)| message)),
+        ))
+    }
+}
+
+/// Takes the messages of a stream.
+pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<Held>), Status>>);
+
+impl<T> Sink<T> {
+    /// Returns when the next message is wanted.
+    pub async fn send(&self, message: T, held: Option<Held>) {
+        drop(self.0.send(Ok((message, held))).await); // without a client the producer is dropped
+        drop(self.0.reserve().await);
+    }
+}
+
+/// The messages of a producer, which runs until it returns or the client has gone.
+pub(super) fn produce<T, F>(producer: impl FnOnce(Sink<T>) -> F) -> Source<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let (sender, messages) = mpsc::channel(1);
+    let producing = producer(Sink(sender.clone()));
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            end = producing => if let Err(status) = end {
+                drop(sender.send(Err(status)).await);
+            },
+        }
+    });
+    Source {
+        messages,
+        has_ended: false,
+    }
+}
+
+/// See the module's documentation.
+pub(crate) fn router<B: Backend>(gate: &Gate<B>) -> Router {
+    let (ranges, elections) = (gate.clone(), gate.clone());
+    let range = move |request| async move {
+        let service = KvService::new(ranges);
+        serve(request, |request| service.in_parts(request))
+            .await
+            .unwrap_or_else(Status::into_http)
+    };
+    let observe = move |request| async move {
+        let service = ElectionService::new(elections);
+        serve(request, |request| service.leaders(request))
+            .await
+            .unwrap_or_else(Status::into_http)
+    };
+    Router::new()
+        .route(RANGE_STREAM, post(range))
+        .route(OBSERVE, post(observe))
+}
+
+async fn serve<Q, T, F>(
+    request: axum::extract::Request,
+    method: impl FnOnce(Request<Q>) -> F,
+) -> Result<Response, Status>
+where
+    Q: prost::Name + Default + 'static,
+    T: Message + 'static,
+    F: Future<Output = Result<Source<T>, Status>>,
+{
+    let (metadata, extensions, body) = Request::from_http(request).into_parts();
+    let decoder = MessageCodec::<(), Q>::default().decoder();
+    let message = Streaming::new_request(decoder, body, None, None)
+        .message()
+        .await?;
+    let message = message
+        .ok_or_else(|| Status::invalid_argument("multiraft: this call takes one message"))?;
+    let source = method(Request::from_parts(metadata, extensions, message)).await?;
+    let body = axum::body::Body::new(source);
+    Ok(([(header::CONTENT_TYPE, GRPC_CONTENT_TYPE)], body).into_response())
+}
+
+impl<T: Message> hyper::body::Body for Source<T> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        let frame = match ready!(self.messages.poll_recv(cx)).unwrap_or_else(|| Err(Status::ok("")))
+        {
+            Ok((message, held)) => {
+                let length = message.encoded_len();
+                let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
+                bytes.put_u8(0); // not compressed
+                bytes.put_u32(length.try_into().expect("a message has a few MiB"));
+                message.encode(&mut bytes).expect("the buffer grows");
+                Frame::data(keeping(bytes.into(), held))
+            }
+            Err(status) => {
+                self.has_ended = true;
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers)?;
+                Frame::trailers(trailers)
+            }
+        };
+        Poll::Ready(Some(Ok(frame)))
+    }
+}

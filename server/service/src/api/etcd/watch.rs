@@ -1,0 +1,111 @@
+//! `etcdserverpb.Watch`: clients are told of each change once, in order, from any revision on.
+//!
+//! ```text
+//! client ── create, cancel, progress ─▶ session ── changes from a revision on ─▶ machine
+//!        ◀── events, at most a few answers wait ──┘ ◀── something is new ──┘
+//! ```
+//! A stream is a session with any number of watchers; each watcher is a place in the group's history. One that is behind
+//! is served from the store until it has caught up, in turns with the others. A client that does not read holds up its
+//! own session, and with many sessions its own group. It loses nothing: what it missed is in the history, unless that is
+//! compacted.
+
+mod encoding;
+mod session;
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use multiraft_proto::codec::MessageCodec;
+use multiraft_proto::etcdserverpb::WatchRequest;
+use session::Session;
+use tokio::sync::mpsc;
+use tonic::body::Body;
+use tonic::codec::Codec;
+use tonic::codegen::{BoxFuture, Service, StdError, http};
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::NamedService;
+use tonic::{Request, Status, Streaming};
+
+use self::encoding::ToldBody;
+use crate::groups::backend::Backend;
+use crate::groups::binding::Binding;
+use crate::groups::gate::{Gate, needs_leader};
+
+/// Answers that wait for a client to read them.
+const MOST_WAITING: usize = 4;
+
+/// The service, for a router. The generated one would encode what it tells for each watcher anew.
+#[derive(Debug)]
+pub struct WatchService<B> {
+    gate: Gate<B>,
+}
+
+impl<B> Clone for WatchService<B> {
+    fn clone(&self) -> Self {
+        let gate = self.gate.clone();
+        Self { gate }
+    }
+}
+
+impl<B: Backend> WatchService<B> {
+    /// Behind this gate.
+    pub fn new(gate: Gate<B>) -> Self {
+        Self { gate }
+    }
+
+    async fn watch(
+        self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> Result<http::Response<Body>, Status> {
+        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let group = binding.group;
+        self.gate.barrier(group, true).await?;
+        let needs_leader = needs_leader(request.metadata());
+        let (answers, stream) = mpsc::channel(MOST_WAITING);
+        let body = ToldBody::new(stream, self.gate.answers().clone(), group);
+        let session = Session::new(self.gate, binding, from, needs_leader, answers);
+        tokio::spawn(session.run(request.into_inner()));
+        let mut response = http::Response::new(Body::new(body));
+        response
+            .headers_mut()
+            .insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        Ok(response)
+    }
+}
+
+impl<B> NamedService for WatchService<B> {
+    const NAME: &'static str = "etcdserverpb.Watch";
+}
+
+impl<B, R> Service<http::Request<R>> for WatchService<B>
+where
+    B: Backend,
+    R: hyper::body::Body + Send + 'static,
+    R::Error: Into<StdError> + Send + 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<R>) -> Self::Future {
+        let service = self.clone();
+        Box::pin(async move {
+            Ok(match request.uri().path() {
+                "/etcdserverpb.Watch/Watch" => {
+                    let decoder = MessageCodec::<(), WatchRequest>::default().decoder();
+                    let request =
+                        request.map(|body| Streaming::new_request(decoder, body, None, None));
+                    service
+                        .watch(Request::from_http(request))
+                        .await
+                        .unwrap_or_else(Status::into_http)
+                }
+                _ => Status::unimplemented("").into_http(),
+            })
+        })
+    }
+}

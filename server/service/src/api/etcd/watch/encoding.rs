@@ -1,0 +1,262 @@
+//! What a watcher is told, as bytes.
+//!
+//! A thousand watchers are told the same. So key and value are encoded once, when the change is applied: they are a part
+//! of its row. And the events of one answer are put together once for all watchers of a stream who want the same.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use hyper::HeaderMap;
+use hyper::body::{Body, Frame};
+use multiraft_engine::types::GroupId;
+use multiraft_kv::Change;
+use multiraft_proto::etcdserverpb::WatchResponse;
+use multiraft_proto::mvccpb::event::EventType;
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use crate::admission::responses::Answers;
+
+/// Bytes of events in one answer, about.
+const PART_BYTES: usize = 1 << 20;
+/// Bytes of small answers that are sent together.
+const BATCH_BYTES: usize = 32 << 10;
+/// The numbers of `WatchResponse.events` and of an event's fields.
+const EVENTS: u32 = 11;
+const TYPE: u32 = 1;
+const KV: u32 = 2;
+const PREV_KV: u32 = 3;
+
+/// A change, and the key before it if the watcher wants that.
+pub type Event = (Arc<Change>, Option<Arc<Change>>);
+
+/// Events that go into one answer.
+#[derive(Debug, Clone)]
+pub struct Part {
+    events: Bytes,
+    /// More of the same follow.
+    is_fragment: bool,
+}
+
+/// An answer to a client: one of the messages of the API, whose events may be bytes already.
+#[derive(Debug)]
+pub struct Told {
+    /// A channel keeps room for dozens.
+    answer: Box<WatchResponse>,
+    events: Bytes,
+}
+
+impl From<WatchResponse> for Told {
+    fn from(answer: WatchResponse) -> Self {
+        let events = Bytes::new();
+        Self {
+            answer: Box::new(answer),
+            events,
+        }
+    }
+}
+
+impl Part {
+    /// All events, in parts. Who takes no fragments is told each revision whole, and many clients take only 4 MiB at
+    /// once.
+    pub fn all(
+        events: &[Event],
+        takes_fragments: bool,
+        counted: impl Fn(Bytes) -> Bytes,
+    ) -> Vec<Self> {
+        let mut parts = Vec::new();
+        let mut left = events.iter().peekable();
+        while left.peek().is_some() {
+            let (mut bytes, mut last) = (BytesMut::new(), 0);
+            while let Some((change, before)) = left.next_if(|(change, _)| {
+                let is_split = !takes_fragments && change.revision.main == last;
+                bytes.len() < PART_BYTES || is_split
+            }) {
+                last = change.revision.main;
+                put_event(&mut bytes, change, before.as_deref());
+            }
+            parts.push(Self {
+                events: counted(bytes.freeze()),
+                is_fragment: takes_fragments && left.peek().is_some(),
+            });
+        }
+        parts
+    }
+
+    /// Bytes of its events.
+    pub fn bytes(&self) -> usize {
+        self.events.len()
+    }
+
+    /// What one watcher is told of it.
+    pub fn answer(&self, answer: WatchResponse) -> Told {
+        Told {
+            answer: Box::new(WatchResponse {
+                fragment: self.is_fragment,
+                ..answer
+            }),
+            events: self.events.clone(),
+        }
+    }
+}
+
+fn put_event(buffer: &mut BytesMut, change: &Change, before: Option<&Change>) {
+    let field_len = |kv: &[u8]| 1 + encoded_len_varint(kv.len() as u64) + kv.len();
+    let (kv, before) = (change.encoded(), before.map(Change::encoded));
+    let type_len = if change.is_deletion() { 2 } else { 0 };
+    let len = type_len + field_len(kv) + before.map_or(0, field_len);
+    encode_key(EVENTS, WireType::LengthDelimited, buffer);
+    encode_varint(len as u64, buffer);
+    if change.is_deletion() {
+        encode_key(TYPE, WireType::Varint, buffer);
+        encode_varint(EventType::Delete as u64, buffer);
+    }
+    for (field, kv) in [(KV, Some(kv)), (PREV_KV, before)] {
+        if let Some(kv) = kv {
+            encode_key(field, WireType::LengthDelimited, buffer);
+            encode_varint(kv.len() as u64, buffer);
+            buffer.put_slice(kv);
+        }
+    }
+}
+
+/// The answers of a stream. An encoder of tonic would copy large events for each stream, and keep that room for good.
+pub struct ToldBody {
+    told: mpsc::Receiver<Result<Told, Status>>,
+    answers: Answers,
+    group: GroupId,
+    /// What follows the last batch: large events, or the trailers.
+    next: Option<Frame<Bytes>>,
+    has_ended: bool,
+}
+
+impl ToldBody {
+    pub fn new(
+        told: mpsc::Receiver<Result<Told, Status>>,
+        answers: Answers,
+        group: GroupId,
+    ) -> Self {
+        Self {
+            told,
+            answers,
+            group,
+            next: None,
+            has_ended: false,
+        }
+    }
+
+    /// A message's fields may come in any order, so its events follow the others.
+    fn add(&mut self, batch: &mut BytesMut, Told { answer, events }: Told) -> Result<(), Status> {
+        let length = u32::try_from(answer.encoded_len() + events.len());
+        let length = length.map_err(|_| {
+            Status::resource_exhausted("multiraft: the revision is too large for one message")
+        })?;
+        batch.reserve(64 + events.len().min(BATCH_BYTES));
+        batch.put_u8(0); // not compressed
+        batch.put_u32(length);
+        answer.encode(batch).expect("the buffer grows");
+        if events.len() < BATCH_BYTES {
+            batch.put(events);
+        } else {
+            self.next = Some(Frame::data(events));
+        }
+        Ok(())
+    }
+}
+
+impl Body for ToldBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut batch = BytesMut::new();
+        while self.next.is_none()
+            && !self.has_ended
+            && batch.len() < BATCH_BYTES
+            && let Poll::Ready(told) = self.told.poll_recv(cx)
+        {
+            let told = told.unwrap_or_else(|| Err(Status::ok("")));
+            if let Err(status) = told.and_then(|told| self.add(&mut batch, told)) {
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers)?;
+                (self.next, self.has_ended) = (Some(Frame::trailers(trailers)), true);
+            }
+        }
+        if !batch.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(
+                self.answers.count(self.group, batch.freeze()),
+            ))));
+        }
+        match self.next.take() {
+            None if !self.has_ended => Poll::Pending,
+            next => Poll::Ready(next.map(Ok)),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use multiraft_kv::{Credentials, command};
+    use multiraft_proto::etcdserverpb::{
+        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    };
+    use multiraft_proto::mvccpb;
+
+    use super::*;
+    use crate::groups::testing::{GROUPS, GroupOfOne};
+    use crate::groups::{Backend, Gate};
+
+    impl Told {
+        /// As a client reads it.
+        pub fn read(&self) -> WatchResponse {
+            let mut bytes = self.answer.encode_to_vec();
+            bytes.extend_from_slice(&self.events);
+            WatchResponse::decode(&bytes[..]).unwrap()
+        }
+    }
+
+    #[tokio::test]
+    async fn events_have_the_bytes_of_the_generated_message() {
+        let gate = Gate::new(GroupOfOne::new());
+        for value in ["one", "", "three"] {
+            let put = command::Request::Put(PutRequest {
+                key: "k".into(),
+                value: value.into(),
+                ..PutRequest::default()
+            });
+            let put = gate.propose::<PutResponse>(GROUPS[0], &Credentials::None, put);
+            put.await.unwrap();
+        }
+        let deletion = command::Request::DeleteRange(DeleteRangeRequest {
+            key: "k".into(),
+            ..DeleteRangeRequest::default()
+        });
+        let deletion = gate.propose::<DeleteRangeResponse>(GROUPS[0], &Credentials::None, deletion);
+        deletion.await.unwrap();
+        let changes = gate.backend().machine().changes_now(GROUPS[0], 2);
+        let changes = changes.unwrap().unwrap().changes;
+        let befores = std::iter::once(None).chain(changes.iter().cloned().map(Some));
+        let events: Vec<Event> = changes.iter().cloned().zip(befores).collect();
+        let told = Part::all(&events, false, |bytes| bytes)[0].answer(WatchResponse::default());
+        let want = events.iter().map(|(change, before)| mvccpb::Event {
+            r#type: i32::from(change.is_deletion()),
+            kv: Some(change.kv.clone()),
+            prev_kv: before.as_ref().map(|before| before.kv.clone()),
+        });
+        let want = WatchResponse {
+            events: want.collect(),
+            ..WatchResponse::default()
+        };
+        assert_eq!(want.events.len(), 4);
+        assert_eq!(told.events, want.encode_to_vec());
+        assert_eq!(told.read(), want);
+    }
+}

@@ -1,0 +1,232 @@
+//! Changes become events for the watchers of one stream, in bounded time and memory.
+//!
+//! Watchers with the same wish are told the same, a slice of whole revisions at a time. A session that finds no room
+//! drops all that it holds, and its watchers go on later from where they are.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use multiraft_kv::Change;
+use multiraft_kv::machine::Changes;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::{CHUNK_BYTES, ENDED, Ended, Session, Wish};
+use crate::admission::responses::Growing;
+use crate::admission::{Cost, Lane};
+use crate::api::etcd::watch::encoding::{Event, Part};
+use crate::groups::backend::Backend;
+
+/// Comparisons of a change with a wish after which other tasks have their turn.
+const STEP: usize = 16 << 10;
+
+/// The events that are told next, and the changes behind them.
+struct Slice {
+    events: Vec<Event>,
+    bytes: usize,
+    /// For the previous values.
+    room: Growing,
+    rest: VecDeque<Arc<Change>>,
+}
+
+impl Slice {
+    /// Takes changes until the slice is large and a revision ends. False: there is no room.
+    fn fill<E>(
+        &mut self,
+        before: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
+    ) -> Result<bool, E> {
+        while let Some(change) = self.rest.front() {
+            let last = self.events.last().map(|(last, _)| last.revision.main);
+            if self.bytes >= CHUNK_BYTES && last != Some(change.revision.main) {
+                break;
+            }
+            let before = before(change)?;
+            let bytes = before.as_ref().map_or(0, |before| before.encoded().len());
+            if !self.room.add(bytes) {
+                return Ok(false);
+            }
+            self.bytes += bytes + change.encoded().len();
+            self.events
+                .extend(self.rest.pop_front().map(|change| (change, before)));
+        }
+        Ok(true)
+    }
+}
+
+impl<B: Backend> Session<B> {
+    /// Tells the watchers that are at this revision. False: some are not told all, for lack of room.
+    pub(super) async fn tell_changes(
+        &mut self,
+        from: i64,
+        Changes { mut changes, next }: Changes,
+    ) -> Result<bool, Ended> {
+        self.newest = self.newest.max(next - 1); // it may be newer than the last news
+        let mut wishes = BTreeMap::<Arc<Wish>, Vec<i64>>::new();
+        for (&id, watcher) in self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| watcher.next == from)
+        {
+            wishes
+                .entry(Arc::clone(&watcher.wish))
+                .or_default()
+                .push(id);
+        }
+        // A small watch needs no room for the large values of others.
+        let is_few = wishes.len() * changes.len() <= STEP || wishes.len() == 1;
+        changes.retain(|change| {
+            change.revision.main >= from && (!is_few || wishes.keys().any(|wish| wish.has(change)))
+        });
+        let bytes = changes.iter().map(|change| change.encoded().len()).sum();
+        let Some(_room) = self.gate.answers().room_for(self.group, bytes) else {
+            return Ok(false);
+        };
+        let mut compared = 0;
+        for (wish, ids) in wishes {
+            let mut rest: VecDeque<_> = changes
+                .iter()
+                .filter(|change| wish.has(change))
+                .cloned()
+                .collect();
+            while let Some(first) = rest.front() {
+                self.advance(&ids, first.revision.main);
+                match Box::pin(self.tell_slice(&wish, &ids, rest, next - 1)).await? {
+                    Some(left) => rest = left,
+                    None => return Ok(false),
+                }
+            }
+            self.advance(&ids, next);
+            compared += changes.len();
+            if compared >= STEP {
+                self.pay(Cost::of_looking(std::mem::take(&mut compared)))
+                    .await;
+                tokio::task::yield_now().await;
+                if self.answers.is_closed() {
+                    return Err(Ended);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn advance(&mut self, ids: &[i64], next: i64) {
+        for id in ids {
+            if let Some(watcher) = self.watchers.get_mut(id)
+                && !watcher.has_ended()
+            {
+                (watcher.next, watcher.is_new) = (next, false);
+            }
+        }
+    }
+
+    async fn cancel(&mut self, ids: &[i64], reason: &str) -> Result<(), Ended> {
+        self.advance(ids, ENDED);
+        for &id in ids {
+            let mut response = self.response(id, self.newest);
+            (response.canceled, response.cancel_reason) = (true, reason.to_owned());
+            self.answer(response).await?;
+        }
+        Ok(())
+    }
+
+    /// Counts work, and waits for the group's rate.
+    pub(super) async fn pay(&mut self, cost: Cost) {
+        self.unpaid.add(&self.tenant, cost).await;
+    }
+
+    /// Returns the changes that are left; `None`: there is no room.
+    async fn tell_slice(
+        &mut self,
+        wish: &Wish,
+        ids: &[i64],
+        changes: VecDeque<Arc<Change>>,
+        revision: i64,
+    ) -> Result<Option<VecDeque<Arc<Change>>>, Ended> {
+        let Slice {
+            events,
+            bytes,
+            room,
+            rest,
+        } = match self.slice(wish, changes).await {
+            Ok(Some(slice)) => slice,
+            Ok(None) => return Ok(None),
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                self.cancel(ids, status.message()).await?;
+                return Ok(Some(VecDeque::new()));
+            }
+            Err(status) => return self.end(status).await.map(|()| None),
+        };
+        drop(room); // the parts take its place
+        let (answers, count) = (self.gate.answers(), events.len() as u64);
+        let encode = |_room| {
+            Part::all(&events, wish.fragments, |bytes| {
+                answers.count(self.group, bytes)
+            })
+        };
+        let Some(parts) = answers.room_for(self.group, bytes).map(encode) else {
+            return Ok(None);
+        };
+        drop(events);
+        let mut unpaid = CHUNK_BYTES;
+        for &id in ids {
+            for part in &parts {
+                // A stream of many watchers must not stand in line again for each message.
+                if unpaid >= CHUNK_BYTES {
+                    self.tenant.bucket.wait(Lane::Watches).await;
+                    unpaid = 0;
+                }
+                unpaid += part.bytes().max(1 << 10);
+                self.tenant
+                    .bucket
+                    .charge(Lane::Watches, Cost::of_answer(part.bytes()));
+                self.answer(part.answer(self.response(id, revision)))
+                    .await?;
+            }
+            if let Some(watcher) = self.watchers.get_mut(&id) {
+                watcher.told = Instant::now();
+                if let Some((counter, _)) = &watcher.counted {
+                    counter.events.fetch_add(count, Ordering::Relaxed);
+                }
+            }
+        }
+        Ok(Some(rest))
+    }
+
+    async fn slice(
+        &self,
+        wish: &Wish,
+        rest: VecDeque<Arc<Change>>,
+    ) -> Result<Option<Slice>, Status> {
+        let (group, machine) = (self.group, self.gate.backend().machine());
+        let mut slice = Slice {
+            events: Vec::new(),
+            bytes: 0,
+            room: self.gate.answers().begin(group),
+            rest,
+        };
+        let now = slice.fill(|change| {
+            if wish.prev_kv {
+                machine.before_now(group, change).ok_or(())
+            } else {
+                Ok(None)
+            }
+        });
+        let (has_room, slice) = match now {
+            Ok(has_room) => (has_room, slice),
+            Err(()) => {
+                self.gate
+                    .ask(group, move |machine| {
+                        Ok((slice.fill(|change| machine.before(group, change))?, slice))
+                    })
+                    .await?
+            }
+        };
+        if slice.bytes > self.gate.answers().most() / 2 && wish.prev_kv {
+            return Err(Status::resource_exhausted(
+                "multiraft: the previous values of one revision are too large: watch without them, or raise `serve --answer-memory`",
+            ));
+        }
+        Ok(has_room.then_some(slice))
+    }
+}

@@ -1,0 +1,125 @@
+#![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+//! Sessions at their edges; what watchers are told is judged by etcd's own clients.
+
+use multiraft_kv::command;
+use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+use multiraft_proto::etcdserverpb::{PutRequest, PutResponse};
+use prost::Message;
+
+use super::*;
+use crate::api::etcd::watch::WatchService;
+use crate::groups::testing::{GROUPS, GroupOfOne, connect};
+
+async fn put(gate: &Gate<GroupOfOne>) {
+    put_bytes(gate, 0).await;
+}
+
+async fn put_bytes(gate: &Gate<GroupOfOne>, bytes: usize) {
+    let request = PutRequest {
+        key: "k".into(),
+        value: vec![0; bytes].into(),
+        ..PutRequest::default()
+    };
+    let request = command::Request::Put(request);
+    let done: Result<PutResponse, Status> =
+        gate.propose(GROUPS[0], &Credentials::None, request).await;
+    done.unwrap();
+}
+
+fn session(
+    gate: &Gate<GroupOfOne>,
+    answers: mpsc::Sender<Result<Told, Status>>,
+) -> Session<GroupOfOne> {
+    let (binding, from) = Binding::of(gate, &tonic::Request::new(())).unwrap();
+    Session::new(gate.clone(), binding, from, false, answers)
+}
+
+fn watch_k(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: "k".into(),
+        start_revision,
+        ..WatchCreateRequest::default()
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_asks_for_nothing_more_is_still_told() {
+    let gate = Gate::new(GroupOfOne::new());
+    let channel = connect(WatchService::new(gate.clone()), None).await;
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(watch_k(0))),
+    };
+    let told = WatchClient::new(channel)
+        .watch(tokio_stream::once(request)) // and its side is closed
+        .await;
+    let mut told = told.unwrap().into_inner();
+    assert!(told.message().await.unwrap().unwrap().created);
+    for revision in 2..4 {
+        put(&gate).await;
+        let told = told.message().await.unwrap().expect("it goes on");
+        assert_eq!(told.events[0].kv.as_ref().unwrap().mod_revision, revision);
+    }
+}
+
+#[tokio::test]
+async fn a_watcher_ahead_of_its_group_waits_for_news() {
+    let gate = Gate::new(GroupOfOne::new());
+    put(&gate).await; // revision 2
+    let (answers, _told) = mpsc::channel(1);
+    let mut session = session(&gate, answers);
+    // The group's state was replaced by an older one.
+    session.newest = 10;
+    session.watchers.insert(1, Watcher::new(&watch_k(9), 10));
+    let has_more = session.serve().await;
+    assert!(matches!(has_more, Ok(false)), "it would ask for ever");
+}
+
+#[tokio::test]
+async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
+    let gate = Gate::new(GroupOfOne::new());
+    put(&gate).await; // revision 2
+    let (answers, mut told) = mpsc::channel(4);
+    let mut session = session(&gate, answers);
+    // The client has heard of revision 4 from a node that is ahead.
+    let mut watcher = Watcher::new(&watch_k(5), 2);
+    watcher.wants_progress = true;
+    watcher.told = watcher.told.checked_sub(PROGRESS_PERIOD).unwrap();
+    session.watchers.insert(1, watcher);
+    session.is_asked = true;
+    for revision in 2..4 {
+        assert!(session.find_newest().await.is_ok());
+        assert!(session.serve().await.is_ok() && session.tell_progress().await.is_ok());
+        assert!(told.try_recv().is_err(), "at {revision}");
+        put(&gate).await;
+    }
+    assert!(session.find_newest().await.is_ok());
+    assert!(session.serve().await.is_ok() && session.tell_progress().await.is_ok());
+    for id in [NO_WATCHER, 1] {
+        let progress = told.try_recv().unwrap().unwrap().read();
+        assert_eq!((progress.watch_id, progress.events), (id, vec![]));
+        assert_eq!(progress.header.unwrap().revision, 4);
+    }
+}
+
+#[tokio::test]
+async fn no_answer_has_more_than_clients_take() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let gate = Gate::new(GroupOfOne::new());
+    for _ in 2..8 {
+        put_bytes(&gate, VALUE_BYTES).await;
+    }
+    let (answers, mut told) = mpsc::channel(16);
+    let mut session = session(&gate, answers);
+    assert!(session.find_newest().await.is_ok());
+    session.watchers.insert(1, Watcher::new(&watch_k(2), 7));
+    while matches!(session.serve().await, Ok(true)) {}
+    drop(session);
+    let mut revisions = Vec::new();
+    while let Some(answer) = told.recv().await {
+        let answer = answer.unwrap().read();
+        assert!(answer.encoded_len() < 4 * VALUE_BYTES && !answer.fragment);
+        let kvs = answer.events.iter().flat_map(|event| &event.kv);
+        revisions.extend(kvs.map(|kv| kv.mod_revision));
+    }
+    assert_eq!(revisions, [2, 3, 4, 5, 6, 7]);
+}

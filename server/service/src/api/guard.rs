@@ -1,0 +1,226 @@
+//! Refuses the calls for which a client lacks the role, and audits those that change something or copy a group.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use multiraft_kv::auth::Need;
+use multiraft_proto::descriptor_pool;
+use multiraft_transport::throttle::Throttle;
+use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Extensions, Status};
+use tracing::Level;
+
+use crate::access::certificate::ClientNames;
+use crate::access::{CLUSTER, Role};
+use crate::admission::concurrency::Turns;
+use crate::admission::request_body::PREFIX_BYTES;
+use crate::groups::local::HostBackend;
+use crate::groups::{BackendError, Gate};
+use crate::telemetry::calls::on_end;
+
+/// The largest request that a service takes.
+const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
+/// The same of calls that are not for operators. Unknown fields take a hundred times their bytes here.
+const SMALL_REQUEST_BYTES: usize = 1 << 10;
+/// What a group's own clients may do, and the audit tells of.
+const AUDITED: [&str; 2] = [
+    "/etcdserverpb.Maintenance/Snapshot",
+    "/etcdserverpb.Maintenance/MoveLeader",
+];
+/// A group's clients make so many of those calls in [`AUDITED_PERIOD`]. A flood would push other lines out of the log.
+const MOST_AUDITED: usize = 30;
+const AUDITED_PERIOD: Duration = Duration::from_secs(30);
+
+/// The state of [`guard`].
+pub(crate) struct Guard {
+    gate: Gate<HostBackend>,
+    audited: Turns,
+}
+
+impl Guard {
+    pub fn new(gate: Gate<HostBackend>) -> Arc<Self> {
+        Arc::new(Self {
+            gate,
+            audited: Turns::new(MOST_AUDITED),
+        })
+    }
+
+    /// A call without a role is for the root of its group. A refused call takes no turn.
+    async fn admit(&self, head: &tonic::Request<()>, role: Option<Role>) -> Result<(), Status> {
+        if let Some(role) = role {
+            return self.gate.check_role(head.extensions(), role);
+        }
+        let group = self.gate.admit(head, Need::Root).await?;
+        let turn = self.audited.try_take(group).ok_or(BackendError::Busy)?;
+        tokio::spawn(async {
+            tokio::time::sleep(AUDITED_PERIOD).await;
+            drop(turn);
+        });
+        Ok(())
+    }
+}
+
+/// Stands before all services.
+pub(crate) async fn guard(
+    State(guard): State<Arc<Guard>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let uri = request.uri().clone();
+    let (service, method) = uri
+        .path()
+        .trim_start_matches('/')
+        .split_once('/')
+        .unwrap_or_default();
+    let role = Role::needed_for(service, method);
+    if role.is_none() && !AUDITED.contains(&uri.path()) {
+        return next.run(request).await;
+    }
+    let metadata = MetadataMap::from_headers(request.headers().clone());
+    let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
+    let extensions = head.extensions();
+    if let Err(refusal) = guard.admit(&head, role).await {
+        audit_refusal(uri.path(), extensions);
+        let advice = if service == CLUSTER {
+            "; only operators change members: ask one"
+        } else {
+            ""
+        };
+        return Status::new(refusal.code(), format!("{}{advice}", refusal.message())).into_http();
+    }
+    if role == Some(Role::Read) || !tracing::enabled!(target: "audit", Level::INFO) {
+        return next.run(request).await;
+    }
+    let group = service
+        .starts_with("etcdserverpb.")
+        .then(|| guard.gate.group(&head).ok());
+    let (client, from) = caller(extensions);
+    let mut audit = Audit {
+        call: method.to_owned(),
+        client,
+        from,
+        group: group.flatten().map(|group| group.0),
+        request: String::new(),
+        code: Code::Cancelled,
+    };
+    let most = if role == Some(Role::Operate) {
+        REQUEST_BYTES
+    } else {
+        SMALL_REQUEST_BYTES
+    };
+    let known = describe(service, method);
+    // A stream of requests carries data.
+    let input = known
+        .as_ref()
+        .filter(|known| !known.is_client_streaming())
+        .map(MethodDescriptor::input);
+    let response = match audit.read(request, most, input).await {
+        Ok(request) => {
+            audit.write("begun"); // also for a call whose end this process does not see
+            next.run(request).await
+        }
+        Err(status) => status.into_http(),
+    };
+    match Status::from_header_map(response.headers()) {
+        Some(status) => audit.end(status.code()),
+        None if known.is_some_and(|known| known.is_server_streaming()) => {
+            return response.map(|body| {
+                Body::new(on_end(tonic::body::Body::new(body), |code| audit.end(code)))
+            });
+        }
+        None => audit.end(Code::Ok),
+    }
+    response
+}
+
+/// Tells the audit of a request whose client lacks a name or a role: one line a second, with their number.
+pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
+    static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+    if let Some(refusals) = REFUSALS.pass() {
+        let method = path.rsplit('/').next().unwrap_or_default();
+        let call: String = method.chars().take(64).collect();
+        let (client, from) = caller(extensions);
+        tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
+    }
+}
+
+/// A client's name and address.
+fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
+    let names = ClientNames::of(extensions).ok().flatten();
+    let from = extensions.get::<SocketAddr>().map(ToString::to_string);
+    (names.and_then(|names| names.common.clone()), from)
+}
+
+fn describe(service: &str, method: &str) -> Option<MethodDescriptor> {
+    let service = descriptor_pool().get_service_by_name(service)?;
+    service.methods().find(|known| known.name() == method)
+}
+
+/// A call in the audit. Its end is written when this is dropped, also where its client has gone.
+struct Audit {
+    call: String,
+    client: Option<String>,
+    from: Option<String>,
+    /// The group of a call of etcd's, which names it outside of the request.
+    group: Option<u32>,
+    request: String,
+    code: Code,
+}
+
+impl Audit {
+    /// Notes what a request says, and gives it back.
+    async fn read(
+        &mut self,
+        request: Request,
+        most_bytes: usize,
+        input: Option<MessageDescriptor>,
+    ) -> Result<Request, Status> {
+        let Some(input) = input else {
+            return Ok(request);
+        };
+        let (head, body) = request.into_parts();
+        let body = to_bytes(body, most_bytes).await;
+        let body = body.map_err(|error| Status::from_error(error.into_inner()))?;
+        // Bytes behind the message would hide it from the audit, and not from the service.
+        let message = DynamicMessage::decode(input, body.get(PREFIX_BYTES..).unwrap_or_default());
+        let length = body
+            .first_chunk()
+            .map(|&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length));
+        let is_one = length.is_some_and(|length| PREFIX_BYTES + length as usize == body.len());
+        let message = message.ok().filter(|_| is_one).ok_or_else(|| {
+            Status::invalid_argument(
+                "the request must be one message of its type, without compression",
+            )
+        })?;
+        self.request = serde_json::to_string(&message).unwrap_or_default();
+        Ok(Request::from_parts(head, Body::from(body)))
+    }
+
+    fn end(mut self, code: Code) {
+        self.code = code;
+    }
+
+    fn write(&self, outcome: &str) {
+        let Self {
+            call,
+            client,
+            from,
+            group,
+            request,
+            ..
+        } = self;
+        tracing::info!(target: "audit", call, outcome, client, from, group, %request);
+    }
+}
+
+impl Drop for Audit {
+    fn drop(&mut self) {
+        self.write(&format!("{:?}", self.code));
+    }
+}

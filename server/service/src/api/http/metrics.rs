@@ -1,0 +1,231 @@
+//! The page that Prometheus scrapes. No series is of one group: ten thousand groups make as few as one.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use multiraft_engine::shard::GroupSummary;
+use multiraft_proto::admin::NodeCondition;
+use prometheus_client::encoding::text::{encode_eof, encode_registry};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use crate::admission::address::Toll;
+use crate::api::admin::NodeParts;
+use crate::config::is_near_quota;
+use crate::groups::Backend;
+use crate::groups::condition::condition;
+use crate::groups::condition::readiness::Readiness;
+use crate::net::listener::Port;
+use crate::telemetry::process;
+
+/// The format's media type.
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// Files that the port for metrics may take, and how long one of its connections may live.
+const PORT_FILES: usize = 32;
+const CONNECTION_TIME: Duration = Duration::from_secs(10);
+/// The groups are counted at most once in this time, and the page waits no longer for a shard that hangs.
+const COUNT_PERIOD: Duration = Duration::from_secs(2);
+
+/// All that the page shows.
+pub struct Metrics {
+    /// What is counted as it happens.
+    pub(crate) registry: Registry,
+    pub(crate) node: NodeParts,
+    pub(crate) readiness: Arc<Readiness>,
+    /// The figures of the groups, and when they were counted.
+    pub(crate) counted: Mutex<Option<(Instant, Registry)>>,
+}
+
+impl Metrics {
+    /// The figures as they are now.
+    pub async fn page(&self) -> Response {
+        let mut counted = self.counted.lock().await;
+        if counted
+            .as_ref()
+            .is_none_or(|(at, _)| at.elapsed() >= COUNT_PERIOD)
+        {
+            let groups = timeout(COUNT_PERIOD, self.node.host.survey(&[])).await;
+            let groups = groups
+                .map(|groups| self.groups(&groups))
+                .unwrap_or_default();
+            *counted = Some((Instant::now(), groups));
+        }
+        let (node, process) = (self.node(), process());
+        let groups = counted.iter().map(|(_, groups)| groups);
+        let mut text = String::new();
+        let written = groups
+            .chain([&self.registry, &node, &process])
+            .try_for_each(|registry| encode_registry(&mut text, registry))
+            .and_then(|()| encode_eof(&mut text));
+        match written {
+            Ok(()) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
+            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        }
+    }
+
+    /// A node is alive unless it needs a restart, and ready while it takes writes, once it has caught up after its start.
+    async fn answer(&self, path: &str) -> Response {
+        match (path, condition(&self.node.host, &self.node.log)) {
+            ("/metrics", _) => self.page().await,
+            ("/readyz", NodeCondition::Serving) if !self.readiness.has_caught_up() => {
+                (StatusCode::SERVICE_UNAVAILABLE, "CATCHING_UP").into_response()
+            }
+            (
+                "/healthz",
+                NodeCondition::Serving | NodeCondition::DiskFull | NodeCondition::Stuck,
+            )
+            | ("/readyz", NodeCondition::Serving) => "ok\n".into_response(),
+            ("/healthz" | "/readyz", condition) => {
+                (StatusCode::SERVICE_UNAVAILABLE, condition.as_str_name()).into_response()
+            }
+            _ => StatusCode::NOT_FOUND.into_response(),
+        }
+    }
+
+    fn groups(&self, groups: &[GroupSummary]) -> Registry {
+        let mut registry = Registry::with_prefix("multiraft");
+        let mut sum = |name, help, of: &dyn Fn(&GroupSummary) -> u64| {
+            registry.register(name, help, gauge(groups.iter().map(of).sum()));
+        };
+        let bytes = |status: &GroupSummary| self.node.host.machine().bytes_now(status.group);
+        sum("groups", "Groups with a replica here", &|_| 1);
+        sum("groups_led", "Groups that this node leads", &|s| {
+            (s.leader == Some(self.node.about.node)).into()
+        });
+        sum(
+            "groups_without_leader",
+            "Groups whose replica here knows no leader",
+            &|s| s.leader.is_none().into(),
+        );
+        sum("groups_resting", "Groups without work", &|s| {
+            s.is_resting.into()
+        });
+        sum(
+            "groups_halted",
+            "Replicas that serve nothing until they have their state again",
+            &|s| s.is_halted.into(),
+        );
+        sum(
+            "groups_corrupt",
+            "Replicas with the CORRUPT alarm: their data differs from that of the other members",
+            &|s| self.node.host.machine().is_corrupt(s.group).into(),
+        );
+        sum(
+            "groups_near_quota",
+            "Groups that take four fifths of their quota or more",
+            &|s| is_near_quota(bytes(s), self.node.gate.backend().group_quota(s.group)).into(),
+        );
+        sum(
+            "groups_bytes",
+            "Bytes of keys and history, as quotas count them",
+            &bytes,
+        );
+        sum(
+            "unapplied_entries",
+            "Entries that are committed and not applied here",
+            &|s| s.unapplied,
+        );
+        registry
+    }
+
+    fn node(&self) -> Registry {
+        let mut registry = Registry::with_prefix("multiraft");
+        let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
+        registry.register("build", "The program", build);
+        let is_full = !self.node.host.has_room() || self.node.host.machine().lacks_room();
+        registry.register(
+            "disk_full",
+            "1 while writes are refused for lack of room",
+            gauge(is_full.into()),
+        );
+        registry.register(
+            "store_stalled",
+            "1 while the store applies nothing",
+            gauge(self.node.host.is_stuck().into()),
+        );
+        if let Ok(disk) = rustix::fs::statvfs(&self.node.about.data_dir) {
+            registry.register(
+                "disk_free_bytes",
+                "Free bytes of the data directory's file system",
+                gauge(disk.f_bavail.saturating_mul(disk.f_frsize)),
+            );
+            registry.register(
+                "disk_bytes",
+                "All bytes of that file system",
+                gauge(disk.f_blocks.saturating_mul(disk.f_frsize)),
+            );
+        }
+        let names = [
+            "api_certificate_expiry_seconds",
+            "peer_certificate_expiry_seconds",
+        ];
+        for (name, end) in names.into_iter().zip(self.node.expiries()) {
+            if let Some(end) = end {
+                registry.register(
+                    name,
+                    "When the certificate in use expires, since 1970",
+                    ConstGauge::new(end),
+                );
+            }
+        }
+        registry
+    }
+}
+
+fn gauge(value: u64) -> ConstGauge {
+    ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// What Prometheus knows of each process, by the names that it has everywhere; `etcdctl check datascale` reads them.
+fn process() -> Registry {
+    let mut registry = Registry::with_prefix("process");
+    if let Some(bytes) = process::resident_bytes() {
+        registry.register("resident_memory_bytes", "Memory in use", gauge(bytes));
+    }
+    let seconds = ConstCounter::new(process::cpu_time().as_secs_f64());
+    registry.register("cpu_seconds", "Processor time", seconds);
+    if let Some(most) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+        registry.register("max_fds", "Files that may be open", gauge(most));
+    }
+    if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
+        let open = i64::try_from(files.count()).unwrap_or(i64::MAX);
+        registry.register("open_fds", "Open files", ConstGauge::new(open));
+    }
+    registry
+}
+
+/// Serves `/metrics`, `/healthz` and `/readyz` until the task is dropped: one request on each connection.
+pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
+    let toll = Toll::of_metrics(Arc::clone(metrics.node.gate.tenants()));
+    let mut port = Port::new(listener, None, PORT_FILES, toll);
+    let mut connections = JoinSet::new();
+    loop {
+        let (connection, place) = port.next().await;
+        while connections.try_join_next().is_some() {}
+        let metrics = Arc::clone(&metrics);
+        let answer = service_fn(move |request: hyper::Request<_>| {
+            let (uri, metrics) = (request.uri().clone(), Arc::clone(&metrics));
+            async move { Ok::<_, Infallible>(metrics.answer(uri.path()).await) }
+        });
+        let served = http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(connection), answer);
+        connections.spawn(async move {
+            let _place = place;
+            timeout(CONNECTION_TIME, served).await
+        });
+    }
+}

@@ -1,0 +1,135 @@
+//! All that a node serves on its API port: gRPC services, and the pages that etcd's tools look for.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use multiraft_proto::FILE_DESCRIPTOR_SET;
+use multiraft_proto::admin::admin_server::AdminServer;
+use multiraft_proto::console::console_server::ConsoleServer;
+use multiraft_proto::etcdserverpb::auth_server::AuthServer;
+use multiraft_proto::etcdserverpb::cluster_server::ClusterServer;
+use multiraft_proto::etcdserverpb::kv_server::KvServer;
+use multiraft_proto::etcdserverpb::lease_server::LeaseServer;
+use multiraft_proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use multiraft_proto::node::node_server::NodeServer;
+use multiraft_proto::v3electionpb::election_server::ElectionServer;
+use multiraft_proto::v3lockpb::lock_server::LockServer;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tonic::service::Routes;
+use tonic_health::pb::health_server::{Health, HealthServer};
+
+use super::console::ConsoleService;
+use super::etcd::auth::AuthService;
+use super::etcd::cluster::ClusterService;
+use super::etcd::election::ElectionService;
+use super::etcd::kv::KvService;
+use super::etcd::lease::LeaseService;
+use super::etcd::lock::LockService;
+use super::etcd::maintenance::MaintenanceService;
+use super::etcd::streamed;
+use super::etcd::watch::WatchService;
+use super::http::health as pages;
+use super::http::metrics::Metrics;
+use super::{console, guard};
+use crate::api::admin::{AdminService, NodeParts};
+use crate::api::node::NodeService;
+use crate::config::ClientLimits;
+use crate::groups::Backend;
+use crate::net::dispatch as front;
+use crate::net::dispatch::{Front, is_grpc};
+use crate::net::forward::Forwarder;
+use crate::net::listener::Port;
+use crate::node::NodeError;
+use crate::telemetry::calls::Requests;
+
+/// What the node counts.
+pub(crate) struct Figures {
+    pub metrics: Arc<Metrics>,
+    pub requests: Arc<Requests>,
+    pub console: Arc<ConsoleService>,
+}
+
+/// Serves until `stopped`.
+pub(crate) fn serve(
+    admin: Arc<AdminService>,
+    health_service: HealthServer<impl Health>,
+    figures: Figures,
+    port: Port,
+    limits: ClientLimits,
+    stopped: oneshot::Receiver<()>,
+) -> Result<JoinHandle<()>, NodeError> {
+    let node = admin.node.clone();
+    let failed = node.host.metrics().fenced.clone();
+    let pages = pages::router(node.gate.clone(), figures.metrics);
+    let keys = KvServer::new(KvService::new(node.gate.clone()));
+    let guard = middleware::from_fn_with_state(guard::Guard::new(node.gate.clone()), guard::guard);
+    let routes = services(admin, health_service)?
+        .add_service(ConsoleServer::from_arc(figures.console))
+        .add_service(keys.clone())
+        .into_axum_router()
+        .merge(streamed::router(&node.gate))
+        .layer(guard);
+    let console = console::router(routes.clone(), node.clone());
+    let front = Front {
+        keys: Some(keys),
+        others: routes
+            .layer(middleware::from_fn(grpc_only))
+            .merge(pages)
+            .merge(console),
+        access: node.gate.backend().access().cloned(),
+        routes: Some(node.gate.backend().routes().clone()),
+        forwarder: Some(Forwarder::new(node.clone())),
+        requests: figures.requests,
+        tenants: Arc::clone(node.gate.tenants()),
+        failed,
+    };
+    let until = async {
+        drop(stopped.await); // told, or the node was dropped
+    };
+    Ok(tokio::spawn(front::serve(port, front, limits, until)))
+}
+
+fn services(
+    admin: Arc<AdminService>,
+    health_service: HealthServer<impl Health>,
+) -> Result<Routes, tonic_reflection::server::Error> {
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let NodeParts {
+        host, events, gate, ..
+    } = admin.node.clone();
+    let cluster = ClusterService::new(gate.clone(), admin.clone());
+    let maintenance = MaintenanceService::new(gate.clone(), host.clone(), admin.clone());
+    let node_service = NodeServer::new(NodeService::new(host, events));
+    Ok(Routes::new(health_service)
+        .add_service(reflection().build_v1()?)
+        .add_service(reflection().build_v1alpha()?)
+        .add_service(node_service)
+        .add_service(AdminServer::from_arc(admin))
+        .add_service(AuthServer::new(AuthService::new(gate.clone())))
+        .add_service(WatchService::new(gate.clone()))
+        .add_service(LeaseServer::new(LeaseService::new(gate.clone())))
+        .add_service(LockServer::new(LockService::new(gate.clone())))
+        .add_service(ElectionServer::new(ElectionService::new(gate)))
+        .add_service(MaintenanceServer::new(maintenance))
+        .add_service(ClusterServer::new(cluster)))
+}
+
+/// Refuses what no client of gRPC sends.
+///
+/// Tonic takes any request, and the port speaks HTTP/1.1 for the pages. So 1. an operator has a node on his machine; 2. he
+/// opens a web page of somebody else; 3. its script posts to the node, which asks nobody on this machine who he is. But a
+/// browser speaks HTTP/2 with certificates alone, and asks the node first before it sends this type of content.
+async fn grpc_only(request: axum::extract::Request, next: Next) -> Response {
+    if is_grpc(&request) {
+        next.run(request).await
+    } else {
+        StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response()
+    }
+}

@@ -1,0 +1,186 @@
+//! The configuration file, JSON or TOML: a field for each flag, as `data-dir`, `data_dir` or `dataDir`.
+//!
+//! The message `MultiRaftConfig` in proto3 JSON is such a file. In the two spellings of that message its five fields keep
+//! their meaning in proto3: a number that is 0 is not given.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::Arg;
+use multiraft_proto::descriptor_pool;
+use multiraft_proto::node::MultiRaftConfig;
+use prost::Name;
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind};
+use serde_json::{Map, Value};
+
+use super::ConfigError;
+use super::spelling::accepts;
+
+/// The values that the file gives for these flags, by their long names.
+pub(super) fn read<'a>(
+    path: &Path,
+    flags: &[&'a Arg],
+) -> Result<BTreeMap<&'a str, Vec<String>>, ConfigError> {
+    let text = fs::read(path).and_then(|bytes| decode_text(&bytes));
+    let text = text.map_err(|source| ConfigError::Read {
+        path: path.to_owned(),
+        source,
+    })?;
+    let message = descriptor_pool()
+        .get_message_by_name(&MultiRaftConfig::full_name())
+        .expect("the pool holds all generated messages");
+    let letters = |name: &str| name.replace(['-', '_'], "").to_ascii_lowercase();
+    let mut fields = BTreeMap::new();
+    for (field, value) in parse_object(path, &text)? {
+        let (path, wanted) = (path.to_owned(), letters(&field));
+        let mut named = flags
+            .iter()
+            .filter_map(|flag| Some((flag.get_long()?, *flag)));
+        let Some((name, flag)) = named.find(|(name, _)| letters(name) == wanted) else {
+            return Err(ConfigError::UnknownField { path, field });
+        };
+        let known = message
+            .get_field_by_json_name(&field)
+            .or_else(|| message.get_field_by_name(&field));
+        // A duration can be written as for its flag, which allows more than proto3 does.
+        let is_for_flag = word(value.clone()).is_some_and(|word| accepts(flag, &word));
+        let known = known.filter(|known| !(is_for_flag && known.kind().as_message().is_some()));
+        let values = match (known, value) {
+            (_, Value::Null) => continue,
+            (Some(known), value) => match of_message(&path, &known, &field, value)? {
+                Some(value) => Some(vec![value]),
+                None => continue,
+            },
+            (None, Value::Array(values)) => values.into_iter().map(word).collect(),
+            (None, value) => word(value).map(|word| vec![word]),
+        };
+        let Some(values) = values else {
+            return Err(ConfigError::Nested { path, field });
+        };
+        if fields.insert(name, values).is_some() {
+            return Err(ConfigError::DuplicateField { path, field });
+        }
+    }
+    Ok(fields)
+}
+
+fn word(value: Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text),
+        Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+/// The text of a file as editors and shells save it: UTF-8 with or without a byte order mark, or UTF-16 with one.
+pub(crate) fn decode_text(bytes: &[u8]) -> io::Result<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (units, odd) = bytes.as_chunks();
+        let text = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
+        text.collect::<Option<String>>().filter(|_| odd.is_empty())
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    };
+    let problem = "the text is neither UTF-8 nor UTF-16: save it as UTF-8";
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, problem))
+}
+
+/// A file is JSON if it starts with a brace, which TOML never does, or is named `*.json`. Any other file is TOML.
+fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigError> {
+    let path_buf = || path.to_owned();
+    let is_named = |format| {
+        path.extension()
+            .is_some_and(|end| end.eq_ignore_ascii_case(format))
+    };
+    // An empty file of unknown format may be JSON that was cut off.
+    let is_json = text.trim_start().starts_with('{')
+        || is_named("json")
+        || (text.trim().is_empty() && !is_named("toml"));
+    let value = if is_json {
+        serde_json::from_str(text)
+    } else {
+        let table: toml::Table = toml::from_str(text).map_err(|source| ConfigError::Toml {
+            path: path_buf(),
+            source: Box::new(source),
+        })?;
+        serde_json::to_value(table)
+    };
+    match value.map_err(|source| ConfigError::Json {
+        path: path_buf(),
+        source,
+    })? {
+        Value::Object(object) => Ok(object),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
+            Err(ConfigError::NoObject { path: path_buf() })
+        }
+    }
+}
+
+/// A field of `MultiRaftConfig`, as its flag takes it.
+fn of_message(
+    path: &Path,
+    field: &FieldDescriptor,
+    name: &str,
+    value: Value,
+) -> Result<Option<String>, ConfigError> {
+    let one = Value::Object(Map::from_iter([(name.to_owned(), value)]));
+    let message =
+        DynamicMessage::deserialize(field.parent_message().clone(), one).map_err(|source| {
+            ConfigError::Field {
+                path: path.to_owned(),
+                field: name.to_owned(),
+                source,
+                expected: expected(field),
+            }
+        })?;
+    let file: MultiRaftConfig = message
+        .transcode_to()
+        .expect("the descriptor is the type's own");
+    for (field, time) in [
+        ("heartbeat_period", file.heartbeat_period),
+        ("election_timeout", file.election_timeout),
+    ] {
+        if let Some(time) = time {
+            return Ok(Some(format!(
+                "{}s",
+                checked_duration(path, field, time)?.as_secs_f64()
+            )));
+        }
+    }
+    Ok(
+        match file
+            .snapshot_entry_threshold
+            .max(file.compaction_retain_entries)
+        {
+            0 => Some(file.data_dir).filter(|dir| !dir.is_empty()),
+            entries => Some(entries.to_string()),
+        },
+    )
+}
+
+/// What to write instead of a value of the wrong type.
+fn expected(field: &FieldDescriptor) -> &'static str {
+    match field.kind() {
+        Kind::Message(_) => "write a duration as text with its unit, as in \"0.1s\"",
+        Kind::String => "write text in quotation marks",
+        _ => "write a whole number from 0",
+    }
+}
+
+fn checked_duration(
+    path: &Path,
+    field: &'static str,
+    duration: prost_types::Duration,
+) -> Result<Duration, ConfigError> {
+    let seconds = duration.seconds;
+    Duration::try_from(duration).map_err(|_| ConfigError::Duration {
+        path: path.to_owned(),
+        field,
+        seconds,
+    })
+}

@@ -1,0 +1,300 @@
+//! One table of settings: the flags of `serve`. Each has an environment variable, and a field of its name in the file.
+//!
+//! The file's values become flags, so that the same parser checks all three.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::path::PathBuf;
+
+use clap::builder::Resettable;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+
+use super::args::{LoggingArgs, ServeArgs};
+use super::spelling::{parse_switch, with_usual_spellings};
+use super::{Config, ConfigError, PeerIdentity, file};
+
+/// The settings that SIGHUP changes.
+const RELOADED: [&str; 12] = [
+    "log-level",
+    "operator",
+    "writer",
+    "reader",
+    "client",
+    "refuse-node",
+    "group-quota",
+    "group-quota-of",
+    "group-rate",
+    "group-rate-of",
+    "group-guaranteed-rate",
+    "slow-request",
+];
+
+/// What flags and environment give. The file may have what they lack.
+#[derive(Debug, Clone)]
+pub struct Given(ArgMatches);
+
+/// All settings, checked.
+#[derive(Debug)]
+pub struct Settings {
+    /// For the node.
+    pub config: Config,
+    /// For its process.
+    pub logging: LoggingArgs,
+    /// Fields of the file that a flag or the environment overrides.
+    pub overridden: Vec<String>,
+    rows: Vec<Row>,
+}
+
+#[derive(Debug)]
+struct Row {
+    flag: Arg,
+    values: Vec<OsString>,
+    source: Source,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Flag,
+    Environment,
+    File,
+    Default,
+}
+
+impl Args for Given {
+    fn augment_args(command: Command) -> Command {
+        // The rules between flags are checked in `load`, with the file's values and without the switches that are off.
+        with_usual_spellings(ServeArgs::augment_args(command)).mut_args(|flag| {
+            flag.required(false)
+                .requires(Resettable::Reset)
+                .conflicts_with(Resettable::Reset)
+        })
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Given {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self(matches.clone()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.clone_from(matches);
+        Ok(())
+    }
+}
+
+impl Given {
+    /// Reads the file as it is now. An error names the first thing that is wrong.
+    pub fn load(&self) -> Result<Settings, ConfigError> {
+        let table = ServeArgs::augment_args(Command::new("multiraft serve").no_binary_name(true));
+        let table = with_usual_spellings(table);
+        let flags: Vec<_> = table
+            .get_arguments()
+            .filter(|flag| flag.get_id() != "config")
+            .collect();
+        let path = self.0.get_one::<PathBuf>("config");
+        let mut fields = path
+            .map(|path| file::read(path, &flags))
+            .transpose()?
+            .unwrap_or_default();
+        let in_file: Vec<_> = fields.keys().map(ToString::to_string).collect();
+        let rows = flags.iter().map(|&flag| {
+            let in_file = flag.get_long().and_then(|name| fields.remove(name));
+            self.row(flag, in_file)
+        });
+        let mut rows: Vec<_> = rows.collect();
+        let parsed = table
+            .mut_args(|flag| flag.env(None))
+            .try_get_matches_from(rows.iter().flat_map(Row::words));
+        let args = parsed
+            .and_then(|matches| ServeArgs::from_arg_matches(&matches))
+            .map_err(|error| {
+                let text = error.to_string();
+                let problem = text
+                    .trim_start_matches("error: ")
+                    .split("\n\n")
+                    .next()
+                    .unwrap_or_default();
+                ConfigError::Flags(path.map_or(problem.to_owned(), |path| {
+                    format!("with {}: {problem}", path.display())
+                }))
+            })?;
+        let config = Config::of(&args)?;
+        check_schemes(&rows, &config)?;
+        args.logging.check().map_err(ConfigError::Flags)?;
+        if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
+            row.values = vec![config.data_dir.clone().into()]; // its default depends on the node
+        }
+        Ok(Settings {
+            config,
+            logging: args.logging,
+            overridden: in_file
+                .into_iter()
+                .filter(|name| {
+                    rows.iter()
+                        .any(|row| row.name() == name && row.source != Source::File)
+                })
+                .collect(),
+            rows,
+        })
+    }
+
+    /// A setting from the first source that has it.
+    fn row(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Row {
+        let id = flag.get_id().as_str();
+        let given = self.0.get_raw(id).into_iter().flatten();
+        let given: Vec<_> = given.map(OsStr::to_owned).collect();
+        // An empty variable leaves a switch unset, as in etcd.
+        let is_unset = is_switch(flag) && given.iter().all(|value| value.is_empty());
+        let (source, values) = match (self.0.value_source(id), in_file) {
+            (Some(ValueSource::CommandLine), _) => (Source::Flag, given),
+            (Some(ValueSource::EnvVariable), _) if !is_unset => (Source::Environment, given),
+            (_, Some(values)) => (Source::File, values.into_iter().map(Into::into).collect()),
+            (_, None) => (Source::Default, given),
+        };
+        Row {
+            flag: flag.clone(),
+            values: values
+                .into_iter()
+                .map(|value| canonical(flag, value))
+                .collect(),
+            source,
+        }
+    }
+}
+
+fn is_switch(flag: &Arg) -> bool {
+    matches!(flag.get_action(), ArgAction::SetTrue)
+}
+
+/// A value as it is printed and compared: `true` or `false` for a switch, no spaces around an item of a list.
+fn canonical(flag: &Arg, value: OsString) -> OsString {
+    match value.to_str() {
+        Some(text) if is_switch(flag) => {
+            parse_switch(text).map_or(value, |on| on.to_string().into())
+        }
+        Some(text) if flag.get_value_delimiter().is_some() => text.trim().into(),
+        Some(_) | None => value,
+    }
+}
+
+/// A node advertises the scheme that its port speaks, so a URL with the other scheme would be misread.
+fn check_schemes(rows: &[Row], config: &Config) -> Result<(), ConfigError> {
+    let has_peer_tls = matches!(config.peers, PeerIdentity::Certificates(_));
+    for (flag, has_tls) in [
+        ("api-advertise", config.tls.is_some()),
+        ("raft-advertise", has_peer_tls),
+    ] {
+        let (scheme, problem) = if has_tls {
+            ("http", "uses TLS")
+        } else {
+            ("https", "has no certificate")
+        };
+        let given = rows
+            .iter()
+            .filter(|row| row.name() == flag)
+            .flat_map(|row| &row.values);
+        let mut urls = given.filter_map(|value| value.to_str()?.trim().split_once("://"));
+        if urls.any(|(given, _)| given.eq_ignore_ascii_case(scheme)) {
+            return Err(ConfigError::Scheme {
+                flag,
+                scheme,
+                problem,
+            });
+        }
+    }
+    Ok(())
+}
+
+impl Row {
+    fn name(&self) -> &str {
+        self.flag.get_long().expect("all settings are flags")
+    }
+
+    /// The same on a command line.
+    fn words(&self) -> Vec<OsString> {
+        let word = |value: &OsString| match value.to_str().filter(|_| is_switch(&self.flag)) {
+            Some("false") => None,
+            Some("true") => Some(format!("--{}", self.name()).into()),
+            Some(_) | None => Some(
+                [format!("--{}=", self.name()).into(), value.clone()]
+                    .into_iter()
+                    .collect(),
+            ),
+        };
+        match self.source {
+            Source::Default => Vec::new(),
+            // An empty list of operators must not bring the default one back: it is refused.
+            _ if self.values.is_empty() && !self.flag.get_default_values().is_empty() => {
+                word(&OsString::new()).into_iter().collect()
+            }
+            Source::Flag | Source::Environment | Source::File => {
+                self.values.iter().filter_map(word).collect()
+            }
+        }
+    }
+
+    fn toml(&self) -> Option<toml::Value> {
+        let mut values = self.values.iter().map(|value| {
+            let text = value.to_string_lossy();
+            match text.parse::<i64>() {
+                _ if is_switch(&self.flag) => toml::Value::Boolean(text == "true"),
+                Ok(number) if number.to_string() == text => number.into(),
+                Ok(_) | Err(_) => text.as_ref().into(),
+            }
+        });
+        if matches!(self.flag.get_action(), ArgAction::Append) {
+            Some(toml::Value::Array(values.collect()))
+        } else {
+            values.next()
+        }
+    }
+}
+
+impl Settings {
+    /// The settings that differ in `new`, and count only from the next start on.
+    pub fn needing_restart(&self, new: &Self) -> Vec<&str> {
+        let changed = self
+            .rows
+            .iter()
+            .zip(&new.rows)
+            .filter(|(old, new)| old.values != new.values);
+        changed
+            .map(|(old, _)| old.name())
+            .filter(|name| !RELOADED.contains(name))
+            .collect()
+    }
+}
+
+/// A configuration file with these settings. No setting is a secret: secrets are in files of their own.
+impl fmt::Display for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "# Each setting with its source. SIGHUP reloads those with a *."
+        )?;
+        for row in &self.rows {
+            let name = row.name();
+            let line = row
+                .toml()
+                .map_or(format!("# {name}"), |value| format!("{name} = {value}"));
+            let source = match row.source {
+                Source::Flag => "flag".into(),
+                Source::Environment => row.flag.get_env().unwrap_or_default().to_string_lossy(),
+                Source::File => "file".into(),
+                Source::Default if row.values.is_empty() => "not set".into(),
+                Source::Default => "default".into(),
+            };
+            write!(
+                f,
+                "\n{line:<48} # {source}{}",
+                if RELOADED.contains(&name) { " *" } else { "" }
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,107 @@
+//! The spellings that all flags accept beyond their own syntax, applied once to the whole command tree.
+//!
+//! - A switch takes a boolean, as in `--prefix=true` or `MULTIRAFT_INSECURE_CLIENTS=1`.
+//! - The items of a list may have spaces around them.
+//! - A choice may be written in any case.
+//! - `--endpoint` is also `--endpoints`, as in etcdctl.
+
+use std::any::TypeId;
+use std::ffi::{OsStr, OsString};
+use std::marker::PhantomData;
+
+use clap::builder::{PossibleValue, Resettable, TypedValueParser};
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+/// The command and its subcommands with these spellings.
+pub fn with_usual_spellings(command: Command) -> Command {
+    command
+        .mut_args(relax)
+        .mut_subcommands(with_usual_spellings)
+}
+
+fn relax(flag: Arg) -> Arg {
+    if matches!(flag.get_action(), ArgAction::SetTrue) {
+        return flag
+            .num_args(0..=1)
+            .require_equals(true)
+            .value_name("BOOL")
+            .hide_default_value(true)
+            .value_parser(parse_switch);
+    }
+    let flag = match (flag.get_long(), flag.get_all_aliases()) {
+        (Some("endpoint"), None) => flag.alias("endpoints"),
+        _ => flag,
+    };
+    // The parsers of all other types trim by themselves.
+    let kind = flag.get_value_parser().type_id();
+    let is_list = flag.get_value_delimiter().is_some();
+    if kind == TypeId::of::<String>() {
+        if is_list {
+            trimmed::<String>(flag)
+        } else {
+            flag
+        }
+    } else if kind == TypeId::of::<u32>() && is_list {
+        trimmed::<u32>(flag)
+    } else {
+        flag.ignore_case(true)
+    }
+}
+
+/// A boolean in the spellings of Go, systemd and YAML. An empty value is false.
+pub(crate) fn parse_switch(text: &str) -> Result<bool, &'static str> {
+    match &*text.trim().to_ascii_lowercase() {
+        "true" | "t" | "1" | "yes" | "y" | "on" => Ok(true),
+        "false" | "f" | "0" | "no" | "n" | "off" | "" => Ok(false),
+        _ => Err("write true or false"),
+    }
+}
+
+/// Whether the parser of this flag takes the value.
+pub(crate) fn accepts(flag: &Arg, value: &str) -> bool {
+    parse_alone(flag, value.as_ref()).is_ok()
+}
+
+/// Clap runs the parser of a flag only as part of a command.
+fn parse_alone(flag: &Arg, value: &OsStr) -> Result<ArgMatches, clap::Error> {
+    let alone = flag
+        .clone()
+        .id("value")
+        .env(None)
+        .required(false)
+        .required_unless_present(Resettable::Reset)
+        .group(Resettable::Reset)
+        .requires(Resettable::Reset)
+        .conflicts_with(Resettable::Reset);
+    let name = flag.get_long().map(|name| format!("--{name}="));
+    let word: OsString = [name.unwrap_or_default().as_ref(), value]
+        .into_iter()
+        .collect();
+    Command::new("multiraft")
+        .no_binary_name(true)
+        .arg(alone)
+        .try_get_matches_from([word])
+}
+
+fn trimmed<T: Clone + Send + Sync + 'static>(flag: Arg) -> Arg {
+    let parser = Trimmed::<T>(flag.clone(), PhantomData);
+    flag.value_parser(parser)
+}
+
+/// The parser of a flag, for values with spaces around them.
+#[derive(Clone)]
+struct Trimmed<T>(Arg, PhantomData<T>);
+
+impl<T: Clone + Send + Sync + 'static> TypedValueParser for Trimmed<T> {
+    type Value = T;
+
+    fn parse_ref(&self, _: &Command, _: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
+        let value = value.to_str().map_or(value, |text| text.trim().as_ref());
+        let parsed = parse_alone(&self.0, value)?.remove_one("value");
+        Ok(parsed.expect("the flag was given"))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        self.0.get_value_parser().possible_values()
+    }
+}

@@ -1,0 +1,178 @@
+//! History that ends by itself, as with etcd's `--auto-compaction-retention`: proposed by whoever leads a group.
+//!
+//! A node notes now and then how far its groups are, those that it does not lead as well: it may lead them when their time has
+//! come. What was their newest revision so long ago is where their history begins. It begins to note anew when it is
+//! started, as etcd does.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::{Credentials, Refusal, command};
+use multiraft_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::backend::Backend;
+use super::gate::Gate;
+
+/// Looks at a group within the time that its history is kept.
+const LOOKS: u32 = 10;
+/// The shortest time between two looks.
+const MIN_PERIOD: Duration = Duration::from_millis(100);
+/// The time between two looks that count revisions.
+const COUNT_PERIOD: Duration = Duration::from_secs(300);
+/// Groups that are compacted at a time.
+const TOGETHER: usize = 32;
+/// Before it there is nothing to forget.
+const FIRST_REVISION: i64 = 1;
+
+/// How much history of each group is kept, whether somebody compacts it or not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retention {
+    /// What has happened within this time.
+    Time(Duration),
+    /// So many revisions.
+    Revisions(i64),
+}
+
+/// How far a group was, from the oldest look on that is still needed.
+#[derive(Debug, Default)]
+struct Known {
+    looks: VecDeque<(Instant, i64)>,
+    compacted: i64,
+}
+
+impl Known {
+    /// Where history is to begin from now on, if anywhere else.
+    fn look(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
+        if revision < self.compacted || self.looks.back().is_some_and(|last| revision < last.1) {
+            *self = Self::default(); // another group has its id now
+        }
+        let first = match retention {
+            Retention::Revisions(kept) => revision - kept,
+            Retention::Time(kept) => {
+                if self.looks.back().is_none_or(|last| last.1 != revision) {
+                    self.looks.push_back((now, revision));
+                }
+                let is_old = |look: &(Instant, i64)| look.0 + kept <= now;
+                while self.looks.get(1).is_some_and(is_old) {
+                    self.looks.pop_front();
+                }
+                let oldest = self.looks.front().filter(|look| is_old(look));
+                oldest.map_or(0, |look| look.1)
+            }
+        };
+        (first > self.compacted.max(FIRST_REVISION)).then_some(first)
+    }
+}
+
+/// Compacts the groups that this node leads. Never ends itself.
+pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
+    let period = match retention {
+        Retention::Time(kept) => (kept / LOOKS).max(MIN_PERIOD),
+        Retention::Revisions(_) => COUNT_PERIOD,
+    };
+    compact_each(gate, retention, period).await;
+}
+
+async fn compact_each<B: Backend>(gate: Gate<B>, retention: Retention, period: Duration) {
+    let mut groups: BTreeMap<GroupId, Known> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(period).await;
+        let backend = gate.backend();
+        let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
+        let present = backend.machine().revisions_now();
+        groups.retain(|group, _| present.contains_key(group));
+        let mut due = Vec::new();
+        for (group, revision) in present {
+            let known = groups.entry(group).or_default();
+            let first = known.look(retention, Instant::now(), revision);
+            let first = first.filter(|_| led.contains(&group));
+            due.extend(first.map(|first| (group, first)));
+        }
+        for some in due.chunks(TOGETHER) {
+            let some = some.iter().copied();
+            let begun = some.map(|(group, first)| begin_history(gate.clone(), group, first));
+            for (group, first) in begun.collect::<JoinSet<_>>().join_all().await {
+                groups.entry(group).or_default().compacted = first;
+            }
+        }
+    }
+}
+
+/// Tells where the group's history begins then; 0: nobody knows.
+async fn begin_history<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) -> (GroupId, i64) {
+    let request = command::Request::AutoCompact(CompactionRequest {
+        revision: first,
+        physical: false,
+    });
+    let compacted = gate.propose::<CompactionResponse>(group, &Credentials::None, request);
+    match compacted.await {
+        Ok(_) => tracing::debug!(%group, first, "older revisions are forgotten"),
+        Err(status) if status.message() == Refusal::Compacted.to_string() => {}
+        Err(status) => {
+            tracing::debug!(%group, %status, "history is not compacted yet");
+            return (group, 0);
+        }
+    }
+    (group, first)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use multiraft_proto::etcdserverpb::{PutRequest, PutResponse};
+
+    use super::*;
+    use crate::groups::testing::{GROUPS, GroupOfOne};
+
+    #[test]
+    fn what_was_new_so_long_ago_is_where_history_begins() {
+        let mut known = Known::default();
+        let start = Instant::now();
+        let kept = Retention::Time(Duration::from_secs(10));
+        let mut at = |seconds, revision| {
+            let first = known.look(kept, start + Duration::from_secs(seconds), revision);
+            if let Some(first) = first {
+                known.compacted = first;
+            }
+            first
+        };
+        assert_eq!((at(0, 5), at(3, 7), at(9, 7)), (None, None, None));
+        assert_eq!(at(10, 9), Some(5));
+        assert_eq!(at(12, 9), None, "once is enough");
+        assert_eq!(at(13, 9), Some(7));
+        assert_eq!((at(30, 9), at(60, 9)), (Some(9), None));
+        assert_eq!((at(61, 4), at(70, 12)), (None, None), "another group");
+        assert_eq!(at(71, 12), Some(4));
+    }
+
+    #[tokio::test]
+    async fn the_last_revisions_are_kept() {
+        let gate = Gate::new(GroupOfOne::new());
+        for _ in 2..=10 {
+            let put = command::Request::Put(PutRequest {
+                key: "k".into(),
+                ..PutRequest::default()
+            });
+            let put = gate.propose::<PutResponse>(GROUPS[0], &Credentials::None, put);
+            put.await.unwrap();
+        }
+        let compacting = tokio::spawn(compact_each(
+            gate.clone(),
+            Retention::Revisions(3),
+            Duration::from_millis(1),
+        ));
+        let machine = gate.backend().machine();
+        while machine
+            .changes_now(GROUPS[0], 6)
+            .is_none_or(|told| told.is_ok())
+        {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        compacting.abort();
+        let kept = machine.changes_now(GROUPS[0], 7).unwrap().unwrap();
+        assert_eq!(kept.changes.len(), 4);
+    }
+}

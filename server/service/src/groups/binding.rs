@@ -1,0 +1,80 @@
+//! The binding of a long-running call to its group.
+//!
+//! A call chooses its group once, but a group can be renamed or deleted while the call runs. The call then ends. Otherwise: 1. a
+//! client watches `orders`; 2. a restored group takes over the name; 3. the client writes to the new group and watches the old one.
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::Credentials;
+use multiraft_server_client::Named;
+use tonic::{Request, Status};
+
+use super::backend::{Backend, BackendError};
+use super::gate::Gate;
+
+/// A call's group, and the name by which the client chose it.
+pub(crate) struct Binding<B> {
+    gate: Gate<B>,
+    pub group: GroupId,
+    name: Option<String>,
+}
+
+impl<B: Backend> Binding<B> {
+    /// Binds a request to its group, which must be on this node. Also returns the sender's credentials.
+    pub fn of<T>(gate: &Gate<B>, request: &Request<T>) -> Result<(Self, Credentials), Status> {
+        let (group, from) = gate.sender(request)?;
+        match gate.backend().check_local(group) {
+            Err(error) if error.is_absence() => return Err(error.into()),
+            Ok(_) | Err(_) => {}
+        }
+        let (gate, name) = (gate.clone(), gate.chosen_name(request)?);
+        Ok((Self { gate, group, name }, from))
+    }
+
+    /// Fails with UNAVAILABLE if the client's choice no longer leads to the group. etcd's clients open a new stream then.
+    ///
+    /// A group that has only moved to other nodes passes: its revisions and leases stay valid.
+    pub fn check(&self) -> Result<(), Status> {
+        let group = self.group;
+        let cause =
+            if self.gate.backend().check_local(group) == Err(BackendError::UnknownGroup(group)) {
+                format!("group {group} was deleted")
+            } else if let Some(name) = self.name.as_ref().filter(|name| !self.has_name(name)) {
+                format!("group {group} was renamed or deleted, and is no longer called {name}")
+            } else {
+                return Ok(());
+            };
+        Err(BackendError::Unavailable(cause).into())
+    }
+
+    fn has_name(&self, name: &str) -> bool {
+        match self.gate.find(Named::Name(name.to_owned())) {
+            Ok(found) => found == self.group,
+            Err(BackendError::Ambiguous { groups, .. }) => groups.contains(&self.group.0),
+            Err(_) => false,
+        }
+    }
+
+    /// Waits until [`Self::check`] fails, and returns its status.
+    pub async fn broken(&self) -> Status {
+        let alarm = self.gate.alarm(self.group);
+        loop {
+            let rung = alarm.notified();
+            if let Err(status) = self.check() {
+                return status;
+            }
+            rung.await;
+        }
+    }
+
+    /// Runs `call` while the binding holds. A result that arrives after the binding broke is discarded.
+    pub async fn guard<T>(
+        &self,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        tokio::select! {
+            biased;
+            status = self.broken() => Err(status),
+            result = call => self.check().and(result),
+        }
+    }
+}

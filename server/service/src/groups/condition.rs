@@ -1,0 +1,96 @@
+//! Whether this node can do its work, what the health service says of that, and what the node does about it.
+//!
+//! ```text
+//! Serving  ── all is well
+//! DiskFull ── writes are refused, leadership is handed over; ends by itself when there is room, and the node leads again
+//! Stuck    ── nothing is applied, leadership is handed over; ends by itself when the disk goes on
+//! Failed   ── log or store failed and serve nothing until a restart; the others have elected
+//! stopping ── from the signal on: load balancers look for another node while this one hands over
+//! ```
+
+pub(crate) mod readiness;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::host::Host;
+use multiraft_engine::traits::Log;
+use multiraft_kv::KvMachine;
+use multiraft_logdb::LogDb;
+use multiraft_proto::admin::NodeCondition;
+use multiraft_proto::etcdserverpb::kv_server::SERVICE_NAME as KV;
+use multiraft_proto::node::node_server::SERVICE_NAME as NODE;
+use tokio::time::Instant;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+/// Between two looks at the node's condition.
+const LOOK_PERIOD: Duration = Duration::from_millis(200);
+/// How long a node whose disk is full or hangs tries to hand over.
+const HAND_OVER_PATIENCE: Duration = Duration::from_secs(5);
+/// A node whose disk stays full may be elected again, and hands over again after so long. Not sooner: where the disks
+/// of all members are full, leadership would go round.
+const HAND_OVER_PERIOD: Duration = Duration::from_secs(60);
+
+/// The condition of a node now.
+pub fn condition(host: &Host<KvMachine>, log: &LogDb) -> NodeCondition {
+    if host.metrics().fenced.get() != 0 {
+        NodeCondition::Failed
+    } else if !log.has_room() || host.machine().lacks_room() {
+        NodeCondition::DiskFull
+    } else if host.is_stuck() {
+        NodeCondition::Stuck
+    } else {
+        NodeCondition::Serving
+    }
+}
+
+/// Tells the health service, for the whole server and for each service that clients ask for.
+pub async fn tell(health: &HealthReporter, status: ServingStatus) {
+    for service in ["", KV, NODE] {
+        health.set_service_status(service, status).await;
+    }
+}
+
+/// Keeps the health service up to date, and hands over leadership while the disk is full or hangs. Never ends.
+pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthReporter) {
+    let mut told = NodeCondition::Serving;
+    let mut handed_over: Option<Instant> = None;
+    let mut since = Instant::now();
+    loop {
+        let machine = Arc::clone(host.machine());
+        if let Err(error) = tokio::task::spawn_blocking(move || machine.look_for_room()).await {
+            tracing::warn!(%error, "nobody looked how much room the disk has");
+        }
+        let now = condition(&host, &log);
+        if now != told {
+            (told, since) = (now, Instant::now());
+            let status = match now {
+                NodeCondition::Serving => ServingStatus::Serving,
+                NodeCondition::DiskFull | NodeCondition::Stuck | NodeCondition::Failed => {
+                    ServingStatus::NotServing
+                }
+            };
+            tell(&health, status).await;
+            if now == NodeCondition::Serving {
+                host.lead_again();
+            } else {
+                host.give_way();
+            }
+            tracing::warn!(
+                condition = now.as_str_name(),
+                "the condition of this node changed"
+            );
+        }
+        if now == NodeCondition::Serving && since.elapsed() >= HAND_OVER_PATIENCE {
+            handed_over = None; // the node takes its groups back, and has to give them up at once the next time
+        }
+        let is_due = handed_over.is_none_or(|at| at.elapsed() >= HAND_OVER_PERIOD);
+        let gives_way = matches!(now, NodeCondition::DiskFull | NodeCondition::Stuck);
+        if gives_way && is_due {
+            host.hand_over_all(HAND_OVER_PATIENCE).await;
+            handed_over = Some(Instant::now());
+        }
+        tokio::time::sleep(LOOK_PERIOD).await;
+    }
+}

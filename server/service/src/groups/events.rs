@@ -1,0 +1,579 @@
+//! Watch: present state first, then what happens, in order, to any number of watchers.
+//!
+//! Invariants: a watcher sees each event once, none twice and none before the state it changes,
+//! since subscribing and publishing hold one lock; a watcher that cannot keep up loses its place
+//! in a bounded ring ([`feed`]) and is told how much it lost; it slows nobody, and many do not either.
+
+pub mod feed;
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use feed::{Feed, Watcher};
+use multiraft_engine::events::{EventSink, GroupEvent, SnapshotEvent};
+use multiraft_engine::host::ConnectionSink;
+use multiraft_engine::raft::membership::{DataMembers, MemberRole, Membership};
+use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress};
+use multiraft_engine::types::{GroupId, NodeId, Term};
+use multiraft_proto::console::Leadership;
+use multiraft_proto::node::event::Event as Kind;
+use multiraft_proto::node::{
+    ConnectionEstablishedEvent, ConnectionFailedEvent, ConnectionInfo, Event, LeaderUpdatedEvent,
+    LogCompactedEvent, LogDbCompactedEvent, MemberReadyEvent, MembershipChangedEvent,
+    SendSnapshotAbortedEvent, SendSnapshotCompletedEvent, SendSnapshotStartedEvent,
+    SnapshotCompactedEvent, SnapshotCreatedEvent, SnapshotReceivedEvent, SnapshotRecoveredEvent,
+};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// Leaders that are remembered of a group.
+const MOST_LEADERS: usize = 16;
+
+/// See the module's documentation.
+pub struct EventHub {
+    node: NodeId,
+    present: Mutex<Present>,
+    feed: Arc<Feed>,
+    /// Signals an addition to [`Present::newly_connected`].
+    connecting: Notify,
+}
+
+/// What a new watcher is told first; each event as it was sent when it happened.
+#[derive(Default)]
+struct Present {
+    groups: BTreeMap<GroupId, PresentGroup>,
+    /// Groups that this node has left, and others have not, with their last known members.
+    left: BTreeMap<GroupId, Arc<Membership>>,
+    /// Those that are up; there may be several for snapshots to one node. None of them: no entry.
+    connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
+    /// See [`EventHub::take_newly_connected`].
+    newly_connected: BTreeMap<NodeId, PeerAddress>,
+}
+
+impl Present {
+    /// A connection that was up is so no more.
+    fn end_connection(&mut self, node: NodeId, kind: ConnectionKind, address: &PeerAddress) {
+        let Entry::Occupied(mut entry) = self.connections.entry((node, kind)) else {
+            return;
+        };
+        let up = entry.get_mut();
+        if let Some(ended) = up.iter().position(|(known, _)| known == address) {
+            up.remove(ended);
+        }
+        if up.is_empty() {
+            entry.remove();
+        }
+    }
+}
+
+#[derive(Default)]
+struct PresentGroup {
+    members: Vec<Event>,
+    membership: Arc<Membership>,
+    leader: Option<(Term, Option<NodeId>, Event)>,
+    /// The newest first.
+    leaders: Vec<Leadership>,
+}
+
+impl PresentGroup {
+    fn is_ready(&self) -> bool {
+        let is_ready = |event: &Event| matches!(event.event, Some(Kind::MemberReady(_)));
+        self.members.iter().any(is_ready)
+    }
+
+    /// Elections in a row that bring no leader are one entry.
+    fn note_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
+        if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
+            return;
+        }
+        let since = now
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        self.leaders.truncate(MOST_LEADERS - 1);
+        self.leaders.insert(
+            0,
+            Leadership {
+                since_millis: u64::try_from(since.as_millis()).unwrap_or_default(),
+                term: term.0,
+                node_id: leader.map_or(0, NodeId::get),
+            },
+        );
+    }
+}
+
+impl EventHub {
+    /// A hub without watchers, of the node with this id.
+    pub fn new(node: NodeId) -> Self {
+        Self {
+            node,
+            present: Mutex::default(),
+            feed: Arc::default(),
+            connecting: Notify::new(),
+        }
+    }
+
+    /// The node had left these groups before it was started, and others have them.
+    pub fn left_before(&self, groups: impl IntoIterator<Item = GroupId>) {
+        self.left_to(
+            groups
+                .into_iter()
+                .map(|group| (group, Membership::default())),
+        );
+    }
+
+    /// The same, with the last known members of each group.
+    pub(crate) fn left_to(&self, groups: impl IntoIterator<Item = (GroupId, Membership)>) {
+        let groups = groups
+            .into_iter()
+            .map(|(group, members)| (group, Arc::new(members)));
+        self.present.lock().left.extend(groups);
+    }
+
+    /// What has to run for watchers to be woken; it never ends.
+    pub fn waking(&self) -> impl Future<Output = ()> + Send + 'static {
+        let feed = Arc::clone(&self.feed);
+        async move { feed.wake_watchers().await }
+    }
+
+    /// The present state, and all that happens from then on.
+    pub fn subscribe(&self) -> (Vec<Event>, Watcher) {
+        let present = self.present.lock();
+        let groups = present.groups.values().flat_map(|group| {
+            group
+                .members
+                .iter()
+                .chain(group.leader.iter().map(|leader| &leader.2))
+        });
+        let connections = present.connections.values().flatten().map(|up| &up.1);
+        (
+            groups.chain(connections).cloned().collect(),
+            self.feed.watch(),
+        )
+    }
+
+    /// The peers that this node's connections reach now.
+    pub fn connected(&self) -> Vec<NodeId> {
+        let present = self.present.lock();
+        let connections = present.connections.keys();
+        let for_messages = connections.filter(|(_, kind)| *kind == ConnectionKind::Messages);
+        for_messages.map(|(node, _)| *node).collect()
+    }
+
+    /// Waits for new connections for messages. Returns the peers that have connected since the last call.
+    pub(crate) async fn take_newly_connected(&self) -> BTreeMap<NodeId, PeerAddress> {
+        self.connecting.notified().await;
+        std::mem::take(&mut self.present.lock().newly_connected)
+    }
+
+    /// The newest term seen of a group; `None` if it has no replica here.
+    pub fn term(&self, group: GroupId) -> Option<Term> {
+        let present = self.present.lock();
+        let group = present.groups.get(&group)?;
+        Some(group.leader.as_ref().map_or(Term::ZERO, |leader| leader.0))
+    }
+
+    /// Whether a group was here until it went on without this node.
+    pub fn is_elsewhere(&self, group: GroupId) -> bool {
+        let present = self.present.lock();
+        present.left.contains_key(&group) && !present.groups.contains_key(&group)
+    }
+
+    /// Who leads a group, as known here.
+    pub fn leader(&self, group: GroupId) -> Option<NodeId> {
+        let present = self.present.lock();
+        present.groups.get(&group)?.leader.as_ref()?.1
+    }
+
+    /// The last leaders of a group, the newest first.
+    pub fn leaders(&self, group: GroupId) -> Vec<Leadership> {
+        self.present
+            .lock()
+            .groups
+            .get(&group)
+            .map(|group| group.leaders.clone())
+            .unwrap_or_default()
+    }
+
+    /// So many of the events, the newest first.
+    pub fn newest(&self, most: usize) -> Vec<Event> {
+        self.feed.newest(most)
+    }
+
+    /// The groups that this node leads.
+    pub fn led(&self) -> Vec<GroupId> {
+        let present = self.present.lock();
+        let leader = |group: &PresentGroup| group.leader.as_ref()?.1;
+        let groups = present.groups.iter();
+        let led = groups.filter(|(_, group)| leader(group) == Some(self.node));
+        led.map(|(group, _)| *group).collect()
+    }
+
+    /// The members of a group; `None` if it has no replica here.
+    pub fn membership(&self, group: GroupId) -> Option<Membership> {
+        let present = self.present.lock();
+        Some(Membership::clone(&present.groups.get(&group)?.membership))
+    }
+
+    /// The node that a group here has as a member at this address.
+    pub fn node_at(&self, address: &PeerAddress) -> Option<NodeId> {
+        let present = self.present.lock();
+        let groups = present.groups.values();
+        let mut members = groups.flat_map(|group| &group.membership.members);
+        let found = members.find(|(_, member)| member.address == *address);
+        found.map(|(node, _)| *node)
+    }
+
+    /// Whether a replica of the group is here and has its state.
+    pub fn is_ready(&self, group: GroupId) -> bool {
+        let present = self.present.lock();
+        present
+            .groups
+            .get(&group)
+            .is_some_and(PresentGroup::is_ready)
+    }
+
+    /// The other members that store a group's data, the leader first. For a group that this node has left, the last known ones.
+    pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
+        let present = self.present.lock();
+        let here = present.groups.get(&group);
+        let leader = here.and_then(|group| group.leader.as_ref()?.1);
+        let membership = here
+            .map(|group| &group.membership)
+            .or(present.left.get(&group));
+        let mut members = self.with_data(membership.into_iter());
+        members.sort_by_key(|(node, _)| Some(*node) != leader);
+        members
+    }
+
+    /// The members that store the data of any group that this node has left, or has no state of.
+    pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
+        let present = self.present.lock();
+        let groups = present.groups.values();
+        let stateless = groups.filter(|group| self.is_stateless(group));
+        let stateless = stateless.map(|group| &group.membership);
+        self.with_data(present.left.values().chain(stateless))
+    }
+
+    /// Whether any replica here is a witness or awaits its state.
+    pub(crate) fn has_stateless(&self) -> bool {
+        let present = self.present.lock();
+        let mut groups = present.groups.values();
+        groups.any(|group| self.is_stateless(group))
+    }
+
+    fn is_stateless(&self, group: &PresentGroup) -> bool {
+        let own = group.membership.members.get(&self.node);
+        !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
+    }
+
+    /// The other nodes that store data in these memberships. A node's last address counts.
+    fn with_data<'a>(
+        &self,
+        memberships: impl Iterator<Item = &'a Arc<Membership>>,
+    ) -> Vec<(NodeId, PeerAddress)> {
+        let members = memberships.flat_map(|membership| &membership.members);
+        let members = members
+            .filter(|(node, member)| **node != self.node && member.role != MemberRole::Witness);
+        let mut distinct = BTreeMap::new();
+        distinct.extend(members);
+        let distinct = distinct.into_iter();
+        distinct
+            .map(|(node, member)| (*node, member.address.clone()))
+            .collect()
+    }
+
+    /// Whom to ask for a group's data, if the replica here is a witness and keeps none.
+    pub fn data_elsewhere(&self, group: GroupId) -> Option<DataMembers> {
+        let present = self.present.lock();
+        let group = present.groups.get(&group)?;
+        let own = group.membership.members.get(&self.node)?;
+        let leader = group.leader.as_ref().and_then(|leader| leader.1);
+        let members = || group.membership.data_members(leader);
+        (own.role == MemberRole::Witness).then(members)
+    }
+}
+
+fn membership_changed(group: GroupId, node: NodeId) -> Kind {
+    Kind::MembershipChanged(MembershipChangedEvent {
+        group_id: group.0,
+        node_id: u64::from(node.get()),
+    })
+}
+
+fn snapshot_event(group_id: u32, index: u64, event: SnapshotEvent) -> Kind {
+    let peer = |node: NodeId| u64::from(node.get());
+    match event {
+        SnapshotEvent::Created => Kind::SnapshotCreated(SnapshotCreatedEvent { group_id, index }),
+        SnapshotEvent::Compacted => {
+            Kind::SnapshotCompacted(SnapshotCompactedEvent { group_id, index })
+        }
+        SnapshotEvent::SendStarted(to) => Kind::SendSnapshotStarted(SendSnapshotStartedEvent {
+            group_id,
+            index,
+            to: peer(to),
+        }),
+        SnapshotEvent::SendCompleted(to) => {
+            Kind::SendSnapshotCompleted(SendSnapshotCompletedEvent {
+                group_id,
+                index,
+                to: peer(to),
+            })
+        }
+        SnapshotEvent::SendAborted(to) => Kind::SendSnapshotAborted(SendSnapshotAbortedEvent {
+            group_id,
+            index,
+            to: peer(to),
+        }),
+        SnapshotEvent::Received(from) => Kind::SnapshotReceived(SnapshotReceivedEvent {
+            group_id,
+            index,
+            from: peer(from),
+        }),
+        SnapshotEvent::Recovered => {
+            Kind::SnapshotRecovered(SnapshotRecoveredEvent { group_id, index })
+        }
+        SnapshotEvent::LogCompacted => Kind::LogCompacted(LogCompactedEvent { group_id, index }),
+        SnapshotEvent::LogDbCompacted => {
+            Kind::LogdbCompacted(LogDbCompactedEvent { group_id, index })
+        }
+    }
+}
+
+impl EventSink for EventHub {
+    fn on_events(&self, events: Vec<GroupEvent>) {
+        let mut present = self.present.lock();
+        let now = SystemTime::now(); // under the lock: times are in the order of the events
+        for event in events {
+            match event {
+                GroupEvent::MemberReady { group, membership } => {
+                    let ready = MemberReadyEvent {
+                        group_id: group.0,
+                        node_id: u64::from(self.node.get()),
+                    };
+                    let nodes = membership.members.keys();
+                    let changed = nodes.map(|&node| membership_changed(group, node));
+                    let kinds = std::iter::once(Kind::MemberReady(ready)).chain(changed);
+                    let members: Vec<Event> = kinds.map(|kind| stamped(now, kind)).collect();
+                    for event in &members {
+                        self.feed.publish(event.clone());
+                    }
+                    let known = present.groups.entry(group).or_default();
+                    (known.members, known.membership) = (members, membership);
+                }
+                GroupEvent::MembershipChanged {
+                    group,
+                    membership,
+                    changed,
+                } => {
+                    for node in changed {
+                        self.feed
+                            .publish(stamped(now, membership_changed(group, node)));
+                    }
+                    let known = present.groups.entry(group).or_default();
+                    let members = &mut known.members;
+                    members.retain(|e| matches!(e.event, Some(Kind::MemberReady(_))));
+                    let nodes = membership.members.keys();
+                    let nodes = nodes.map(|&node| stamped(now, membership_changed(group, node)));
+                    members.extend(nodes);
+                    known.membership = membership;
+                }
+                GroupEvent::LeaderUpdated {
+                    group,
+                    term,
+                    leader,
+                } => {
+                    let known = present.groups.entry(group).or_default();
+                    if known
+                        .leader
+                        .as_ref()
+                        .is_some_and(|k| (k.0, k.1) == (term, leader))
+                    {
+                        continue;
+                    }
+                    let updated = LeaderUpdatedEvent {
+                        group_id: group.0,
+                        term: term.0,
+                        leader: leader.map_or(0, |node| u64::from(node.get())),
+                    };
+                    let event = stamped(now, Kind::LeaderUpdated(updated));
+                    known.note_leader(term, leader, now);
+                    known.leader = Some((term, leader, event.clone()));
+                    self.feed.publish(event);
+                }
+                GroupEvent::Left { group } => {
+                    let known = present.groups.remove(&group).unwrap_or_default();
+                    let mut members = known.membership.members.keys();
+                    if members.any(|&node| node != self.node) {
+                        present.left.insert(group, known.membership);
+                    } else {
+                        present.left.remove(&group); // nobody has it
+                    }
+                }
+                GroupEvent::Halted { group, .. } => {
+                    let members = &mut present.groups.entry(group).or_default().members;
+                    members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
+                }
+                GroupEvent::Snapshot {
+                    group,
+                    index,
+                    event,
+                } => self
+                    .feed
+                    .publish(stamped(now, snapshot_event(group.0, index.0, event))),
+            }
+        }
+    }
+}
+
+impl ConnectionSink for EventHub {
+    fn on_connection(
+        &self,
+        node: NodeId,
+        address: &PeerAddress,
+        kind: ConnectionKind,
+        state: ConnectionState,
+    ) {
+        let info = Some(ConnectionInfo {
+            address: address.to_string(),
+            snapshot: kind == ConnectionKind::Snapshots,
+        });
+        let mut present = self.present.lock();
+        let now = SystemTime::now();
+        let failed = |info| stamped(now, Kind::ConnectionFailed(ConnectionFailedEvent { info }));
+        let event = match state {
+            ConnectionState::Established => {
+                let established = ConnectionEstablishedEvent { info };
+                let event = stamped(now, Kind::ConnectionEstablished(established));
+                let up = present.connections.entry((node, kind)).or_default();
+                up.push((address.clone(), event.clone()));
+                if kind == ConnectionKind::Messages {
+                    present.newly_connected.insert(node, address.clone());
+                    self.connecting.notify_one();
+                }
+                event
+            }
+            ConnectionState::Failed => failed(info),
+            ConnectionState::Broken => {
+                present.end_connection(node, kind, address);
+                failed(info)
+            }
+            ConnectionState::Closed => {
+                present.end_connection(node, kind, address);
+                return; // as it was meant to be: there is no event for that
+            }
+        };
+        self.feed.publish(event);
+    }
+}
+
+fn stamped(at: SystemTime, kind: Kind) -> Event {
+    Event {
+        timestamp: Some(at.into()),
+        event: Some(kind),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Poll, Waker};
+
+    use multiraft_engine::raft::membership::Member;
+    use tokio_stream::Stream;
+
+    use super::*;
+
+    fn node(id: u32) -> NodeId {
+        NodeId::new(id).expect("not 0")
+    }
+
+    fn leader(term: u64, leader: u32) -> GroupEvent {
+        GroupEvent::LeaderUpdated {
+            group: GroupId(7),
+            term: Term(term),
+            leader: NodeId::new(leader),
+        }
+    }
+
+    #[test]
+    fn a_new_watcher_sees_the_present_and_then_each_change_once() {
+        let hub = EventHub::new(node(1));
+        hub.on_events(vec![leader(1, 0), leader(1, 2)]);
+        let address = PeerAddress {
+            host: "h".into(),
+            port: 9,
+        };
+        let kind = ConnectionKind::Messages;
+        hub.on_connection(node(2), &address, kind, ConnectionState::Established);
+        let (present, mut live) = hub.subscribe();
+        assert_eq!(present.len(), 2, "the last leader and the connection");
+        hub.on_events(vec![leader(1, 2), leader(2, 3)]);
+        let mut look = || Pin::new(&mut live).poll_next(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Some(Ok(event))) = look() else {
+            panic!("no event")
+        };
+        let Some(Kind::LeaderUpdated(event)) = event.event else {
+            panic!("not a leader event")
+        };
+        assert_eq!((event.group_id, event.term, event.leader), (7, 2, 3));
+        assert!(look().is_pending(), "the repeated leader is no news");
+    }
+
+    #[test]
+    fn a_group_that_went_on_without_this_node_is_elsewhere() {
+        let hub = EventHub::new(node(1));
+        let group = GroupId(7);
+        let member = Member {
+            role: MemberRole::Voter,
+            address: PeerAddress {
+                host: "h".into(),
+                port: 9,
+            },
+        };
+        let ready = |nodes: &[u32]| {
+            let members = nodes.iter().map(|&id| (node(id), member.clone()));
+            let membership = Membership {
+                members: members.collect(),
+                ..Membership::default()
+            };
+            GroupEvent::MemberReady {
+                group,
+                membership: membership.into(),
+            }
+        };
+        assert!(!hub.is_elsewhere(group), "nobody has heard of it");
+        hub.on_events(vec![ready(&[1, 2]), GroupEvent::Left { group }]);
+        assert!(hub.is_elsewhere(group));
+        hub.on_events(vec![ready(&[1])]);
+        assert!(!hub.is_elsewhere(group), "it is here again");
+        hub.on_events(vec![GroupEvent::Left { group }]);
+        assert!(!hub.is_elsewhere(group), "its last member has left");
+        hub.left_before([group]);
+        assert!(hub.is_elsewhere(group), "as the log says");
+    }
+
+    #[test]
+    fn a_new_watcher_is_told_of_the_connections_that_are_up_and_of_no_other() {
+        use ConnectionState::{Broken, Closed, Established, Failed};
+        let hub = EventHub::new(node(1));
+        let address = PeerAddress {
+            host: "h".into(),
+            port: 9,
+        };
+        let kind = ConnectionKind::Snapshots;
+        for (state, up) in [
+            (Established, 1),
+            (Established, 2), // a second file to the same node
+            (Failed, 2),      // a third one that did not reach it
+            (Closed, 1),
+            (Broken, 0),
+            (Established, 1),
+            (Closed, 0),
+        ] {
+            hub.on_connection(node(2), &address, kind, state);
+            assert_eq!(hub.subscribe().0.len(), up, "{state:?}");
+        }
+    }
+}

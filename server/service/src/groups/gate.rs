@@ -1,0 +1,574 @@
+//! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
+
+mod identity;
+mod work;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use multiraft_engine::host::Stage;
+use multiraft_engine::types::{GroupId, Index};
+use multiraft_kv::auth::{AuthRefusal, Caller, Need};
+use multiraft_kv::command::{self, by_caller, encode_command_of};
+use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, Response};
+use multiraft_proto::etcdserverpb::{ResponseHeader, TxnRequest, request_op};
+use multiraft_proto::kv_command::auth_change::Change;
+use prost::Message;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Status};
+
+use super::backend::{Backend, BackendError};
+use super::outage::Lookout;
+use super::outcome::Answer;
+use super::status::{failed, refused};
+use crate::admission::concurrency::Turns;
+use crate::admission::responses::{Answers, Held};
+use crate::admission::{Cost, Lane, Tenant, Tenants, Ticket};
+use crate::config::ClientLimits;
+use crate::telemetry::traces::Kind;
+
+/// Threads that may wait for the disk for one group at a time. There are some hundred for all.
+const MOST_ASKING: usize = 4;
+/// The same, for looking up who sends a write.
+const MOST_IDENTIFYING: usize = 2;
+/// What may go a little beyond a group's quota.
+const SMALL_REQUEST_BYTES: usize = 1 << 10;
+
+/// Shared by all services.
+#[derive(Debug)]
+pub struct Gate<B> {
+    backend: Arc<B>,
+    asking: Arc<Turns>,
+    identifying: Arc<Turns>,
+    heavy: Arc<Turns>,
+    /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
+    pub(crate) places: Arc<Turns<(GroupId, u64)>>,
+    lookout: Arc<Lookout>,
+    answers: Answers,
+    tenants: Arc<Tenants>,
+}
+
+impl<B> Clone for Gate<B> {
+    fn clone(&self) -> Self {
+        Self {
+            backend: Arc::clone(&self.backend),
+            asking: Arc::clone(&self.asking),
+            identifying: Arc::clone(&self.identifying),
+            heavy: Arc::clone(&self.heavy),
+            places: Arc::clone(&self.places),
+            lookout: Arc::clone(&self.lookout),
+            answers: self.answers.clone(),
+            tenants: Arc::clone(&self.tenants),
+        }
+    }
+}
+
+impl<B: Backend> Gate<B> {
+    /// In front of `backend`.
+    pub fn new(backend: Arc<B>) -> Self {
+        Self::with_limits(backend, &ClientLimits::default())
+    }
+
+    /// The same with these limits.
+    pub fn with_limits(backend: Arc<B>, limits: &ClientLimits) -> Self {
+        let asking = Arc::new(Turns::new(MOST_ASKING));
+        Self {
+            backend,
+            asking,
+            identifying: Arc::new(Turns::new(MOST_IDENTIFYING)),
+            heavy: Arc::new(Turns::new(work::MOST_HEAVY)),
+            places: Arc::new(Turns::new(1)),
+            lookout: Arc::default(),
+            answers: Answers::new(limits.answer_bytes),
+            tenants: Arc::new(Tenants::new(limits.request_bytes)),
+        }
+    }
+
+    /// What the groups' clients ask of this node.
+    pub fn tenants(&self) -> &Arc<Tenants> {
+        &self.tenants
+    }
+
+    /// The same of one group.
+    pub fn tenant(&self, group: GroupId) -> Arc<Tenant> {
+        let exists = || {
+            !self
+                .backend
+                .check_local(group)
+                .is_err_and(|error| error.is_absence())
+        };
+        let tenant = self.tenants.of(group, exists);
+        tenant.bucket.set_quota(self.backend.group_rate(group));
+        tenant
+    }
+
+    /// Waits until a request of so many bytes may begin.
+    pub async fn ticket(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        kind: Kind,
+        bytes: usize,
+    ) -> Result<Ticket<'_>, BackendError> {
+        let tenant = self.tenant(group);
+        let lane = match kind {
+            _ if self.is_stranger(&tenant, group, from) => Lane::Strangers,
+            Kind::Write(_) | Kind::Get => Lane::Calls,
+            Kind::Scan => Lane::Scans,
+            Kind::Renewal => Lane::Renewals,
+        };
+        self.tenants.admit(tenant, lane, kind, bytes).await
+    }
+
+    /// Waits until the group has paid for requests that were read from a stream of renewals.
+    pub async fn pay_for_keep_alives(&self, group: GroupId, from: &Credentials, cost: Cost) {
+        let tenant = self.tenant(group);
+        let lane = if self.is_stranger(&tenant, group, from) {
+            Lane::Strangers
+        } else {
+            Lane::KeepAlives
+        };
+        tenant.bucket.pay(lane, cost).await;
+    }
+
+    /// Whether a sender without a user must be kept from using up the rate of the group's users.
+    fn is_stranger(&self, tenant: &Tenant, group: GroupId, from: &Credentials) -> bool {
+        tenant.bucket.is_limited() && !self.backend.machine().seems_known(group, from)
+    }
+
+    /// The answers on their way to clients.
+    pub fn answers(&self) -> &Answers {
+        &self.answers
+    }
+
+    /// Wakes those who wait for news of a group, each second while it is out of service here.
+    pub fn alarm(&self, group: GroupId) -> Arc<Notify> {
+        Lookout::alarm(&self.lookout, group, &self.backend)
+    }
+
+    /// The node behind it.
+    pub fn backend(&self) -> &Arc<B> {
+        &self.backend
+    }
+
+    /// Which group a request means, and who sends it.
+    ///
+    /// Some clients want no answer where the group has no leader, not even an old one.
+    pub fn sender<T>(&self, request: &Request<T>) -> Result<(GroupId, Credentials), Status> {
+        let group = self.group(request)?;
+        if needs_leader(request.metadata())
+            && !self.backend.has_leader(group)
+            && self.backend.check_local(group).is_ok()
+        {
+            return Err(BackendError::NoLeader.into());
+        }
+        Ok((group, self.credentials(request)?))
+    }
+
+    /// Puts a request into the group's log, and waits until it is applied here. Whether who sends it may have that is
+    /// looked at there.
+    pub async fn propose<A: Answer>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: command::Request,
+    ) -> Result<A, Status> {
+        self.propose_unless(std::future::pending(), group, from, request)
+            .await
+    }
+
+    /// The same, but a request that still waits for its group's rate is dropped when it is `cancelled`.
+    pub async fn propose_unless<A: Answer>(
+        &self,
+        cancelled: impl Future<Output = ()>,
+        group: GroupId,
+        from: &Credentials,
+        request: command::Request,
+    ) -> Result<A, Status> {
+        let (kind, bytes) = weigh(&request);
+        let ticket = tokio::select! {
+            biased;
+            ticket = self.ticket(group, from, kind, bytes) => ticket?,
+            () = cancelled => return Err(Status::cancelled("the client has gone")),
+        };
+        self.check_room(group, &request)?;
+        let caller = self.caller(group, from).await?;
+        if self.is_corrupt(group).await && needs_sound_data(&request) {
+            return Err(refused(Refusal::Corrupt));
+        }
+        let heavy = match self.backend.machine().reach(group, &request) {
+            Some(reach) => {
+                Box::pin(self.check_rights(group, from, &request)).await?;
+                Box::pin(self.pay_for(group, &ticket, &reach)).await?
+            }
+            None => None,
+        };
+        if heavy.is_some() {
+            self.check_room(group, &request)?; // those before it may have filled the group
+        }
+        let command = encode_command_of(caller, request).map_err(refused)?;
+        ticket.stamp(&[Stage::Admission]);
+        let propose = |command| self.propose_command(group, command, &ticket, &heavy);
+        let mut outcome = propose(command.clone()).await?;
+        if let Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)) =
+            outcome.result
+            && !matches!(from, Credentials::None)
+        {
+            // This node was behind the rules when it looked who asks; now it has applied them, and nothing of the request.
+            let caller = self.caller(group, from).await?;
+            let command = by_caller(command, caller).map_err(refused)?;
+            outcome = propose(command).await?;
+        }
+        let response = outcome.result.map_err(refused)?;
+        let mut answer = A::take(response).map_err(|other| mismatched(group, &other))?;
+        self.sign(answer.header());
+        ticket.succeed(answer.encoded_len());
+        Ok(answer)
+    }
+
+    /// Who sends a request. Without credentials nothing is looked up.
+    async fn caller(&self, group: GroupId, from: &Credentials) -> Result<Caller, Status> {
+        if matches!(from, Credentials::None) {
+            return Ok(Caller::default());
+        }
+        if let Some(caller) = self.backend.machine().caller_now(group, from) {
+            return Ok(caller);
+        }
+        match self.backend.check_local(group) {
+            Err(error) if error.is_absence() => return Err(error.into()),
+            Ok(_) | Err(_) => {}
+        }
+        let ask = || {
+            let from = from.clone();
+            self.identify(group, move |machine| machine.caller(group, &from))
+        };
+        self.again_if_unknown(group, ask).await
+    }
+
+    /// Asks the machine about the sender of a write, which has paid already. Behind an export, a renewal would come too late.
+    async fn identify<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.identifying.take(group).await;
+        self.ask_in(turn, None, group, ask).await
+    }
+
+    /// Loads a group, and tells whether this member has the alarm CORRUPT in it.
+    pub(crate) async fn is_corrupt(&self, group: GroupId) -> bool {
+        self.load(group).await;
+        self.backend.machine().is_corrupt(group)
+    }
+
+    /// Waits until a group whose state is here is in memory: what becomes of entries that come before that, nobody is told.
+    async fn load(&self, group: GroupId) {
+        let is_loaded = self.backend.machine().is_loaded(group);
+        if is_loaded || self.backend.check_local(group).is_err() {
+            return;
+        }
+        let loaded = self.ask(group, move |machine| machine.load(group));
+        if let Err(status) = loaded.await {
+            tracing::debug!(%group, %status, "the group does not come into memory");
+        }
+    }
+
+    /// Asks the machine about who sends a request.
+    pub async fn ask_about<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        ask: impl Fn(&KvMachine, &Credentials) -> Result<T, KvError> + Clone + Send + 'static,
+    ) -> Result<T, Status> {
+        let ask = || {
+            let (from, ask) = (from.clone(), ask.clone());
+            self.ask(group, move |machine| ask(machine, &from))
+        };
+        self.again_if_unknown(group, ask).await
+    }
+
+    /// If the machine does not know a token it is asked again, once all is applied that was committed before: another node
+    /// may have given the token, and this one be behind.
+    async fn again_if_unknown<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        group: GroupId,
+        ask: impl Fn() -> F,
+    ) -> Result<T, Status> {
+        match ask().await {
+            Err(status) if status.code() == Code::Unauthenticated => {
+                self.barrier(group, false).await?;
+                ask().await
+            }
+            answer => answer,
+        }
+    }
+
+    /// Which group a request means that does not go through its log, if who sends it may have that.
+    ///
+    /// What is for root is refused where the group's users are not known: on a witness, or while its state is on its way.
+    pub async fn admit<T: Sync>(
+        &self,
+        request: &Request<T>,
+        need: Need,
+    ) -> Result<GroupId, Status> {
+        let (group, from) = self.sender(request)?;
+        match self.backend.check_local(group) {
+            Err(error) if need == Need::Root => return Err(error.into()),
+            Err(error) if error.is_absence() => return Err(error.into()),
+            Ok(_) | Err(_) => {}
+        }
+        self.check(group, &from, need).await?;
+        Ok(group)
+    }
+
+    /// Whether who sends a request may have what changes nothing.
+    pub async fn check(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        need: Need,
+    ) -> Result<(), Status> {
+        if self.backend.machine().is_open(group) {
+            return Ok(());
+        }
+        self.ask_about(group, from, move |machine, from| {
+            machine.check(group, from, &need)
+        })
+        .await
+    }
+
+    /// Whether the group has come to its quota, or the node to the end of its disk: told to clients as etcd does it.
+    pub fn is_full(&self, group: GroupId) -> bool {
+        let quota = self.backend.group_quota(group);
+        let is_over = quota > 0 && self.backend.machine().bytes_now(group) >= quota;
+        is_over || self.backend.lacks_room()
+    }
+
+    fn check_room(&self, group: GroupId, request: &command::Request) -> Result<(), BackendError> {
+        if grows(request) && !self.has_room_for(group, request) {
+            return Err(BackendError::DiskFull);
+        }
+        Ok(())
+    }
+
+    /// Whether a request that brings something new is taken. A small one is, a little beyond the quota: who forgets history,
+    /// as a Kubernetes API server does, may have to write down first how far. Else a group that has come to its quota would
+    /// stay there until somebody compacts it by hand.
+    fn has_room_for(&self, group: GroupId, request: &command::Request) -> bool {
+        if !self.is_full(group) {
+            return true;
+        }
+        let quota = self.backend.group_quota(group);
+        let is_near = self.backend.machine().bytes_now(group) < quota + quota / 16;
+        is_near && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.backend.lacks_room()
+    }
+
+    /// Waits until the machine here has all that was committed before, or, if the client is content with what is here,
+    /// only looks whether anything is. Gives the entry that a reader must find applied.
+    pub async fn barrier(&self, group: GroupId, is_serializable: bool) -> Result<Index, Status> {
+        if is_serializable {
+            return Ok(self.backend.check_local(group)?);
+        }
+        Ok(self.backend.read_barrier(group).await?)
+    }
+
+    /// Asks the machine something that may wait for the disk, or takes long.
+    pub async fn ask<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.asking.take(group).await;
+        self.tenant(group).bucket.wait(Lane::Background).await;
+        self.ask_in(turn, Some(Lane::Background), group, ask).await
+    }
+
+    /// Reads on a thread of its own, for as long as the answer has room and the client waits.
+    pub async fn read_counted<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        read: impl Fn(&KvMachine, &Credentials, &mut dyn FnMut(usize) -> bool) -> Result<T, KvError>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Result<(T, Option<Held>), Status> {
+        let client = Arc::new(());
+        let (answers, waiting) = (self.answers().clone(), Arc::downgrade(&client));
+        let asked = self.ask_about(group, from, move |machine, from| {
+            let mut answer = answers.begin(group);
+            match read(machine, from, &mut |bytes| {
+                waiting.strong_count() > 0 && answer.add(bytes)
+            }) {
+                Err(KvError::Interrupted) => Ok(Err(answer.refusal())),
+                response => Ok(Ok((response?, answer.end()))),
+            }
+        });
+        asked.await?
+    }
+
+    /// As [`Self::ask`], for a caller with turns of its own. The thread's time is charged to the lane, whose debt is not waited for.
+    pub async fn ask_in<T: Send + 'static>(
+        &self,
+        turn: OwnedSemaphorePermit,
+        lane: Option<Lane>,
+        group: GroupId,
+        ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let (backend, tenant) = (Arc::clone(&self.backend), self.tenant(group));
+        let asked = tokio::task::spawn_blocking(move || {
+            let begin = Instant::now();
+            let answer = ask(backend.machine());
+            if let Some(lane) = lane {
+                tenant.bucket.charge(lane, Cost::of_time(begin.elapsed()));
+            }
+            drop(turn); // also where the client has gone meanwhile
+            answer
+        });
+        let answer = asked
+            .await
+            .map_err(|error| Status::internal(format!("the read did not end: {error}")))?;
+        answer.map_err(|error| {
+            if error.is_damage() {
+                self.backend.report_damage(group, error.to_string());
+            }
+            failed(&error)
+        })
+    }
+
+    /// Adds to a header of the machine who answers.
+    pub fn sign(&self, header: &mut Option<ResponseHeader>) {
+        let info = self.backend.header_info();
+        let header = header.get_or_insert_default();
+        header.cluster_id = info.cluster_id;
+        header.member_id = info.member_id;
+    }
+
+    /// A header for what is not of a revision.
+    pub fn header(&self, group: GroupId, revision: i64) -> Option<ResponseHeader> {
+        let mut header = Some(ResponseHeader {
+            revision,
+            raft_term: self.backend.term(group),
+            ..ResponseHeader::default()
+        });
+        self.sign(&mut header);
+        header
+    }
+}
+
+/// Whether a client wants no answer from where the group has no leader.
+pub fn needs_leader(metadata: &MetadataMap) -> bool {
+    let wanted = metadata.get("hasleader");
+    wanted.is_some_and(|value| value == "true")
+}
+
+/// What kind a request is of, and about how many bytes it takes.
+fn weigh(request: &command::Request) -> (Kind, usize) {
+    let call = match request {
+        command::Request::Txn(txn) => return (Kind::Write("Txn"), txn_bytes(txn)),
+        command::Request::LeaseRenew(_) => return (Kind::Renewal, 0),
+        command::Request::Put(_) => "Put",
+        command::Request::DeleteRange(_) => "DeleteRange",
+        command::Request::Compact(_) | command::Request::AutoCompact(_) => "Compact",
+        command::Request::LeaseGrant(_) => "LeaseGrant",
+        command::Request::LeaseRevoke(_) | command::Request::LeaseExpire(_) => "LeaseRevoke",
+        command::Request::Auth(_) => "Auth",
+        command::Request::Name(_) | command::Request::Check(_) | command::Request::Alarm(_) => {
+            "Maintenance"
+        }
+    };
+    (Kind::Write(call), request.encoded_len())
+}
+
+/// About how many bytes a transaction takes. Each of its parts is far larger in memory than on the wire.
+pub(crate) fn txn_bytes(txn: &TxnRequest) -> usize {
+    fn parts(txn: &TxnRequest) -> usize {
+        let ops = txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .map(|op| match &op.request {
+                Some(request_op::Request::RequestTxn(txn)) => 1 + parts(txn),
+                Some(_) | None => 1,
+            });
+        txn.compare.len() + ops.sum::<usize>()
+    }
+    txn.encoded_len() + 2 * size_of::<request_op::Request>() * parts(txn)
+}
+
+/// A write whose answer finds no room.
+pub(crate) fn unanswered() -> Status {
+    Status::resource_exhausted(
+        "multiraft: the request has taken effect, but what it has read is too large to be answered",
+    )
+}
+
+/// Whether a request may bring new data.
+fn grows(request: &command::Request) -> bool {
+    match request {
+        command::Request::Put(_) | command::Request::LeaseGrant(_) => true,
+        command::Request::Txn(txn) => has_puts(txn),
+        command::Request::DeleteRange(_)
+        | command::Request::Compact(_)
+        | command::Request::AutoCompact(_)
+        | command::Request::LeaseRevoke(_)
+        | command::Request::LeaseRenew(_)
+        | command::Request::LeaseExpire(_)
+        | command::Request::Name(_)
+        | command::Request::Check(_)
+        | command::Request::Alarm(_) => false,
+        command::Request::Auth(auth) => matches!(
+            auth.change,
+            Some(
+                Change::UserAdd(_)
+                    | Change::UserGrantRole(_)
+                    | Change::RoleAdd(_)
+                    | Change::RoleGrantPermission(_)
+            )
+        ),
+    }
+}
+
+/// Whether a member refuses a request while its data is known to be wrong, as in etcd.
+fn needs_sound_data(request: &command::Request) -> bool {
+    match request {
+        command::Request::Put(_)
+        | command::Request::DeleteRange(_)
+        | command::Request::Txn(_)
+        | command::Request::Compact(_)
+        | command::Request::AutoCompact(_)
+        | command::Request::LeaseGrant(_)
+        | command::Request::LeaseRevoke(_)
+        | command::Request::LeaseExpire(_) => true,
+        command::Request::LeaseRenew(_)
+        | command::Request::Name(_)
+        | command::Request::Check(_)
+        | command::Request::Alarm(_)
+        | command::Request::Auth(_) => false,
+    }
+}
+
+fn has_puts(txn: &TxnRequest) -> bool {
+    let mut ops = txn.success.iter().chain(&txn.failure);
+    ops.any(|op| match &op.request {
+        Some(request_op::Request::RequestPut(_)) => true,
+        Some(request_op::Request::RequestTxn(txn)) => has_puts(txn),
+        Some(_) | None => false,
+    })
+}
+
+/// The backend answered with another entry's outcome: a fault of ours, not of the client. Or the entry's own was
+/// lost, where a snapshot has brought its effect.
+fn mismatched(group: GroupId, response: &Response) -> Status {
+    match response {
+        Response::Skipped => return BackendError::Timeout.into(),
+        Response::Unanswered => return unanswered(),
+        _ => {}
+    }
+    tracing::error!(%group, ?response, "the outcome is not that of the request");
+    Status::internal("multiraft: the outcome is not that of the request; it may have taken effect")
+}
+
+#[cfg(test)]
+mod tests;

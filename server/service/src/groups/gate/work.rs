@@ -1,0 +1,201 @@
+//! A request pays before it is proposed for what its entry will cost ([`Work`]).
+//!
+//! The work is counted by the state of this moment. Else unbounded: 1. a client puts a large value; 2. behind it, and before
+//! it is applied, come thousands of puts that keep that value; 3. each was counted by the small value before. So a group has
+//! only a few such requests under way, and each is counted again when it is its turn.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use multiraft_engine::types::GroupId;
+use multiraft_kv::command::Request;
+use multiraft_kv::machine::Reach;
+use multiraft_kv::{ApplyOutcome, Credentials, Work};
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::Status;
+
+use super::Gate;
+use crate::admission::{Cost, Ticket};
+use crate::groups::backend::Backend;
+
+/// Heavy requests of one group between this node's gate and its state machine.
+pub(super) const MOST_HEAVY: usize = 8;
+
+/// A count goes by a state that is at most so much older than its request.
+const MOST_AGE: Duration = Duration::from_secs(1);
+
+/// The turn of a heavy request.
+pub(super) type Heavy = Option<Arc<OwnedSemaphorePermit>>;
+
+impl<B: Backend> Gate<B> {
+    /// Counts the work of a request, and refuses too much.
+    pub async fn work(&self, group: GroupId, reach: &Reach) -> Result<Work, Status> {
+        if let Some(Ok(work)) = self.backend.machine().work_now(group, reach) {
+            return Ok(work);
+        }
+        let reach = reach.clone();
+        self.ask(group, move |machine| machine.work(group, &reach))
+            .await
+    }
+
+    /// Refuses a request beyond its client's rights before its group pays for it. This replica may lack the newest rules.
+    pub(super) async fn check_rights(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: &Request,
+    ) -> Result<(), Status> {
+        if self.backend.machine().allows_now(group, from, request) {
+            return Ok(());
+        }
+        let check = || {
+            let (from, request) = (from.clone(), request.clone());
+            self.identify(group, move |machine| {
+                machine.check_request(group, &from, &request)
+            })
+        };
+        if check().await.is_ok() {
+            return Ok(());
+        }
+        self.barrier(group, false).await?;
+        check().await
+    }
+
+    /// Waits until the replica here is recent. A replica that catches up after a restart would count by keys of long ago.
+    async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
+        let (tenant, begin) = (self.tenant(group), Instant::now());
+        let confirmed = *tenant.confirmed.lock();
+        if confirmed.is_none_or(|at| begin - at > MOST_AGE) {
+            self.barrier(group, false).await?;
+            *tenant.confirmed.lock() = Some(begin);
+        }
+        Ok(())
+    }
+
+    /// Waits until the group has paid for the work, and a heavy request for its turn. The work is counted again after each wait.
+    pub(super) async fn pay_for(
+        &self,
+        group: GroupId,
+        ticket: &Ticket<'_>,
+        reach: &Reach,
+    ) -> Result<Heavy, Status> {
+        let (mut paid, mut heavy) = (Cost::default(), None);
+        loop {
+            self.catch_up(group).await?;
+            let cost = Cost::of_work(self.work(group, reach).await?);
+            let due = cost.beyond(paid);
+            // A request does not wait again for a little more: a growing group would hold it back for ever.
+            if due >= Cost::HEAVY && due > paid {
+                ticket.pay(due).await?;
+                paid = cost;
+            } else if heavy.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
+                heavy = Some(Arc::new(self.heavy.take(group).await));
+            } else {
+                ticket.charge(due);
+                return Ok(heavy);
+            }
+        }
+    }
+
+    /// Proposes a command. A heavy one keeps its turn until it is applied, also where its client has gone.
+    pub(super) async fn propose_command(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        ticket: &Ticket<'_>,
+        heavy: &Heavy,
+    ) -> Result<ApplyOutcome, Status> {
+        let Some(turn) = heavy.clone() else {
+            let timeline = Some(&ticket.timeline);
+            return Ok(self.backend.propose(group, command, timeline).await?);
+        };
+        let (backend, timeline) = (Arc::clone(&self.backend), Arc::clone(&ticket.timeline));
+        let proposed = tokio::spawn(async move {
+            let _turn = turn;
+            backend.propose(group, command, Some(&timeline)).await
+        });
+        let lost = |error| Status::internal(format!("the request did not end: {error}"));
+        Ok(proposed.await.map_err(lost)??)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use multiraft_proto::etcdserverpb::{PutRequest, PutResponse};
+
+    use super::*;
+    use crate::groups::testing::{GROUPS, GroupOfOne};
+
+    /// Puts so many bytes; without any the put keeps the value.
+    async fn put(gate: Gate<GroupOfOne>, bytes: usize) {
+        let put = Request::Put(PutRequest {
+            key: "k".into(),
+            value: vec![b'v'; bytes].into(),
+            ignore_value: bytes == 0,
+            ..PutRequest::default()
+        });
+        let done = gate.propose::<PutResponse>(GROUPS[0], &Credentials::None, put);
+        done.await.unwrap();
+    }
+
+    /// From now on nothing is applied, and the gate takes its replica for recent.
+    fn hold(backend: &GroupOfOne, gate: &Gate<GroupOfOne>) {
+        *backend.late.lock().unwrap() = Some(Vec::new());
+        let far = Instant::now() + Duration::from_secs(3600);
+        *gate.tenant(GROUPS[0]).confirmed.lock() = Some(far);
+    }
+
+    /// Waits for so many proposals, none of which is applied.
+    async fn proposed(backend: &GroupOfOne, count: usize) {
+        while backend.late.lock().unwrap().as_ref().unwrap().len() < count {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_kept_value_is_paid_for_before_it_is_proposed() {
+        let backend = GroupOfOne::new();
+        put(Gate::new(Arc::clone(&backend)), 1 << 20).await;
+        let (gate, begin) = (Gate::new(Arc::clone(&backend)), Instant::now());
+        hold(&backend, &gate);
+        tokio::spawn(put(gate.clone(), 0));
+        proposed(&backend, 1).await;
+        let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
+        assert!(units >= 1024.0, "{units}");
+    }
+
+    #[tokio::test]
+    async fn a_replica_that_is_behind_catches_up_before_it_counts() {
+        let backend = GroupOfOne::new();
+        put(Gate::new(Arc::clone(&backend)), 1).await;
+        *backend.late.lock().unwrap() = Some(Vec::new());
+        tokio::spawn(put(Gate::new(Arc::clone(&backend)), 1 << 20));
+        proposed(&backend, 1).await;
+        let (gate, begin) = (Gate::new(Arc::clone(&backend)), Instant::now());
+        tokio::spawn(put(gate.clone(), 0));
+        let is_small = |late: &Vec<Bytes>| late.iter().any(|command| command.len() < 1 << 10);
+        while !backend.late.lock().unwrap().as_ref().is_some_and(is_small) {
+            tokio::task::yield_now().await;
+        }
+        let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
+        assert!(units >= 1024.0, "{units}");
+    }
+
+    #[tokio::test]
+    async fn few_heavy_requests_are_under_way_also_if_their_clients_go() {
+        let backend = GroupOfOne::new();
+        let gate = Gate::new(Arc::clone(&backend));
+        put(gate.clone(), 1).await;
+        hold(&backend, &gate);
+        for count in 1..=MOST_HEAVY {
+            let client = tokio::spawn(put(gate.clone(), 0));
+            proposed(&backend, count).await;
+            client.abort();
+            client.await.unwrap_err();
+        }
+        assert!(gate.heavy.try_take(GROUPS[0]).is_none());
+        assert!(gate.heavy.try_take(GROUPS[1]).is_some());
+    }
+}

@@ -1,0 +1,306 @@
+//! The key-value service's way to the groups of this node.
+
+pub(crate) mod addresses;
+mod lease_times;
+mod peers;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use multiraft_engine::error::{ProposeError, ReadError};
+use multiraft_engine::host::{Host, Timeline};
+use multiraft_engine::raft::effects::Refusal;
+use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::types::{GroupId, Index};
+use multiraft_kv::compare::Attendance;
+use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
+use multiraft_transport::TcpTransport;
+use parking_lot::RwLock;
+use rand::seq::IteratorRandom;
+
+use self::addresses::Directory;
+use self::lease_times::Batches;
+use super::events::EventHub;
+use super::route::{Routes, host_of};
+use super::{Backend, BackendError, HeaderInfo};
+use crate::access::Guarded;
+use crate::api::admin::About;
+use crate::config::{Config, Quotas};
+
+/// How many election timeouts a request waits for a leader, and for its result.
+const PATIENCE_ELECTIONS: u32 = 5;
+
+/// What a replica must have applied to be read at all: a group of which nothing is here, because it was
+/// just taken off this node, is no empty store.
+const FIRST_ENTRY: Index = Index(1);
+
+/// See the module's documentation.
+pub struct HostBackend {
+    host: Arc<Host<KvMachine>>,
+    events: Arc<EventHub>,
+    about: About,
+    routes: Routes,
+    access: Option<Guarded>,
+    quotas: RwLock<Quotas>,
+    patience: Duration,
+    transport: Option<Arc<TcpTransport>>,
+    directory: Directory,
+    lease_batches: Arc<Batches>,
+}
+
+impl HostBackend {
+    /// Serves the groups of `host`.
+    pub fn new(
+        host: Arc<Host<KvMachine>>,
+        events: Arc<EventHub>,
+        about: About,
+        access: Option<Guarded>,
+        config: &Config,
+    ) -> Self {
+        let patience = PATIENCE_ELECTIONS * config.election_timeout.max(Duration::from_secs(1));
+        Self {
+            host,
+            events,
+            routes: Routes {
+                default: config.default_group,
+                domains: config.group_domains.clone(),
+                own: host_of(&about.api_address).to_owned(),
+            },
+            about,
+            access,
+            quotas: RwLock::new(config.quotas.clone()),
+            patience,
+            transport: None,
+            directory: Directory::open(config),
+            lease_batches: Arc::default(),
+        }
+    }
+
+    /// Lets it ask other nodes for their addresses and for the time of leases.
+    pub(crate) fn with_transport(self, transport: Arc<TcpTransport>) -> Self {
+        let transport = Some(transport);
+        Self { transport, ..self }
+    }
+
+    /// These quotas hold from now on.
+    pub fn set_quotas(&self, quotas: Quotas) {
+        *self.quotas.write() = quotas;
+    }
+
+    /// The byte quota of a group that will have this name.
+    pub fn quota_of(&self, group: GroupId, name: Option<String>) -> u64 {
+        self.quotas.read().bytes.of(group, || name)
+    }
+
+    /// Another node may have a group that is not here.
+    fn placed(&self, error: BackendError) -> BackendError {
+        match error {
+            BackendError::UnknownGroup(group) if self.events.is_elsewhere(group) => {
+                BackendError::Elsewhere(group)
+            }
+            error => error,
+        }
+    }
+}
+
+impl Backend for HostBackend {
+    async fn propose(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        timeline: Option<&Arc<Timeline>>,
+    ) -> Result<ApplyOutcome, BackendError> {
+        if self.host.machine().lacks_room() {
+            return Err(BackendError::DiskFull);
+        }
+        if self.host.machine().is_stopped() {
+            return Err(BackendError::Unavailable(StoreError::Stopped.to_string()));
+        }
+        let proposal = self
+            .host
+            .propose_timed(group, command, self.patience, timeline);
+        let outcome = proposal.await;
+        outcome.map_err(|error| self.placed(propose_error(error)))
+    }
+
+    async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
+        let index = self.host.read_index_within(group, self.patience).await;
+        index.map_err(|error| self.placed(read_error(error)))
+    }
+
+    fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
+        if let Some(members) = self.events.data_elsewhere(group) {
+            return Err(read_error(ReadError::Witness(members)));
+        }
+        if self.events.is_ready(group) {
+            let is_fenced = self.host.metrics().fenced.get() != 0;
+            return if is_fenced {
+                Err(BackendError::Fenced) // nothing is applied here any more
+            } else {
+                Ok(FIRST_ENTRY)
+            };
+        }
+        match self.events.term(group) {
+            None => Err(self.placed(BackendError::UnknownGroup(group))),
+            Some(_) => Err(without_state(group)),
+        }
+    }
+
+    fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
+        self.check_local(group)?;
+        if self.machine().is_corrupt(group) {
+            return Err(BackendError::Unavailable(format!(
+                "this node's replica of group {group} has the alarm CORRUPT: ask another node"
+            )));
+        }
+        let is_follower = self.events.leader(group) != Some(self.about.node);
+        if self.host.is_stuck() || (is_follower && !self.host.has_room()) {
+            return Err(BackendError::Unavailable(
+                "this node's disk is full or hangs, and what others write does not come here: ask another node"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    async fn lease_remaining(
+        &self,
+        group: GroupId,
+        needed: Index,
+        id: i64,
+    ) -> Result<Option<Duration>, BackendError> {
+        self.remaining_at_leader(group, needed, id).await.map(Some)
+    }
+
+    fn report_damage(&self, group: GroupId, what: String) {
+        self.host.report_damage(group, what);
+    }
+
+    fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
+        let voters = self.voters(group);
+        let connected = self.events.connected().into_iter();
+        let heirs = connected.filter(|node| {
+            let member = u64::from(node.get());
+            voters.contains(&member) && !not_to.contains(&member)
+        });
+        // At random: the same one might refuse each time.
+        if let Some(heir) = heirs.choose(&mut rand::rng()) {
+            self.host.transfer_leadership(group, heir);
+        }
+    }
+
+    fn header_info(&self) -> HeaderInfo {
+        let member_id = u64::from(self.about.node.get());
+        HeaderInfo {
+            cluster_id: self.about.cluster_id,
+            member_id,
+        }
+    }
+
+    fn machine(&self) -> &KvMachine {
+        self.host.machine()
+    }
+
+    fn term(&self, group: GroupId) -> u64 {
+        self.events.term(group).unwrap_or_default().0
+    }
+
+    fn lacks_room(&self) -> bool {
+        self.host.machine().lacks_room_to_grow()
+    }
+
+    fn group_quota(&self, group: GroupId) -> u64 {
+        self.quotas
+            .read()
+            .bytes
+            .of(group, || self.machine().name(group))
+    }
+
+    fn group_rate(&self, group: GroupId) -> u32 {
+        self.quotas
+            .read()
+            .rate
+            .of(group, || self.machine().name(group))
+    }
+
+    fn led(&self) -> Vec<GroupId> {
+        self.events.led()
+    }
+
+    fn attendance(&self, group: GroupId) -> Option<Attendance> {
+        let membership = self.events.membership(group)?;
+        let reached = self.events.connected();
+        let (mut voters, mut connected) = (0, 0);
+        for (node, member) in &membership.members {
+            let is_here = *node == self.about.node || reached.contains(node);
+            match member.role {
+                MemberRole::Voter => voters += 1,
+                MemberRole::Learner => {}
+                MemberRole::Witness => continue, // without data
+            }
+            connected += u32::from(is_here);
+        }
+        Some(Attendance { voters, connected })
+    }
+
+    fn voters(&self, group: GroupId) -> BTreeSet<u64> {
+        let membership = self.events.membership(group).unwrap_or_default();
+        let members = membership.members.iter();
+        let voters = members.filter(|(_, member)| member.role == MemberRole::Voter);
+        voters.map(|(node, _)| u64::from(node.get())).collect()
+    }
+
+    fn is_member(&self, group: GroupId, member: u64) -> bool {
+        let membership = self.events.membership(group).unwrap_or_default();
+        let mut members = membership.members.keys();
+        members.any(|node| u64::from(node.get()) == member)
+    }
+
+    fn has_leader(&self, group: GroupId) -> bool {
+        self.events.leader(group).is_some()
+    }
+
+    fn routes(&self) -> &Routes {
+        &self.routes
+    }
+
+    fn access(&self) -> Option<&Guarded> {
+        self.access.as_ref()
+    }
+}
+
+/// The refusal of a replica that has no usable state.
+fn without_state(group: GroupId) -> BackendError {
+    BackendError::Unavailable(format!(
+        "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \
+         node, or import a backup if no other member has it (`multiraft group status {group}` shows the cause)"
+    ))
+}
+
+fn propose_error(error: ProposeError) -> BackendError {
+    match error {
+        ProposeError::UnknownGroup(group) => BackendError::UnknownGroup(group),
+        ProposeError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
+        ProposeError::Refused(Refusal::Busy) => BackendError::Busy,
+        ProposeError::Stateless(group) => without_state(group),
+        ProposeError::DiskFull => BackendError::DiskFull,
+        ProposeError::Unknown => BackendError::Timeout,
+        ProposeError::Fenced(_) => BackendError::Fenced,
+        ProposeError::Stopped => BackendError::Stopped,
+        error => BackendError::Unavailable(error.to_string()),
+    }
+}
+
+fn read_error(error: ReadError) -> BackendError {
+    match error {
+        ReadError::UnknownGroup(group) => BackendError::UnknownGroup(group),
+        ReadError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
+        ReadError::Refused(Refusal::Busy) => BackendError::Busy,
+        ReadError::Stateless(group) => without_state(group),
+        ReadError::Fenced(_) => BackendError::Fenced,
+        ReadError::Stopped => BackendError::Stopped,
+        error => BackendError::Unavailable(error.to_string()),
+    }
+}

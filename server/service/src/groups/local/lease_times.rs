@@ -1,0 +1,156 @@
+//! The remaining time of a lease, by the clock of its group's leader.
+//!
+//! A follower cannot know it: the follower may have applied the last renewal late, or restarted since. So a follower asks
+//! the leader. Each inquiry takes a connection, so the questions for one node travel in batches, at a limited rate.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::{GroupId, Index, NodeId};
+use multiraft_transport::TcpTransport;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::oneshot;
+
+use super::HostBackend;
+use super::peers::Question;
+use crate::groups::{Backend, BackendError};
+
+/// Questions in one inquiry, which holds 4 KiB.
+const BATCH: usize = 100;
+/// The pause between two inquiries to one node.
+const INTERVAL: Duration = Duration::from_millis(5);
+/// The pause before a question without an answer is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct LeaseQuestion {
+    #[prost(uint32, tag = "1")]
+    group: u32,
+    /// The entry that the leader must have applied.
+    #[prost(uint64, tag = "2")]
+    needed: u64,
+    #[prost(int64, tag = "3")]
+    id: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct LeaseAnswer {
+    /// `None`: the node does not lead the group, or cannot answer yet.
+    #[prost(uint64, optional, tag = "1")]
+    remaining_millis: Option<u64>,
+}
+
+/// A question, and the sender for its answer. `None` is sent if the node's version does not know the question.
+type Waiting = (LeaseQuestion, oneshot::Sender<Option<LeaseAnswer>>);
+
+/// The questions that wait for each node. A node has an entry while a task sends its questions.
+#[derive(Default)]
+pub(super) struct Batches(Mutex<BTreeMap<NodeId, Vec<Waiting>>>);
+
+impl Batches {
+    fn push(self: &Arc<Self>, transport: &Arc<TcpTransport>, node: NodeId, waiting: Waiting) {
+        match self.0.lock().entry(node) {
+            Entry::Occupied(mut queue) => queue.get_mut().push(waiting),
+            Entry::Vacant(queue) => {
+                queue.insert(vec![waiting]);
+                tokio::spawn(Arc::clone(self).send(Arc::clone(transport), node));
+            }
+        }
+    }
+
+    /// `None` removes the node's entry.
+    fn take(&self, node: NodeId) -> Option<Vec<Waiting>> {
+        let mut queues = self.0.lock();
+        let queue = queues.get_mut(&node)?;
+        queue.retain(|(_, sender)| !sender.is_closed());
+        if queue.is_empty() {
+            queues.remove(&node);
+            return None;
+        }
+        Some(queue.drain(..queue.len().min(BATCH)).collect())
+    }
+
+    /// Sends batches until none is left. The senders of a failed batch are dropped.
+    async fn send(self: Arc<Self>, transport: Arc<TcpTransport>, node: NodeId) {
+        while let Some(batch) = self.take(node) {
+            let question = Question {
+                leases: batch.iter().map(|(question, _)| *question).collect(),
+                directory: false,
+            };
+            if let Some(address) = transport.peers().get(&node)
+                && let Ok(answer) = question.ask(&transport, node, address).await
+            {
+                let mut answers = answer.leases.into_iter();
+                for (_, sender) in batch {
+                    sender.send(answers.next()).ok();
+                }
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+impl HostBackend {
+    /// See [`Backend::lease_remaining`].
+    pub(super) async fn remaining_at_leader(
+        &self,
+        group: GroupId,
+        needed: Index,
+        id: i64,
+    ) -> Result<Duration, BackendError> {
+        let asking = async {
+            loop {
+                self.check_local(group)?;
+                if let Some(remaining) = self.ask_leader(group, needed, id).await {
+                    return Ok(remaining);
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        let answer = tokio::time::timeout(self.patience, asking).await;
+        answer.unwrap_or(Err(BackendError::Timeout))
+    }
+
+    async fn ask_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
+        let leader = self.events.leader(group)?;
+        if leader == self.about.node {
+            return self.remaining_as_leader(group, needed, id);
+        }
+        let (asked, (sender, answer)) = (Instant::now(), oneshot::channel());
+        if let Some(transport) = &self.transport {
+            let (GroupId(group), Index(needed)) = (group, needed);
+            let question = LeaseQuestion { group, needed, id };
+            self.lease_batches
+                .push(transport, leader, (question, sender));
+        } else {
+            sender.send(None).ok();
+        }
+        let Some(answer) = answer.await.ok()? else {
+            // A leader of an earlier version counts all time since the renewal.
+            let time = self.machine().lease_time_now(group, needed, id)?;
+            return Some(time.remaining_without_pauses);
+        };
+        let remaining = Duration::from_millis(answer.remaining_millis?);
+        Some(remaining.saturating_sub(asked.elapsed()))
+    }
+
+    /// A deposed leader may still answer. Its clock has not paused, so its answer is not too high.
+    fn remaining_as_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
+        let time = self.machine().lease_time_now(group, needed, id)?;
+        let leads = self.events.leader(group) == Some(self.about.node);
+        (leads && self.events.term(group) == Some(time.term)).then_some(time.remaining)
+    }
+
+    /// Only a member of the group gets an answer.
+    pub(super) fn answer_lease(&self, from: NodeId, question: &LeaseQuestion) -> LeaseAnswer {
+        let (group, needed) = (GroupId(question.group), Index(question.needed));
+        let remaining = self.remaining_as_leader(group, needed, question.id);
+        let remaining = remaining.filter(|_| self.is_member(group, from.get().into()));
+        LeaseAnswer {
+            remaining_millis: remaining.and_then(|time| time.as_millis().try_into().ok()),
+        }
+    }
+}

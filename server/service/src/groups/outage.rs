@@ -1,0 +1,174 @@
+//! How long clients who wait for news stay with a node that has none.
+//!
+//! Where the log of a node has failed, or the state of a group there, nothing is applied any more, while other nodes go on.
+//! A client who watches a key or waits for a lock there would hear nothing for ever, and hold the lock without knowing. So
+//! it is sent away, and etcd's clients go on with another node.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use super::backend::{Backend, BackendError};
+
+/// How often clients who wait have their node looked at.
+pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// How long a group may be out of service for them: an election passes, and so does the start of a replica.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Who waits for news of which group.
+///
+/// One look for all who wait for a group: a Kubernetes cluster alone has some sixty watches, and a node thousands of such
+/// clusters, which sleep as long as nothing is wrong.
+#[derive(Debug, Default)]
+pub struct Lookout(Mutex<Watched>);
+
+#[derive(Debug, Default)]
+struct Watched {
+    groups: BTreeMap<GroupId, Alarm>,
+    /// A task looks.
+    is_looking: bool,
+}
+
+#[derive(Debug, Default)]
+struct Alarm {
+    bell: Weak<Notify>,
+    /// The next look rings even if the group is in service.
+    is_due: bool,
+    /// The group's name at the last look.
+    name: Option<String>,
+}
+
+impl Alarm {
+    /// Records the group's name. A change makes the alarm due.
+    fn note_name(&mut self, name: Option<String>) {
+        self.is_due |= self.name != name;
+        self.name = name;
+    }
+}
+
+impl Lookout {
+    /// Rings each [`LOOK_PERIOD`] while the group is out of service, and once when it is back or its name has changed.
+    pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
+        let mut watched = this.0.lock();
+        let alarm = watched.groups.entry(group).or_default();
+        alarm.note_name(backend.machine().name(group));
+        let bell = alarm.bell.upgrade().unwrap_or_default();
+        alarm.bell = Arc::downgrade(&bell);
+        if !std::mem::replace(&mut watched.is_looking, true) {
+            tokio::spawn(Self::watch(Arc::clone(this), Arc::downgrade(backend)));
+        }
+        bell
+    }
+
+    /// Until nobody waits, or the node has ended.
+    async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
+        loop {
+            sleep(LOOK_PERIOD).await;
+            let Some(backend) = backend.upgrade() else {
+                return;
+            };
+            let mut watched = this.0.lock();
+            watched.groups.retain(|&group, alarm| {
+                let Some(bell) = alarm.bell.upgrade() else {
+                    return false;
+                };
+                let is_out = backend.check_news(group).is_err() || !backend.has_leader(group);
+                alarm.note_name(backend.machine().name(group));
+                if std::mem::replace(&mut alarm.is_due, is_out) || is_out {
+                    bell.notify_waiters();
+                }
+                true
+            });
+            if watched.groups.is_empty() {
+                watched.is_looking = false;
+                return;
+            }
+        }
+    }
+}
+
+/// Since when a group is out of service for somebody, and when that was seen last.
+#[derive(Debug, Default)]
+pub struct Outage(Option<(Instant, Instant)>);
+
+impl Outage {
+    /// Takes what a look has shown. Gives the error back once there was one for too long, and at once if the group is gone
+    /// from here.
+    pub fn look(&mut self, seen: Result<(), BackendError>) -> Result<(), BackendError> {
+        match seen {
+            Ok(()) => self.0 = None,
+            Err(BackendError::UnknownGroup(group) | BackendError::Elsewhere(group)) => {
+                return Err(BackendError::Elsewhere(group));
+            }
+            Err(error) => {
+                let now = Instant::now();
+                let known = self.0.filter(|(_, seen)| now < *seen + PATIENCE);
+                let (since, _) = known.unwrap_or((now, now));
+                self.0 = Some((since, now));
+                if since + PATIENCE <= now {
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use std::sync::Arc;
+
+    use multiraft_kv::{Credentials, command};
+    use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+    use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
+    use multiraft_proto::etcdserverpb::{
+        PutRequest, PutResponse, WatchCreateRequest, WatchRequest,
+    };
+    use tonic::Code;
+
+    use super::*;
+    use crate::api::etcd::wait_queue::Line;
+    use crate::api::etcd::watch::WatchService;
+    use crate::groups::Gate;
+    use crate::groups::testing::{GROUPS, GroupOfOne, connect};
+
+    /// Long beyond anything that works.
+    const AT_LAST: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn whoever_waits_is_sent_away_from_a_node_that_has_failed() {
+        let backend = GroupOfOne::new();
+        let gate = Gate::new(Arc::clone(&backend));
+        let put = PutRequest {
+            key: "k".into(),
+            ..PutRequest::default()
+        };
+        let put = command::Request::Put(put);
+        let done = gate.propose::<PutResponse>(GROUPS[0], &Credentials::None, put);
+        done.await.unwrap();
+        let channel = connect(WatchService::new(gate.clone()), None).await;
+        let create = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::default())),
+        };
+        let mut watch = WatchClient::new(channel);
+        let told = watch.watch(tokio_stream::once(create)).await;
+        let mut told = told.unwrap().into_inner();
+        assert!(told.message().await.unwrap().unwrap().created);
+
+        *backend.local.lock().unwrap() = Err(BackendError::Fenced);
+        let mut news = backend.machine.news(GROUPS[0]);
+        let line = Line::new(gate, GROUPS[0], Credentials::None, b"lock");
+        let both = async { tokio::join!(told.message(), line.next(&mut news, None)) };
+        let (watched, waited) = tokio::time::timeout(AT_LAST, both).await.unwrap();
+        for status in [watched.unwrap_err(), waited.unwrap_err()] {
+            assert_eq!(status.code(), Code::Unavailable, "{status}");
+            assert!(status.message().contains("ask another node"), "{status}");
+        }
+    }
+}

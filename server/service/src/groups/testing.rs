@@ -1,0 +1,278 @@
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "tests end at the first surprise"
+)]
+//! For tests of the services: a backend that applies at once, as groups of one, and connections to it.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
+
+use bytes::Bytes;
+use multiraft_engine::block::{Entry, EntryKind};
+use multiraft_engine::host::Timeline;
+use multiraft_engine::types::{GroupId, Index, Term};
+use multiraft_kv::compare::Attendance;
+use multiraft_kv::{ApplyOutcome, KvConfig, KvMachine};
+use multiraft_proto::etcdserverpb::kv_server::KvServer;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::net::TcpListener;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::NamedService;
+use tonic::transport::{Channel, Endpoint};
+
+use super::route::Routes;
+use super::{Backend, BackendError, HeaderInfo};
+use crate::access::Guarded;
+use crate::admission::address::Toll;
+use crate::admission::{Lane, Tenant};
+use crate::api::etcd::kv::KvService;
+use crate::config::ClientLimits;
+use crate::net::dispatch as front;
+use crate::net::dispatch::Front;
+use crate::net::listener::Port;
+
+pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
+
+pub struct GroupOfOne {
+    pub machine: Arc<KvMachine>,
+    /// What calls fail with; the barrier only.
+    pub barrier: Mutex<Result<(), BackendError>>,
+    pub propose: Mutex<Result<(), BackendError>>,
+    /// Why nothing of the groups may be read here.
+    pub local: Mutex<Result<(), BackendError>>,
+    /// The group is taken off the node right after a read was confirmed.
+    pub leaves: Mutex<bool>,
+    /// Proposals to this group never end.
+    pub hanging: Mutex<Option<GroupId>>,
+    /// Where it is some, proposals are applied here only when a reader asks for what is newest.
+    pub late: Mutex<Option<Vec<Bytes>>>,
+    /// The disk is nearly full.
+    pub lacks_room: Mutex<bool>,
+    /// Bytes that a group may have; 0: any.
+    pub quota: Mutex<u64>,
+    /// Units a second that a group may have; 0: any.
+    pub rate: Mutex<u32>,
+    /// What reads have reported.
+    pub damage: Mutex<Vec<(GroupId, String)>>,
+    /// One entry after the other.
+    log: Mutex<()>,
+    routes: Routes,
+    _dir: tempfile::TempDir,
+}
+
+impl GroupOfOne {
+    pub fn new() -> Arc<Self> {
+        let dir = tempfile::tempdir().unwrap();
+        Arc::new(Self {
+            machine: KvMachine::open(dir.path(), KvConfig::default()).unwrap(),
+            barrier: Mutex::new(Ok(())),
+            propose: Mutex::new(Ok(())),
+            local: Mutex::new(Ok(())),
+            leaves: Mutex::new(false),
+            hanging: Mutex::default(),
+            late: Mutex::default(),
+            lacks_room: Mutex::default(),
+            quota: Mutex::default(),
+            rate: Mutex::default(),
+            damage: Mutex::default(),
+            log: Mutex::default(),
+            routes: Routes {
+                default: GROUPS[0],
+                domains: vec!["localhost".to_owned()],
+                own: String::new(),
+            },
+            _dir: dir,
+        })
+    }
+}
+
+impl GroupOfOne {
+    fn apply(&self, group: GroupId, command: Bytes) -> ApplyOutcome {
+        let _log = self.log.lock().unwrap();
+        let entry = Entry {
+            index: self.machine.applied(group).unwrap().next(),
+            term: Term(self.term(group)),
+            kind: EntryKind::Normal,
+            payload: command,
+        };
+        let outcomes = self.machine.apply(&[(group, entry)]);
+        outcomes.unwrap().remove(0).unwrap()
+    }
+}
+
+impl Backend for GroupOfOne {
+    async fn propose(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        _: Option<&Arc<Timeline>>,
+    ) -> Result<ApplyOutcome, BackendError> {
+        self.check_local(group)?;
+        self.propose.lock().unwrap().clone()?;
+        if *self.hanging.lock().unwrap() == Some(group) {
+            std::future::pending::<()>().await;
+        }
+        let is_late = match &mut *self.late.lock().unwrap() {
+            Some(late) => {
+                late.push(command.clone());
+                true
+            }
+            None => false,
+        };
+        if is_late {
+            std::future::pending::<()>().await;
+        }
+        Ok(self.apply(group, command))
+    }
+
+    async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
+        for command in self
+            .late
+            .lock()
+            .unwrap()
+            .iter_mut()
+            .flat_map(|l| l.drain(..))
+        {
+            self.apply(group, command);
+        }
+        let applied = self.machine.applied(group).unwrap();
+        self.barrier.lock().unwrap().clone()?;
+        if *self.leaves.lock().unwrap() {
+            self.machine.remove_group(group).unwrap();
+        }
+        self.check_local(group).map(|_| applied)
+    }
+
+    fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
+        if GROUPS.contains(&group) {
+            return self.local.lock().unwrap().clone().map(|()| Index(1));
+        }
+        Err(BackendError::UnknownGroup(group))
+    }
+
+    fn report_damage(&self, group: GroupId, what: String) {
+        self.damage.lock().unwrap().push((group, what));
+    }
+
+    fn header_info(&self) -> HeaderInfo {
+        HeaderInfo {
+            cluster_id: 11,
+            member_id: 12,
+        }
+    }
+
+    fn machine(&self) -> &KvMachine {
+        &self.machine
+    }
+
+    fn term(&self, _group: GroupId) -> u64 {
+        5
+    }
+
+    fn lacks_room(&self) -> bool {
+        *self.lacks_room.lock().unwrap()
+    }
+
+    fn group_rate(&self, _: GroupId) -> u32 {
+        *self.rate.lock().unwrap()
+    }
+
+    fn group_quota(&self, _: GroupId) -> u64 {
+        *self.quota.lock().unwrap()
+    }
+
+    fn led(&self) -> Vec<GroupId> {
+        GROUPS.to_vec()
+    }
+
+    fn attendance(&self, _group: GroupId) -> Option<Attendance> {
+        Some(Attendance {
+            voters: 1,
+            connected: 1,
+        })
+    }
+
+    fn voters(&self, _group: GroupId) -> BTreeSet<u64> {
+        BTreeSet::from([12])
+    }
+
+    fn is_member(&self, _group: GroupId, _member: u64) -> bool {
+        true
+    }
+
+    fn has_leader(&self, _group: GroupId) -> bool {
+        true
+    }
+
+    fn routes(&self) -> &Routes {
+        &self.routes
+    }
+
+    fn access(&self) -> Option<&Guarded> {
+        None
+    }
+}
+
+/// Whether the next request of a lane would wait.
+pub fn is_in_debt(tenant: &Tenant, lane: Lane) -> bool {
+    let mut cx = Context::from_waker(Waker::noop());
+    pin!(tenant.bucket.wait(lane)).poll(&mut cx).is_pending()
+}
+
+/// Serves services as a node does; gives the address.
+pub async fn serve(services: tonic::service::Routes) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let front = Front {
+        keys: None::<KvServer<KvService<GroupOfOne>>>,
+        others: services.into_axum_router(),
+        requests: Arc::default(),
+        tenants: Arc::default(),
+        access: None,
+        routes: None,
+        forwarder: None,
+        failed: Gauge::default(),
+    };
+    serve_front(listener, front);
+    address
+}
+
+/// Serves what comes to this port.
+pub(crate) fn serve_front(listener: TcpListener, front: Front<KvServer<KvService<GroupOfOne>>>) {
+    tokio::spawn(front::serve(
+        Port::new(
+            listener,
+            None,
+            1000,
+            Toll::of_api(Arc::clone(&front.tenants)),
+        ),
+        front,
+        ClientLimits::default(),
+        pending(),
+    ));
+}
+
+/// Serves a service, and connects: as `host`, or by address.
+pub async fn connect<S>(service: S, host: Option<&str>) -> Channel
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + NamedService
+        + Clone
+        + Send
+        + Sync
+        + 'static,
+    S::Future: Send + 'static,
+{
+    let address = serve(tonic::service::Routes::new(service)).await;
+    let mut endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    if let Some(host) = host {
+        endpoint = endpoint.origin(format!("http://{host}").parse().unwrap());
+    }
+    endpoint.connect().await.unwrap()
+}

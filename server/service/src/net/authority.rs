@@ -1,0 +1,273 @@
+//! The `:authority` values of etcd's older Go clients, which are no URI authorities.
+//!
+//! ```text
+//! 3.4    http://orders.localhost:2379
+//! 3.5.0  #initially=[orders.localhost:2379;https://10.0.0.2:2379]
+//! ```
+//! The `h2` library resets such a stream before the node sees it. [`Escaper`] therefore replaces the offending characters in the
+//! bytes of the connection, and [`restore`] takes the host from the escaped value. The length of the value does not change,
+//! so the HPACK tables of both ends stay in step (RFC 7541 §4.1).
+//!
+//! A client has one authority for a connection. A connection whose first request needs no escaping is not examined further.
+
+use bytes::{Bytes, BytesMut};
+use httlib_huffman::DecoderSpeed;
+use hyper::Request;
+use tonic::Status;
+
+use crate::admission::frames::{HEAD_BYTES, HEADERS, Head};
+use crate::groups::route::{Authority, Routes};
+
+/// Characters that an authority may not have, or not repeatedly, and their substitutes. No host name has a substitute.
+const ESCAPES: [(u8, u8); 5] = [
+    (b'#', b'$'),
+    (b'/', b'*'),
+    (b':', b'!'),
+    (b'[', b'('),
+    (b']', b')'),
+];
+const LIST_PREFIX: &str = "#initially=[";
+/// The largest frame that the node accepts.
+const FRAME_BYTES: usize = 16 << 10;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+/// The index of `:authority` in HPACK's static table.
+const AUTHORITY_INDEX: usize = 1;
+
+/// Escapes the authorities in a connection's bytes.
+pub(super) struct Escaper {
+    /// An incomplete frame.
+    held: BytesMut,
+    /// Bytes of the preface that have not passed yet.
+    preface_bytes: usize,
+    has_escaped: bool,
+    is_done: bool,
+}
+
+impl Escaper {
+    pub fn new(preface_bytes: usize) -> Self {
+        Self {
+            held: BytesMut::new(),
+            preface_bytes,
+            has_escaped: false,
+            is_done: false,
+        }
+    }
+
+    /// Whether all further bytes pass unchanged. None are held then.
+    pub fn is_done(&self) -> bool {
+        self.is_done
+    }
+
+    /// Returns the frames that are complete with these bytes.
+    pub fn feed(&mut self, bytes: &[u8]) -> Bytes {
+        let (preface, frames) = bytes.split_at(bytes.len().min(self.preface_bytes));
+        self.preface_bytes -= preface.len();
+        self.held.extend_from_slice(frames);
+        let mut out = BytesMut::from(preface);
+        while !self.is_done
+            && let Some(&head) = self.held.first_chunk::<HEAD_BYTES>()
+        {
+            let head = Head::from(head);
+            self.is_done = head.payload_bytes > FRAME_BYTES; // `h2` ends the connection
+            if self.held.len() < HEAD_BYTES + head.payload_bytes {
+                break;
+            }
+            let frame = self.held.split_to(HEAD_BYTES + head.payload_bytes);
+            let is_request = head.kind == HEADERS;
+            let escaped = is_request.then(|| escape_frame(&frame, head)).flatten();
+            self.has_escaped |= escaped.is_some();
+            self.is_done |= is_request && !self.has_escaped;
+            out.extend_from_slice(escaped.as_deref().unwrap_or(&frame));
+        }
+        if self.is_done {
+            out.extend_from_slice(&self.held.split());
+        }
+        out.freeze()
+    }
+}
+
+/// Returns a HEADERS frame with its authority escaped, if it has a literal one that needs it.
+fn escape_frame(frame: &[u8], head: Head) -> Option<Vec<u8>> {
+    let has = |flag| usize::from(head.flags & flag != 0);
+    let padding = has(PADDED) * usize::from(*frame.get(HEAD_BYTES)?);
+    let end = frame.len().checked_sub(padding)?;
+    let mut block = frame.get(HEAD_BYTES + has(PADDED) + 5 * has(PRIORITY)..end)?;
+    skip_to_authority(&mut block)?;
+    let start = end - block.len();
+    let value = take_string(&mut block)?.decode()?;
+    endpoints(str::from_utf8(&value).ok()?)?.next()?;
+    let mut out = frame[..start].to_vec();
+    put_length(&mut out, value.len());
+    out.extend(value.into_iter().map(|byte| {
+        let escape = ESCAPES.iter().find(|(plain, _)| *plain == byte);
+        escape.map_or(byte, |(_, escaped)| *escaped)
+    }));
+    out.extend_from_slice(&frame[end - block.len()..]);
+    let payload_bytes = Some(out.len() - HEAD_BYTES).filter(|bytes| *bytes <= FRAME_BYTES)?;
+    out[..3].copy_from_slice(&u32::try_from(payload_bytes).ok()?.to_be_bytes()[1..]);
+    Some(out)
+}
+
+/// Advances a header block to the value of its literal `:authority` (RFC 7541 §6).
+fn skip_to_authority(block: &mut &[u8]) -> Option<()> {
+    loop {
+        let (prefix_bits, is_literal) = match block.first()?.leading_zeros() {
+            0 => (7, false), // indexed
+            1 => (6, true),
+            2 => (5, false), // a new table size
+            _ => (4, true),
+        };
+        let index = take_integer(block, prefix_bits)?;
+        if !is_literal {
+            continue;
+        }
+        if index == AUTHORITY_INDEX
+            || (index == 0 && take_string(block)?.decode()? == b":authority")
+        {
+            return Some(());
+        }
+        take_string(block)?;
+    }
+}
+
+/// RFC 7541 §5.1, for integers of up to three more bytes.
+fn take_integer(block: &mut &[u8], prefix_bits: u32) -> Option<usize> {
+    let mask = (1 << prefix_bits) - 1;
+    let mut value = usize::from(*block.split_off_first()?) & mask;
+    if value < mask {
+        return Some(value);
+    }
+    for shift in [0, 7, 14] {
+        let byte = usize::from(*block.split_off_first()?);
+        value += (byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// Appends the length of a string without Huffman coding.
+fn put_length(out: &mut Vec<u8>, length: usize) {
+    let low = |value: usize| value.to_le_bytes()[0];
+    out.push(low(length.min(0x7f)));
+    if let Some(mut rest) = length.checked_sub(0x7f) {
+        while rest >= 0x80 {
+            out.push(low(rest) | 0x80);
+            rest >>= 7;
+        }
+        out.push(low(rest));
+    }
+}
+
+/// A string of a header block (RFC 7541 §5.2).
+struct Literal<'a> {
+    bytes: &'a [u8],
+    is_huffman: bool,
+}
+
+impl Literal<'_> {
+    fn decode(&self) -> Option<Vec<u8>> {
+        if !self.is_huffman {
+            return Some(self.bytes.to_vec());
+        }
+        let mut plain = Vec::new();
+        httlib_huffman::decode(self.bytes, &mut plain, DecoderSpeed::OneBit).ok()?;
+        Some(plain)
+    }
+}
+
+fn take_string<'a>(block: &mut &'a [u8]) -> Option<Literal<'a>> {
+    let is_huffman = *block.first()? >= 0x80;
+    let length = take_integer(block, 7)?;
+    let bytes = block.split_off(..length)?;
+    Some(Literal { bytes, is_huffman })
+}
+
+/// The `host:port` of each endpoint in an authority of one of the two forms.
+fn endpoints(authority: &str) -> Option<impl Iterator<Item = &str>> {
+    let list = match authority.strip_prefix(LIST_PREFIX) {
+        Some(list) => list.strip_suffix(']')?,
+        None => authority.contains("://").then_some(authority)?,
+    };
+    Some(list.split(';').map(|endpoint| {
+        let address = endpoint
+            .split_once("://")
+            .map_or(endpoint, |(_, rest)| rest);
+        let mut parts = address.split('/');
+        parts.find(|part| !part.is_empty()).unwrap_or_default()
+    }))
+}
+
+/// Replaces a request's escaped [`Authority`] with one of its endpoints.
+///
+/// The request does not show which endpoint of a list was dialled. An endpoint that names a group therefore applies to all.
+pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<(), Status> {
+    let kept = request.extensions_mut().get_mut::<Authority>();
+    let Some(Authority(authority)) = kept.filter(|kept| kept.0.contains(['$', '*'])) else {
+        return Ok(());
+    };
+    let unescape = |byte| {
+        let escape = ESCAPES.iter().find(|(_, escaped)| *escaped == byte);
+        char::from(escape.map_or(byte, |(plain, _)| *plain))
+    };
+    let original: String = authority.bytes().map(unescape).collect();
+    let mut chosen = None;
+    for endpoint in endpoints(&original).into_iter().flatten() {
+        match (&chosen, routes.in_host(endpoint)?) {
+            (Some((_, Some(first))), Some(second)) if *first != second => {
+                return Err(Status::invalid_argument(format!(
+                    "multiraft: the client's endpoints name both group {first} and group {second}"
+                )));
+            }
+            (None, named) | (Some((_, None)), named @ Some(_)) => chosen = Some((endpoint, named)),
+            (Some(_), _) => {}
+        }
+    }
+    if let Some((endpoint, _)) = chosen {
+        endpoint.clone_into(authority);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn headers(flags: u8, payload: &[u8]) -> Vec<u8> {
+        let length = payload.len().to_be_bytes();
+        let length = &length[length.len() - 3..];
+        [length, &[HEADERS, flags, 0, 0, 0, 1], payload].concat()
+    }
+
+    #[test]
+    fn an_authority_is_escaped_however_its_bytes_are_cut() {
+        // Padding, priority, a table size, an indexed field, a path, and the authority with a literal name.
+        let frame = |authority: &[u8]| {
+            let before = b"\x02\0\0\0\0\x10\x3f\xe1\x1f\x83\x04\x02/a\x40\x0a:authority\x0a";
+            let payload = [before, authority, b"\x86\0\0"].concat();
+            [&b"preface"[..], &headers(PADDED | PRIORITY, &payload)].concat()
+        };
+        let sent = frame(b"http://a:1");
+        for size in 1..=sent.len() {
+            let mut escaper = Escaper::new(7);
+            let parts = sent.chunks(size).flat_map(|part| escaper.feed(part));
+            assert_eq!(parts.collect::<Vec<_>>(), frame(b"http!**a!1"), "{size}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn other_header_blocks_pass_unchanged(flags: u8, block: Vec<u8>) {
+            let coded = [&[0x41, 0x80 | block.len().to_le_bytes()[0]][..], &block].concat();
+            for frame in [headers(flags, &block), headers(0, &coded)] {
+                let mut escaper = Escaper::new(0);
+                prop_assert_eq!(escaper.feed(&frame), frame);
+                prop_assert!(escaper.is_done());
+            }
+        }
+    }
+}

@@ -1,0 +1,532 @@
+//! The API's port: connections of clients, and who answers a request.
+//!
+//! ```text
+//! connection ─ hyper ─▶ Front ─┬─ /etcdserverpb.KV/… ─▶ its service, at once
+//!                              └─ all else ──────────▶ the router: services by their names, and pages
+//! ```
+//! Keys are read and written so often that the layers of a router and of tonic's own server took a quarter of the
+//! processor time of a read.
+//!
+//! A node whose log or store has failed keeps its connections, so that its operator can ask what is wrong. Unary calls of gRPC's
+//! own libraries are [forwarded](crate::net::forward) then, and so are those for any group that the node cannot serve. Streams, and
+//! calls that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
+use h2::Reason;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use multiraft_transport::pending::holder;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Sleep;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service};
+
+use super::authority;
+use super::forward::{Credentials, Detour, Forwarder, is_forwardable};
+use super::listener::Port;
+use crate::access::{Guarded, Visitor};
+use crate::admission::address::Outcome;
+use crate::admission::connection::{Account, Budgets, OpenCall, Verdict};
+use crate::admission::pacing::{BATCH_FRAMES, Batches};
+use crate::admission::request_body::Upload;
+use crate::admission::{Tenants, request_body as uploads};
+use crate::api::etcd::streamed::RANGE_STREAM;
+use crate::api::guard::audit_refusal;
+use crate::config::ClientLimits;
+use crate::groups::backend::ELSEWHERE;
+use crate::groups::route::{Routes, keep_authority};
+use crate::groups::{BackendError, convert};
+use crate::telemetry::calls::{Call, Requests, code_in};
+
+/// The paths of the calls that a [`Front`] hands on by itself.
+const KEYS_PATH: &str = "/etcdserverpb.KV/";
+/// After so much silence a client is asked whether it is still there.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+/// Bytes of a stream that HTTP/2 takes while its client does not read.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
+/// The longest head of a request in HTTP/1.1, as in HTTP/2.
+const HEAD_BYTES: usize = 16 << 10;
+/// Where the calls of this API begin; all others are those of etcd, and of everybody.
+const OWN_PATH: &str = "/atomix.";
+/// What any node can do for a client that has the group.
+const SHARED_PATHS: [&str; 5] = [
+    KEYS_PATH,
+    "/etcdserverpb.Watch/",
+    "/etcdserverpb.Lease/",
+    "/v3lockpb.",
+    "/v3electionpb.",
+];
+
+/// Calls that do several things, one after the other.
+const RECIPE_PATHS: &str = "/v3";
+
+/// Whoever answers requests.
+pub(crate) struct Front<K> {
+    /// The service of keys; without it they are the router's as well.
+    pub keys: Option<K>,
+    pub others: Router,
+    /// Told of each call.
+    pub requests: Arc<Requests>,
+    /// The rates of clients' addresses.
+    pub tenants: Arc<Tenants>,
+    /// Not zero: log or store have failed.
+    pub failed: Gauge,
+    /// `None`: no client is asked who it is.
+    pub access: Option<Guarded>,
+    /// Chooses among the endpoints in a legacy authority.
+    pub routes: Option<Routes>,
+    /// `None`: no call is forwarded, and no tunnel accepted.
+    pub forwarder: Option<Arc<Forwarder>>,
+}
+
+impl<K> Front<K>
+where
+    K: Service<
+            Request<Upload>,
+            Response = Response<Body>,
+            Error = Infallible,
+            Future = BoxFuture<Response<Body>, Infallible>,
+        > + Clone,
+{
+    fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> Answering {
+        let open = client.account.open();
+        let bearer = request.headers().get(header::AUTHORIZATION).cloned();
+        let known = self.identify(&mut request, client);
+        let path = request.uri().path();
+        let is_call = is_grpc(&request);
+        let call = is_call.then(|| self.requests.begin(path)).flatten();
+        let timeout = convert::timeout(request.headers()).filter(|_| is_call);
+        let is_own = path.starts_with(OWN_PATH);
+        let is_shared = is_shared(path);
+        let outcome = match is_call {
+            true if is_shared && !uploads::is_stream(path) => Outcome::Paid,
+            true => Outcome::Served,
+            false => Outcome::Failed,
+        };
+        let goes_on = is_shared && goes_on_elsewhere(request.headers());
+        let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
+        let is_keys = is_call && path.starts_with(KEYS_PATH) && path != RANGE_STREAM;
+        let keys = self.keys.as_ref();
+        let keys = keys.filter(|_| is_keys && !uploads::is_compressed(&request));
+        let admitted = known.and_then(|()| {
+            let way = self.way(&mut request, client)?;
+            Ok((Upload::of(request, Arc::clone(&open))?, way))
+        });
+        let is_forwarded = matches!(admitted, Ok((_, Way::Forward(..))));
+        let is_refused = self.failed.get() != 0 && goes_on && !is_forwarded;
+        let for_router = |request| Upload::for_router(request, &client.batches);
+        let answer: BoxFuture<_, _> = match (admitted, keys) {
+            (Ok((request, Way::Local)), Some(keys)) => keys.clone().call(request),
+            (Ok((request, Way::Local)), None) => {
+                let answer = self.others.clone().call(for_router(request));
+                Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
+            }
+            (Ok((request, Way::Forward(forwarder, detour))), _) => {
+                let (call, chain) = (
+                    (for_router(request), Arc::clone(&open)),
+                    Arc::clone(&client.chain),
+                );
+                let answer = forwarder.forward(
+                    call,
+                    detour,
+                    Credentials { chain, bearer },
+                    self.others.clone(),
+                );
+                Box::pin(async {
+                    Ok(answer
+                        .await
+                        .map_or_else(Status::into_http, |response| response.map(Body::new)))
+                })
+            }
+            // Frames for a stream that has ended count as errors of its connection, so the request is read first.
+            (Ok((request, Way::Refuse(status))), _) => Box::pin(async {
+                drop(uploads::read_message(axum::body::Body::new(request.into_body())).await);
+                Ok(status.into_http())
+            }),
+            (Err(status), _) => {
+                let mut refusal = status.into_http();
+                if !is_call {
+                    *refusal.status_mut() = StatusCode::TOO_MANY_REQUESTS;
+                }
+                Box::pin(async { Ok(refusal) })
+            }
+        };
+        let time = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
+        Answering {
+            answer,
+            call,
+            open: Some(open),
+            time,
+            is_own,
+            outcome,
+            is_refused,
+            may_go_on,
+        }
+    }
+
+    /// Gives a request its client's name and address, and its authority.
+    fn identify(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Result<(), Status> {
+        let known = client.visitor.identify(request);
+        if known.is_err() || !request.uri().path().starts_with(KEYS_PATH) {
+            request.extensions_mut().insert(client.from); // for the audit
+        }
+        known.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
+        keep_authority(request);
+        let routes = self.routes.as_ref();
+        routes.map_or(Ok(()), |routes| authority::restore(request, routes))
+    }
+
+    /// An error is returned at once, before the request is read.
+    fn way(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Result<Way, Status> {
+        let Some(forwarder) = &self.forwarder else {
+            return Ok(Way::Local);
+        };
+        let path = request.uri().path();
+        let detour = if client.is_tunnel {
+            forwarder.admit(request).map(|()| None)
+        } else if !is_grpc(request) || !goes_on_elsewhere(request.headers()) {
+            Ok(None)
+        } else if is_forwardable(path) {
+            forwarder.detour(request)
+        } else {
+            if is_shared(path) {
+                forwarder.check_stream(request)?;
+            }
+            Ok(None)
+        };
+        Ok(match detour {
+            Ok(None) => Way::Local,
+            Ok(Some(detour)) => Way::Forward(Arc::clone(forwarder), detour),
+            Err(status) => Way::Refuse(status),
+        })
+    }
+}
+
+fn is_shared(path: &str) -> bool {
+    SHARED_PATHS.iter().any(|shared| path.starts_with(shared))
+}
+
+/// Where a request is served.
+enum Way {
+    Local,
+    Forward(Arc<Forwarder>, Detour),
+    Refuse(Status),
+}
+
+/// Whether a client's library sends a refused call again by itself, as gRPC's own ones do. A program may prefix its own name.
+fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
+    let agent = headers.get(header::USER_AGENT);
+    let agent = agent.map_or(&[][..], HeaderValue::as_bytes);
+    let mut products = agent.split(|byte| *byte == b' ');
+    products.any(|product| product.starts_with(b"grpc-"))
+}
+
+/// A request on its way.
+struct Answering {
+    answer: BoxFuture<Response<Body>, Infallible>,
+    call: Option<Call>,
+    open: Option<Arc<OpenCall>>,
+    /// Its caller waits no longer. A connection that is lost may not tell that.
+    time: Option<Pin<Box<Sleep>>>,
+    /// No call of etcd's.
+    is_own: bool,
+    /// What it is unless it fails.
+    outcome: Outcome,
+    /// Nothing is done for it here.
+    is_refused: bool,
+    /// If so, its client sends it to another node by itself.
+    may_go_on: bool,
+}
+
+impl Future for Answering {
+    type Output = Result<Response<Body>, h2::Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if self.is_refused {
+            return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
+        }
+        let response = match (self.answer.as_mut().poll(cx), &mut self.time) {
+            (Poll::Ready(Ok(response)), _) => response,
+            (Poll::Pending, Some(time)) => {
+                ready!(time.as_mut().poll(cx));
+                if self.is_own {
+                    Status::deadline_exceeded("there was no answer in time").into_http()
+                } else {
+                    Status::from(BackendError::Timeout).into_http()
+                }
+            }
+            (Poll::Pending, None) => return Poll::Pending,
+        };
+        // As the answer of a group that was moved to other nodes: else each third write of a cluster would fail.
+        if self.may_go_on && response.headers().contains_key(ELSEWHERE) {
+            return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
+        }
+        let mut response = match self.call.take() {
+            Some(call) => call.follow(response),
+            None => response,
+        };
+        if let Some(open) = self.open.take() {
+            open.settle(code_in(response.headers()).map_or(self.outcome, Outcome::of_failure));
+            response = open.follow(response);
+        }
+        Poll::Ready(Ok(response))
+    }
+}
+
+/// Whether a request is one of gRPC, by its form. No browser makes such a one for a page of somebody else.
+pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
+    let content = request.headers().get(header::CONTENT_TYPE);
+    let is_named = content.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    is_named && request.version() == Version::HTTP_2
+}
+
+/// One client's connection.
+struct Client<K> {
+    front: Arc<Front<K>>,
+    visitor: Arc<Visitor>,
+    from: SocketAddr,
+    account: Arc<Account>,
+    batches: Arc<Batches>,
+    chain: Arc<[CertificateDer<'static>]>,
+    /// Each request has a client of its own, whom the forwarder identifies.
+    is_tunnel: bool,
+}
+
+impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
+where
+    K: Service<
+            Request<Upload>,
+            Response = Response<Body>,
+            Error = Infallible,
+            Future = BoxFuture<Response<Body>, Infallible>,
+        > + Clone,
+{
+    type Response = Response<Body>;
+    type Error = h2::Error;
+    type Future = Answering;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        self.front.answer(request, self)
+    }
+}
+
+/// Serves the connections that come `until` then, and returns when they have ended.
+pub(crate) async fn serve<K>(
+    mut port: Port,
+    front: Front<K>,
+    limits: ClientLimits,
+    until: impl Future<Output = ()>,
+) where
+    K: Service<
+            Request<Upload>,
+            Response = Response<Body>,
+            Error = Infallible,
+            Future = BoxFuture<Response<Body>, Infallible>,
+        > + Clone
+        + Send
+        + Sync
+        + 'static,
+{
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .max_buf_size(HEAD_BYTES);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(limits.concurrent_streams)
+        .max_pending_accept_reset_streams(BATCH_FRAMES)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .keep_alive_interval(KEEPALIVE);
+    // Many clients share a tunnel, and the peer applies these limits to each of them.
+    let mut for_tunnels = builder.clone();
+    for_tunnels
+        .http2()
+        .max_concurrent_streams(u32::MAX)
+        .max_local_error_reset_streams(None);
+    let mut tunnels = front.forwarder.as_deref().map(Forwarder::tunnels);
+    let front = Arc::new(front);
+    let (stop, stopping) = watch::channel(());
+    let mut until = pin!(until);
+    let mut clients = JoinSet::new(); // whoever ends this task ends them
+    let budgets = Budgets::new(&limits);
+    loop {
+        let (mut connection, place) = tokio::select! {
+            () = &mut until => break,
+            Some(_) = clients.join_next() => continue,
+            (connection, place) = port.next() => (connection, Some(place)),
+            Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
+        };
+        let lapse = port.lapse(&connection);
+        let access = front.access.clone().filter(|_| !connection.is_tunnel);
+        let batches = Arc::<Batches>::default();
+        connection.pace(Arc::clone(&batches));
+        let client = Client {
+            front: Arc::clone(&front),
+            visitor: Visitor::new(access, connection.certificate.clone()),
+            from: connection.from,
+            account: budgets.account(holder(connection.from.ip())),
+            batches: Arc::clone(&batches),
+            chain: Arc::clone(&connection.chain),
+            is_tunnel: connection.is_tunnel,
+        };
+        connection.meter(
+            Arc::clone(&client.account.balance),
+            Arc::clone(&front.tenants),
+        );
+        let unwelcome = Arc::clone(&client.visitor).lapse();
+        let judged =
+            Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
+        let builder = if client.is_tunnel {
+            &for_tunnels
+        } else {
+            &builder
+        };
+        let (builder, mut stopping) = (builder.clone(), stopping.clone());
+        let serving = async move {
+            let _place = place;
+            let served = builder.serve_connection(TokioIo::new(connection), client);
+            let mut served = pin!(served);
+            let ended = tokio::select! {
+                ended = served.as_mut() => ended,
+                () = lapse => Err("its certificate has expired, or is revoked".into()),
+                () = unwelcome => Err("it has no name, or has lost a right".into()),
+                verdict = judged => {
+                    if verdict == Verdict::Idle {
+                        served.as_mut().graceful_shutdown();
+                        drop(tokio::time::timeout(limits.timeout, served).await);
+                    }
+                    Err(verdict.into())
+                }
+                _ = stopping.changed() => {
+                    served.as_mut().graceful_shutdown();
+                    served.await
+                }
+            };
+            if let Err(error) = ended {
+                tracing::debug!(error, "a client's connection has failed");
+            }
+        };
+        clients.spawn(async move { batches.drive(serving).await });
+    }
+    drop((port, tunnels));
+    drop(stopping);
+    stop.send_replace(());
+    while clients.join_next().await.is_some() {}
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use multiraft_proto::etcdserverpb::kv_client::KvClient;
+    use multiraft_proto::etcdserverpb::kv_server::KvServer;
+    use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest};
+    use tokio::net::TcpListener;
+    use tonic::Code;
+    use tonic::transport::Channel;
+
+    use super::*;
+    use crate::api::etcd::kv::KvService;
+    use crate::groups::Gate;
+    use crate::groups::testing::{GROUPS, GroupOfOne, serve_front};
+
+    #[tokio::test]
+    async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_failed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", listener.local_addr().unwrap());
+        let failed = Gauge::default();
+        let front = Front {
+            keys: None,
+            others: Router::new(),
+            requests: Arc::default(),
+            tenants: Arc::default(),
+            access: None,
+            routes: None,
+            forwarder: None,
+            failed: failed.clone(),
+        };
+        serve_front(listener, front);
+        let ask = async |agent: &'static str| {
+            let endpoint = Channel::from_shared(address.clone()).unwrap();
+            let channel = endpoint.user_agent(agent).unwrap().connect().await;
+            let mut client = KvClient::new(channel.unwrap());
+            client.range(RangeRequest::default()).await.unwrap_err()
+        };
+        assert_eq!(ask("grpc-go/1.77.0").await.code(), Code::Unimplemented);
+        failed.set(1);
+        let refused = ask("grpc-go/1.77.0").await;
+        assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+        assert_eq!(ask("another").await.code(), Code::Unimplemented);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_moved() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", listener.local_addr().unwrap());
+        let backend = GroupOfOne::new();
+        *backend.local.lock().unwrap() = Err(BackendError::Elsewhere(GROUPS[0]));
+        let front = Front {
+            keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
+            others: Router::new(),
+            requests: Arc::default(),
+            tenants: Arc::default(),
+            access: None,
+            routes: None,
+            forwarder: None,
+            failed: Gauge::default(),
+        };
+        serve_front(listener, front);
+        for (agent, is_told) in [("another", true), ("grpc-go/1.77.0", false)] {
+            let endpoint = Channel::from_shared(address.clone()).unwrap();
+            let channel = endpoint.user_agent(agent).unwrap().connect().await;
+            let mut client = KvClient::new(channel.unwrap());
+            let put = PutRequest {
+                key: "k".into(),
+                ..PutRequest::default()
+            };
+            let refused = client.put(put).await.unwrap_err();
+            assert_eq!(refused.code(), Code::Unavailable);
+            let is_message = refused.message().contains("not on this node any more");
+            assert_eq!(is_message, is_told, "{agent}: {refused}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_call_ends_when_its_caller_waits_no_longer() {
+        let answering = |answer, millis, is_own| Answering {
+            answer,
+            call: None,
+            open: None,
+            time: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
+            is_own,
+            outcome: Outcome::Served,
+            is_refused: false,
+            may_go_on: false,
+        };
+        // A client of etcd's repeats a write after any other answer than the second one.
+        for (is_own, code) in [(true, Code::DeadlineExceeded), (false, Code::Unavailable)] {
+            let never = Box::pin(std::future::pending());
+            let ended = answering(never, 1, is_own).await.unwrap();
+            let status = Status::from_header_map(ended.headers()).unwrap();
+            assert_eq!(status.code(), code);
+            assert_eq!(!is_own, status.message() == "etcdserver: request timed out");
+        }
+        let at_once = Box::pin(std::future::ready(Ok(Response::default())));
+        let ended = answering(at_once, 0, false).await.unwrap();
+        assert!(Status::from_header_map(ended.headers()).is_none());
+    }
+}

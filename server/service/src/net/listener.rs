@@ -1,0 +1,460 @@
+//! Which connections a port lets in.
+//!
+//! ```text
+//! accepted ─▶ its address pays ─▶ greeting: TLS, the first bytes of HTTP ─▶ a place, as long as the connection lives
+//!             ten seconds each; the address with most of these                shared by address; without one it is closed
+//!             connections loses its oldest to a new one
+//! ```
+//! Each connection takes one of the files that the process may open, and log and store must always find one: 1. a client
+//! opens connections without end; 2. the log cannot begin its next segment; 3. no group can write any more.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use multiraft_logdb::raise_open_files;
+use multiraft_transport::pending::{Pending, holder};
+use multiraft_transport::throttle::Throttle;
+use multiraft_transport::tunnel::Tunnel;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_stream::StreamExt;
+use tonic::transport::server::TcpIncoming;
+
+use super::authority::Escaper;
+use super::socket::Socket;
+use crate::access::certificate::ClientCertificate;
+use crate::access::tls::{Certificates, handshake_failure};
+use crate::admission::Tenants;
+use crate::admission::address::{Balance, Meter, Toll};
+use crate::admission::budget::{Share, Shares};
+use crate::admission::pacing::{Batches, Pace};
+
+/// What a process may open where the system does not say.
+const USUAL_FILES: u64 = 1024;
+/// Connections that may be in their greeting at a time.
+const MOST_GREETINGS: usize = 4096;
+/// How long a client may take to show who it is, and which HTTP it speaks.
+const GREETING_TIME: Duration = Duration::from_secs(10);
+/// After so much silence the kernel asks whether a client is still there.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
+/// The pause after a failed accept: there may be no file left, which does not change at once.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
+/// How HTTP/2 begins. Behind it, and from the first byte that differs, hyper has timers of its own.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// The files that clients of the API may take. A quarter is left to log, store and peers.
+pub(crate) fn files_for_clients() -> usize {
+    let files = raise_open_files().unwrap_or(USUAL_FILES);
+    usize::try_from(files - files / 4).unwrap_or(usize::MAX)
+}
+
+/// See the module's documentation.
+pub(crate) struct Port {
+    incoming: TcpIncoming,
+    certificates: Option<Certificates>,
+    toll: Toll,
+    pending: Arc<Pending>,
+    greetings: JoinSet<io::Result<Connection>>,
+    greeting_time: Duration,
+    places: Arc<Shares<IpAddr>>,
+    /// The part of the places for connections that were asked for a certificate and have none.
+    guests: Arc<Shares<IpAddr>>,
+    warnings: Throttle,
+}
+
+trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
+
+/// A connection behind its greeting.
+pub(crate) struct Connection {
+    pub from: SocketAddr,
+    pub certificate: Option<ClientCertificate>,
+    /// Bytes that were sent since this was last reset.
+    pub written: Arc<AtomicU64>,
+    pub chain: Arc<[CertificateDer<'static>]>,
+    /// A peer forwards the calls of its clients on it.
+    pub is_tunnel: bool,
+    is_http2: bool,
+    /// Bytes that were read from the stream and not passed on yet.
+    head: Bytes,
+    stream: Box<dyn Io>,
+    meter: Option<Meter>,
+    pace: Option<Pace>,
+    escaper: Option<Escaper>,
+    /// Its address opens connections faster than its rate allows.
+    is_throttled: bool,
+}
+
+impl From<Tunnel> for Connection {
+    fn from(tunnel: Tunnel) -> Self {
+        Self {
+            is_tunnel: true,
+            ..Self::new(tunnel.from, Box::new(tunnel.stream))
+        }
+    }
+}
+
+impl Connection {
+    /// A connection of HTTP/2 without a certificate, of which nothing was read.
+    fn new(from: SocketAddr, stream: Box<dyn Io>) -> Self {
+        Self {
+            from,
+            certificate: None,
+            written: Arc::default(),
+            chain: Arc::default(),
+            is_tunnel: false,
+            is_http2: true,
+            head: Bytes::new(),
+            stream,
+            meter: None,
+            pace: None,
+            escaper: None,
+            is_throttled: false,
+        }
+    }
+
+    /// Makes the reads wait while the connection's address owes for them. Nothing may have been read yet.
+    pub fn meter(&mut self, balance: Arc<Balance>, tenants: Arc<Tenants>) {
+        if self.is_throttled {
+            balance.on_throttled();
+        }
+        let preface = self.is_http2.then_some(PREFACE.len());
+        self.meter = Some(Meter::new(
+            balance,
+            preface,
+            holder(self.from.ip()),
+            tenants,
+        ));
+    }
+
+    /// Passes frames of HTTP/2 on in batches, and escapes legacy authorities. Nothing may have been read yet.
+    pub fn pace(&mut self, batches: Arc<Batches>) {
+        if self.is_http2 {
+            self.pace = Some(Pace::new(batches, PREFACE.len(), self.is_tunnel));
+            self.escaper = Some(Escaper::new(PREFACE.len()));
+            let head = std::mem::take(&mut self.head);
+            self.escape(&head);
+        }
+    }
+
+    /// Moves these bytes through the escaper into `head`, which is empty.
+    fn escape(&mut self, bytes: &[u8]) {
+        if let Some(escaper) = &mut self.escaper {
+            self.head = escaper.feed(bytes);
+        }
+        self.escaper.take_if(|escaper| escaper.is_done());
+    }
+
+    /// Reads from `head`, or else from the stream.
+    fn poll_fill(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        while self.head.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+            if self.escaper.is_none() || buf.filled().len() == before {
+                return Poll::Ready(Ok(()));
+            }
+            self.escape(&buf.filled()[before..]);
+            buf.set_filled(before);
+        }
+        let length = self.head.len().min(buf.remaining());
+        buf.put_slice(&self.head.split_to(length));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Port {
+    /// A port whose connections take so many files at most.
+    pub fn new(
+        listener: TcpListener,
+        certificates: Option<Certificates>,
+        files: usize,
+        toll: Toll,
+    ) -> Self {
+        let greetings = (files / 4).min(MOST_GREETINGS);
+        Self {
+            // Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
+            incoming: TcpIncoming::from(listener)
+                .with_nodelay(Some(true))
+                .with_keepalive(Some(TCP_KEEPALIVE)),
+            certificates,
+            toll,
+            pending: Pending::new(greetings),
+            greetings: JoinSet::new(),
+            greeting_time: GREETING_TIME,
+            places: Shares::new(files - greetings),
+            guests: Shares::new(files / 8),
+            warnings: Throttle::default(),
+        }
+    }
+
+    /// The next connection that is let in, and its place. Dropping the future loses none.
+    pub async fn next(&mut self) -> (Connection, [Share<IpAddr>; 2]) {
+        loop {
+            let greeted = tokio::select! {
+                biased;
+                Some(greeted) = self.greetings.join_next() => greeted,
+                Some(accepted) = self.incoming.next() => {
+                    match accepted {
+                        Ok(stream) => self.begin_greeting(stream),
+                        Err(error) => {
+                            tracing::debug!(%error, "no client can be accepted");
+                            sleep(REFUSAL_PAUSE).await;
+                        }
+                    }
+                    continue;
+                }
+            };
+            match greeted.unwrap_or_else(|error| Err(error.into())) {
+                Ok(connection) => {
+                    if let Some(place) = self.take_place(&connection) {
+                        return (connection, place);
+                    }
+                }
+                Err(error) => tracing::debug!(%error, "a client does not come in"),
+            }
+        }
+    }
+
+    /// Returns when a connection's certificate expires or is revoked.
+    pub fn lapse(&self, connection: &Connection) -> impl Future<Output = ()> + use<> {
+        let valid_for = connection
+            .certificate
+            .as_ref()
+            .map(ClientCertificate::valid_for);
+        let (shown, chain) = (
+            self.certificates.clone().zip(valid_for),
+            connection.chain.to_vec(),
+        );
+        async move {
+            match shown {
+                Some((certificates, valid_for)) => {
+                    drop(timeout(valid_for, certificates.revoked(chain)).await);
+                }
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    fn begin_greeting(&mut self, stream: TcpStream) {
+        let Ok(from) = stream.peer_addr() else {
+            return; // the client has gone
+        };
+        let mut place = self.pending.admit(from.ip());
+        let tls = self.certificates.as_ref().map(Certificates::acceptor);
+        let (paid, time) = (self.toll.pay(holder(from.ip())), self.greeting_time);
+        let greeting = async move {
+            let is_throttled = timeout(time, paid).await?;
+            timeout(time, greet(stream, from, tls, is_throttled)).await?
+        };
+        self.greetings.spawn(async move {
+            tokio::select! {
+                biased;
+                greeted = greeting => greeted,
+                () = place.lost() => Err(io::Error::other("newer connections have taken its place")),
+            }
+        });
+    }
+
+    fn take_place(
+        &self,
+        Connection {
+            from, certificate, ..
+        }: &Connection,
+    ) -> Option<[Share<IpAddr>; 2]> {
+        let is_guest =
+            certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
+        let holder = holder(from.ip());
+        let place = self
+            .guests
+            .take(holder, is_guest.into())
+            .zip(self.places.take(holder, 1))
+            .map(Into::into);
+        if place.is_none()
+            && let Some(refused) = self.warnings.pass()
+        {
+            tracing::warn!(%from, refused, "too many connections: end some, or let this process open more files (LimitNOFILE, ulimit -n)");
+        }
+        place
+    }
+}
+
+/// Logs a failed TLS handshake, at most once a second. A client that only connects and closes, as a probe does, is not logged.
+fn log_refusal(from: SocketAddr, error: &io::Error) {
+    static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+    if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref())
+        && let Some(refused) = REFUSALS.pass()
+    {
+        let reason = handshake_failure(error);
+        tracing::warn!(%from, reason, refused, "a client's TLS handshake has failed");
+    }
+}
+
+async fn greet(
+    stream: TcpStream,
+    from: SocketAddr,
+    tls: Option<TlsAcceptor>,
+    is_throttled: bool,
+) -> io::Result<Connection> {
+    let socket = Socket::new(stream);
+    let (mut stream, chain): (Box<dyn Io>, _) = match tls {
+        None => (Box::new(socket), Vec::new()),
+        Some(acceptor) => {
+            let stream = acceptor.accept(socket).await;
+            let stream = stream.inspect_err(|error| log_refusal(from, error))?;
+            let chain = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .unwrap_or_default()
+                .to_vec();
+            (Box::new(stream), chain)
+        }
+    };
+    let mut head = BytesMut::with_capacity(PREFACE.len());
+    while head.len() < PREFACE.len() && PREFACE.starts_with(&head) {
+        if stream.read_buf(&mut head).await? == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(Connection {
+        certificate: chain.first().map(|own| ClientCertificate::read(own)),
+        chain: chain.into(),
+        is_http2: head.starts_with(PREFACE),
+        head: head.freeze(),
+        is_throttled,
+        ..Connection::new(from, stream)
+    })
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Some(meter) = &mut self.meter {
+            ready!(meter.poll_paid(cx));
+        }
+        if let Some(pace) = &self.pace {
+            ready!(pace.poll_ready(cx));
+        }
+        let before = buf.filled().len();
+        ready!(self.poll_fill(cx, buf))?;
+        if let Some(pace) = &mut self.pace {
+            let end = before + pace.admit(&buf.filled()[before..]);
+            if end < buf.filled().len() {
+                self.head = [&buf.filled()[end..], &self.head].concat().into();
+                buf.set_filled(end);
+            }
+        }
+        if let Some(meter) = &mut self.meter {
+            meter.count(&buf.filled()[before..]);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf))?;
+        self.written.fetch_add(written as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_client_that_does_not_finish_its_greeting_is_let_go() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut port = Port::new(listener, None, 64, Toll::of_api(Arc::default()));
+        port.greeting_time = Duration::from_millis(50);
+        for said in [0, 1, PREFACE.len() - 1] {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_all(&PREFACE[..said]).await.unwrap();
+            tokio::select! {
+                _ = port.next() => panic!("{said} bytes are let in"),
+                ended = timeout(Duration::from_secs(60), client.read_u8()) => drop(ended.unwrap().unwrap_err()),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn new_connections_wait_for_the_rate_of_their_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let tenants = Arc::<Tenants>::default();
+        let bucket = tenants.of_address(holder(address.ip()));
+        bucket.set_quota(1);
+        let mut port = Port::new(listener, None, 64, Toll::of_api(tenants));
+        port.greeting_time = Duration::from_secs(60);
+        let mut clients = Vec::new();
+        for _ in 0..15 {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            client.write_all(PREFACE).await.unwrap();
+            clients.push(client);
+        }
+        let mut greeted = 0;
+        while timeout(Duration::from_millis(200), port.next())
+            .await
+            .is_ok()
+        {
+            greeted += 1;
+        }
+        assert!(greeted < 10, "{greeted} have come in at once");
+        bucket.set_quota(0);
+        for _ in greeted..clients.len() {
+            port.next().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_not_read_while_its_address_owes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let pings = b"\0\0\x08\x06\0\0\0\0\0opaque!!".repeat(60_000);
+        tokio::spawn(async move { client.write_all(&[PREFACE, &pings].concat()).await });
+        let mut connection = Port::new(listener, None, 64, Toll::of_api(Arc::default()))
+            .next()
+            .await
+            .0;
+        let tenants = Arc::<Tenants>::default();
+        tenants.of_address(holder(address.ip())).set_quota(1);
+        connection.meter(Arc::default(), tenants);
+        let (mut read, mut buffer) = (0, [0; 16 << 10]);
+        while let Ok(more) = timeout(Duration::from_millis(200), connection.read(&mut buffer)).await
+        {
+            read += more.unwrap();
+            assert!(read < 1_000_000, "the whole flood is read");
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! The ports of the API and of the metrics: connections, and the way from a request to its handler.
+
+mod authority;
+pub(crate) mod dispatch;
+pub(crate) mod forward;
+pub(crate) mod listener;
+mod socket;

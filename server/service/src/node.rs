@@ -1,0 +1,581 @@
+//! One running node: log, state, transport, host and services, wired together.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::config::Config as EngineConfig;
+use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::host::{Host, Parts};
+use multiraft_engine::raft::CommitNotice;
+use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_kv::command::FORMAT;
+use multiraft_kv::{KvConfig, KvError, KvMachine};
+use multiraft_logdb::{Disk, FsDisk, LogDb, SnapshotDir};
+use multiraft_transport::certificates::CertificateError;
+use multiraft_transport::{Authentication, PemFile, Secret, SnapshotLimits, TcpTransport};
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, JoinSet};
+use tonic::transport::Channel;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+use crate::access::tls::{Certificates, Uncertified};
+use crate::access::{Access, Guarded};
+use crate::admission::address::Toll;
+use crate::api::admin::{About, AdminService, NodeParts};
+use crate::api::console::ConsoleService;
+use crate::api::http::metrics as metrics_http;
+use crate::api::http::metrics::Metrics;
+use crate::api::router::{Figures, serve};
+use crate::config::{Config, PeerIdentity};
+use crate::groups::condition::readiness::Readiness;
+use crate::groups::events::EventHub;
+use crate::groups::local::HostBackend;
+use crate::groups::{Backend, Gate, auto_compaction, condition, corruption};
+use crate::net::listener::{Port, files_for_clients};
+use crate::telemetry::calls::Requests;
+use crate::telemetry::traces::otlp;
+
+/// How long a node that stops waits for the next leaders of what it leads.
+const HAND_OVER: Duration = Duration::from_secs(5);
+/// How long open calls may take to end when the node stops; watches never end by themselves.
+const DRAIN: Duration = Duration::from_millis(500);
+
+/// Why a node did not start, or did not stop cleanly.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages name the fields")]
+pub enum NodeError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Log(#[from] multiraft_logdb::Error),
+    /// The key-value store cannot be used.
+    #[error("the key-value store: {0}")]
+    Store(String),
+    #[error(
+        "the store has keys of group {group}, but the log does not have the group: log and store do \
+         not belong together; restore the log directory beside the store, or start with an empty \
+         data directory"
+    )]
+    NoLog { group: GroupId },
+    #[error("{0}; {advice}", advice = raft_advice(.0))]
+    RaftPort(multiraft_transport::Error),
+    #[error("cannot listen on {address} for {what}: {source}; {}", listen_advice(.source, "--api-host", .flag))]
+    Port {
+        address: String,
+        what: &'static str,
+        flag: &'static str,
+        source: std::io::Error,
+    },
+    /// The groups could not be started.
+    #[error(transparent)]
+    Engine(#[from] multiraft_engine::error::StartError),
+    #[error(
+        "at {address} other machines reach the Raft port, and nobody would ask them who they are: give certificates with \
+         --peer-cert-file, --peer-key-file and --peer-trusted-ca-file (`multiraft certs` makes them), or say --insecure-peers \
+         with a --cluster-secret-file on a network that you trust"
+    )]
+    Exposed { address: SocketAddr },
+    #[error(
+        "at {address} other machines reach the API, and each client would be an operator: ask for certificates with \
+         --cert-file, --key-file and --trusted-ca-file (`multiraft certs` makes them), or say --insecure-clients on a network \
+         that you trust"
+    )]
+    OpenApi { address: SocketAddr },
+    /// The certificates of the API or of the Raft port cannot be used, or the secret.
+    #[error(transparent)]
+    Certificates(#[from] CertificateError),
+    #[error("--otlp-endpoint: {0}")]
+    Collector(#[from] tonic::transport::Error),
+    #[error("whether clients need certificates or tokens changes only with a restart")]
+    NeedsRestart,
+    /// The reflection service could not be made.
+    #[error("the reflection service: {0}")]
+    Reflection(#[from] tonic_reflection::server::Error),
+    /// A task of the node ended before its time.
+    #[error("a task of the node failed: {0}")]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// What to change when a port cannot be opened.
+fn listen_advice(error: &std::io::Error, host_flag: &str, port_flag: &str) -> String {
+    match error.kind() {
+        ErrorKind::AddrInUse => {
+            format!("choose another port with {port_flag}, or end the process that has it")
+        }
+        ErrorKind::PermissionDenied => format!("choose a port from 1024 on with {port_flag}"),
+        _ => format!("{host_flag} must be an address or a name of this machine"),
+    }
+}
+
+fn raft_advice(error: &multiraft_transport::Error) -> String {
+    match error {
+        multiraft_transport::Error::Bind { source, .. } => {
+            listen_advice(source, "--raft-host", "--raft-port")
+        }
+        _ => "check --raft-host and --raft-port".to_owned(),
+    }
+}
+
+/// A node that serves.
+pub struct Node {
+    parts: NodeParts,
+    health: HealthReporter,
+    stop: oneshot::Sender<()>,
+    server: JoinHandle<()>,
+    metrics: Option<JoinHandle<()>>,
+    /// Wakes watchers; it ends when this is dropped.
+    _waking: JoinSet<()>,
+    /// Watches the node's condition.
+    watching: JoinSet<()>,
+}
+
+impl Node {
+    /// Opens the data directory, starts all groups in it and serves.
+    pub async fn start(config: &Config) -> Result<Self, NodeError> {
+        let disk = FsDisk::new(&log_dir(config), multiraft_logdb::Access::ReadWrite);
+        Self::start_on(Arc::new(disk), config).await
+    }
+
+    /// The same with the log's segments on another disk.
+    pub async fn start_on(disk: Arc<dyn Disk>, config: &Config) -> Result<Self, NodeError> {
+        let (log, machine) = open(disk, config).await?;
+        let snapshots = open_snapshots(config, log.incarnation()).await?;
+        let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
+        check_exposure(config, &api)?;
+        let tls = certificates(config)?;
+        let access = Access::load(config)?.map(|access| Guarded::new(access.into()));
+        let collector = config
+            .otlp_endpoint
+            .as_deref()
+            .and_then(otlp::connect_or_warn);
+        let clients = client_address(config, &api);
+        let transport = bind_transport(config, &log, &snapshots, clients.clone()).await?;
+        let about = about(config, &log, &clients, transport.local_addr());
+        let events = Arc::new(EventHub::new(config.node));
+        events.left_to(left_groups(&log, config.node));
+        let mut waking = JoinSet::new();
+        waking.spawn(events.waking());
+        let parts = Parts {
+            log: log.clone(),
+            transport: transport.clone(),
+            machine,
+            snapshots: snapshots.clone(),
+            events: events.clone(),
+            connections: events.clone(),
+        };
+        let host = Arc::new(Host::start(
+            engine_config(config, log.incarnation()),
+            parts,
+        )?);
+        wait_for_groups(&host).await;
+        let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
+        let backend = backend.with_transport(transport.clone());
+        let gate = Gate::with_limits(Arc::new(backend), &config.limits);
+        let parts = NodeParts {
+            about,
+            host,
+            log,
+            events,
+            transport,
+            gate,
+            certificates: tls.clone(),
+        };
+        set_limits(&parts, config);
+        let requests = Arc::<Requests>::default();
+        let readiness = Arc::<Readiness>::default();
+        let page = Arc::new(Metrics {
+            readiness: readiness.clone(),
+            registry: registry(&parts, &snapshots, &requests),
+            node: parts.clone(),
+            counted: None.into(),
+        });
+        let metrics = match config.metrics_port {
+            Some(port) => Some(serve_metrics(config, port, page.clone()).await?),
+            None => None,
+        };
+        let (stop, stopped) = oneshot::channel();
+        let (health, health_service) = tonic_health::server::health_reporter();
+        condition::tell(&health, ServingStatus::Serving).await;
+        let admin = Arc::new(AdminService::new(parts.clone()));
+        let console = ConsoleService::new(admin.clone());
+        let mut watching = watch(&parts, config, &health, collector);
+        watching.spawn(console.clone().run());
+        watching.spawn(readiness.catch_up(parts.host.clone()));
+        let figures = Figures {
+            metrics: page,
+            requests,
+            console,
+        };
+        let toll = Toll::of_api(Arc::clone(parts.gate.tenants()));
+        let port = Port::new(api, tls, files_for_clients(), toll);
+        let server = serve(admin, health_service, figures, port, config.limits, stopped)?;
+        let about = &parts.about;
+        tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
+        Ok(Self {
+            parts,
+            health,
+            stop,
+            server,
+            metrics,
+            _waking: waking,
+            watching,
+        })
+    }
+
+    /// Who this node is and where it serves.
+    pub fn about(&self) -> &About {
+        &self.parts.about
+    }
+
+    /// Takes the settings that can change while the node runs: all of them, or none.
+    pub fn reload(&self, config: &Config) -> Result<(), NodeError> {
+        match (self.parts.gate.backend().access(), Access::load(config)?) {
+            (Some(access), Some(new)) if access.borrow().needs_identity == new.needs_identity => {
+                access.send_replace(Arc::new(new));
+            }
+            (None, None) => {}
+            _ => return Err(NodeError::NeedsRestart),
+        }
+        set_limits(&self.parts, config);
+        Ok(())
+    }
+
+    /// Returns when each shard has had a turn.
+    pub async fn ping(&self) {
+        self.parts.host.survey(&[]).await;
+    }
+
+    /// Hands over what the node leads, so that its groups need not wait for an election; then ends calls, groups and
+    /// connections, makes the state durable and closes the log.
+    pub async fn shut_down(mut self) -> Result<(), NodeError> {
+        self.watching.shutdown().await;
+        condition::tell(&self.health, ServingStatus::NotServing).await;
+        self.parts.host.drain(HAND_OVER).await;
+        if self.stop.send(()).is_err() {
+            tracing::warn!("the API had ended before");
+        }
+        let server = self.server.abort_handle();
+        match tokio::time::timeout(DRAIN, self.server).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!(%error, "the API's task failed"),
+            Err(_) => server.abort(), // watchers that do not leave
+        }
+        if let Some(metrics) = self.metrics {
+            metrics.abort();
+        }
+        let (host, log) = (self.parts.host, self.parts.log);
+        let ended = tokio::task::spawn_blocking(move || {
+            host.machine().stop_waiting();
+            let flushed = host.shut_down();
+            log.close();
+            match flushed {
+                Err(KvError::Store(error)) if error.passes() => {
+                    tracing::warn!(%error, "the next start applies again what the store lacks");
+                    Ok(())
+                }
+                flushed => flushed,
+            }
+        });
+        ended
+            .await?
+            .map_err(|error| NodeError::Store(error.to_string()))
+    }
+}
+
+fn set_limits(node: &NodeParts, config: &Config) {
+    node.transport
+        .set_refused_nodes(config.refused_nodes.iter().copied());
+    node.gate.backend().set_quotas(config.quotas.clone());
+    node.gate.tenants().guarantee(config.quotas.guaranteed_rate);
+    node.gate
+        .tenants()
+        .traces
+        .set_threshold(config.slow_request);
+}
+
+/// The tasks beside the services.
+fn watch(
+    node: &NodeParts,
+    config: &Config,
+    health: &HealthReporter,
+    collector: Option<Channel>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    if let Some(certificates) = node.certificates.clone() {
+        tasks.spawn(certificates.renew_forever());
+    }
+    if let Some(retention) = config.retention {
+        tasks.spawn(auto_compaction::compact(node.gate.clone(), retention));
+    }
+    if let Some(collector) = collector {
+        let (gate, id) = (node.gate.clone(), config.node);
+        tasks.spawn(async move { otlp::export(&gate.tenants().traces, id, collector).await });
+    }
+    let gate = node.gate.clone();
+    tasks.spawn(async move { gate.tenants().tend().await });
+    let gate = node.gate.clone();
+    tasks.spawn(async move { gate.backend().keep_directory().await });
+    tasks.spawn(corruption::watch(
+        node.gate.clone(),
+        config.corrupt_check_time,
+    ));
+    tasks.spawn(condition::watch(
+        node.host.clone(),
+        node.log.clone(),
+        health.clone(),
+    ));
+    tasks
+}
+
+fn certificates(config: &Config) -> Result<Option<Certificates>, CertificateError> {
+    let uncertified = if config.token_file.is_some() && !config.client_cert_auth {
+        Uncertified::Connected
+    } else {
+        Uncertified::Refused
+    };
+    config
+        .tls
+        .clone()
+        .map(|files| Certificates::open(files, uncertified))
+        .transpose()
+}
+
+/// An API that asks for no certificates is for this machine alone, unless a flag says otherwise.
+fn check_exposure(config: &Config, api: &TcpListener) -> Result<(), NodeError> {
+    let asks = config
+        .tls
+        .as_ref()
+        .is_some_and(|tls| tls.authority.is_some());
+    match api.local_addr() {
+        Ok(address)
+            if !asks && !config.insecure_clients && !address.ip().to_canonical().is_loopback() =>
+        {
+            Err(NodeError::OpenApi { address })
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn log_dir(config: &Config) -> PathBuf {
+    config.data_dir.join("log")
+}
+
+/// The log first: it holds the lock and the identity of the data directory.
+async fn open(
+    disk: Arc<dyn Disk>,
+    config: &Config,
+) -> Result<(Arc<LogDb>, Arc<KvMachine>), NodeError> {
+    let (options, data_dir) = (config.log_options(log_dir(config)), config.data_dir.clone());
+    let kv = KvConfig {
+        member: u64::from(config.node.get()),
+        ..KvConfig::default()
+    };
+    tokio::task::spawn_blocking(move || {
+        let log = LogDb::open_with(disk, options)?;
+        let machine = KvMachine::open(&data_dir.join("kv"), kv);
+        let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
+        multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
+        check_together(&machine, &log)?;
+        Ok((log, machine))
+    })
+    .await?
+}
+
+/// State of a group that the log does not know: the log was lost or is another's. Were it used, a
+/// new group of that id would take over its keys and skip its own first entries as applied; were it
+/// deleted, so might be the last copy of somebody's data.
+fn check_together(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
+    let groups = machine
+        .groups()
+        .map_err(|error| NodeError::Store(error.to_string()))?;
+    let known: BTreeSet<GroupId> = log.groups().into_iter().collect();
+    match groups.into_iter().find(|group| !known.contains(group)) {
+        Some(group) => Err(NodeError::NoLog { group }),
+        None => Ok(()),
+    }
+}
+
+/// The groups that this node has left, and others have not.
+fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
+    let groups = log.descriptions().into_iter();
+    let left = groups.filter_map(|(group, meta)| {
+        let description = Description::decode(&meta).ok()?; // else the engine says what is wrong
+        let mut members = description.membership.members.keys();
+        let is_elsewhere = members.any(|member| *member != node);
+        (description.standing == Standing::Left && is_elsewhere)
+            .then_some((group, description.membership))
+    });
+    left.collect()
+}
+
+/// After the log, which holds the lock.
+async fn open_snapshots(config: &Config, incarnation: u64) -> Result<Arc<SnapshotDir>, NodeError> {
+    let dir = config.data_dir.join("snapshots");
+    let opened = tokio::task::spawn_blocking(move || SnapshotDir::open_dir(&dir, incarnation));
+    Ok(opened.await??)
+}
+
+async fn bind_transport(
+    config: &Config,
+    log: &LogDb,
+    snapshots: &Arc<SnapshotDir>,
+    clients: PeerAddress,
+) -> Result<Arc<TcpTransport>, NodeError> {
+    let authentication = authentication(&config.peers)?;
+    let transport = multiraft_transport::Config {
+        authentication,
+        is_exposed: config.insecure_peers,
+        refused_nodes: config.refused_nodes.clone(),
+        host: config.raft_host.clone(),
+        port: config.raft_port,
+        advertise: advertised(config.raft_advertise.as_ref(), config.raft_port),
+        client_address: Some(clients),
+        snapshots: SnapshotLimits {
+            bytes_per_second: config.snapshot_rate,
+            ..SnapshotLimits::default()
+        },
+        ..multiraft_transport::Config::new(config.cluster_id, config.node, log.incarnation())
+    };
+    let runtime = tokio::runtime::Handle::current();
+    TcpTransport::bind(transport, snapshots.clone(), runtime)
+        .await
+        .map_err(|error| match error {
+            multiraft_transport::Error::Exposed(address) => NodeError::Exposed { address },
+            multiraft_transport::Error::Certificates(error) => NodeError::Certificates(error),
+            error => NodeError::RaftPort(error),
+        })
+}
+
+fn authentication(peers: &PeerIdentity) -> Result<Authentication, CertificateError> {
+    Ok(match peers {
+        PeerIdentity::None => Authentication::None,
+        PeerIdentity::Certificates(files) => Authentication::Certificates(files.clone()),
+        PeerIdentity::Secret(path) => {
+            let file = PemFile {
+                name: "--cluster-secret-file",
+                path: path.clone(),
+            };
+            let secret = Secret::new(file.read()?.trim_ascii());
+            Authentication::Secret(secret.map_err(|error| file.unusable(error))?)
+        }
+    })
+}
+
+fn advertised(told: Option<&(String, Option<u16>)>, listens_on: u16) -> Option<PeerAddress> {
+    let (host, port) = told.cloned()?;
+    let port = port.unwrap_or(listens_on);
+    Some(PeerAddress { host, port })
+}
+
+/// Where clients reach the API. An empty host: at every address of this machine.
+fn client_address(config: &Config, api: &TcpListener) -> PeerAddress {
+    let listens_on = api.local_addr();
+    let port = listens_on
+        .as_ref()
+        .map_or(config.api_port, SocketAddr::port);
+    let is_everywhere = listens_on.is_ok_and(|address| address.ip().is_unspecified());
+    let host = if is_everywhere { "" } else { &config.api_host };
+    let listens_on = PeerAddress {
+        host: host.to_owned(),
+        port,
+    };
+    advertised(config.api_advertise.as_ref(), port).unwrap_or(listens_on)
+}
+
+async fn listen(
+    host: &str,
+    port: u16,
+    what: &'static str,
+    flag: &'static str,
+) -> Result<TcpListener, NodeError> {
+    TcpListener::bind((host, port))
+        .await
+        .map_err(|source| NodeError::Port {
+            address: host_and_port(host, port),
+            what,
+            flag,
+            source,
+        })
+}
+
+/// With brackets around an IPv6 address.
+fn host_and_port(host: &str, port: u16) -> String {
+    let host = host.to_owned();
+    PeerAddress { host, port }.to_string()
+}
+
+fn about(config: &Config, log: &LogDb, clients: &PeerAddress, raft: SocketAddr) -> About {
+    let raft_address = advertised(config.raft_advertise.as_ref(), config.raft_port);
+    let shown = Path::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    About {
+        node: config.node,
+        cluster_id: config.cluster_id,
+        incarnation: log.incarnation(),
+        api_address: match clients.host.as_str() {
+            "" => host_and_port(&config.api_host, clients.port),
+            _ => clients.to_string(),
+        },
+        raft_address: raft_address.map_or(raft.to_string(), |address| address.to_string()),
+        data_dir: shown.display().to_string(),
+        has_tls: config.tls.is_some(),
+    }
+}
+
+fn engine_config(config: &Config, incarnation: u64) -> EngineConfig {
+    let mut engine = EngineConfig::new(config.node);
+    engine.incarnation = incarnation;
+    engine.command_format = FORMAT;
+    engine.snapshot_entries = config.snapshot_entry_threshold;
+    engine.snapshot_bytes = config.snapshot_bytes;
+    engine.retain_entries = config.compaction_retain_entries;
+    engine.tick = config.heartbeat_period;
+    engine.queue_bytes = usize::try_from(config.queue_bytes).unwrap_or(usize::MAX);
+    let ticks = config
+        .election_timeout
+        .as_nanos()
+        .div_ceil(config.heartbeat_period.as_nanos());
+    engine.limits.election_ticks = u32::try_from(ticks).unwrap_or(u32::MAX / 4);
+    engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(2);
+    engine.limits.commit_notice = CommitNotice::AtOnce; // clients watch keys at followers
+    engine
+}
+
+fn registry(node: &NodeParts, snapshots: &SnapshotDir, requests: &Requests) -> Registry {
+    let mut registry = Registry::default();
+    requests.register(&mut registry);
+    let own = registry.sub_registry_with_prefix("multiraft");
+    node.log.metrics().register(own);
+    node.gate.tenants().register(own);
+    snapshots.metrics().register(own);
+    node.transport.metrics().register(own);
+    node.host.metrics().register(own);
+    registry
+}
+
+/// Until the events have told of each group that is here.
+///
+/// Clients wait at the port already, and to etcd's it is final that a group is not here: their watches would end. The
+/// events of a shard's turn follow its answers, so that the second question is answered behind those of the first turn.
+async fn wait_for_groups(host: &Host<KvMachine>) {
+    for _ in 0..2 {
+        host.status(&[]).await;
+    }
+}
+
+async fn serve_metrics(
+    config: &Config,
+    port: u16,
+    page: Arc<Metrics>,
+) -> Result<JoinHandle<()>, NodeError> {
+    let listener = listen(&config.api_host, port, "metrics", "--metrics-port").await?;
+    Ok(tokio::spawn(metrics_http::serve(listener, page)))
+}

@@ -1,0 +1,5 @@
+//! Measurements of calls and of the process.
+
+pub mod calls;
+pub(crate) mod process;
+pub mod traces;

@@ -1,0 +1,124 @@
+//! Slow requests go to a collector of OpenTelemetry: one span for the request, and one in it for each stage.
+//!
+//! A collector that is down loses traces, and delays no request.
+
+use std::time::Duration;
+
+use multiraft_engine::types::NodeId;
+use multiraft_proto::console::SlowRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
+use opentelemetry_proto::tonic::resource::v1::Resource;
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
+use tonic::transport::{Channel, Endpoint};
+
+use super::Traces;
+
+const PERIOD: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The way to a collector. With https its certificate must be of an authority that the system trusts.
+pub fn connect(url: &str) -> Result<Channel, tonic::transport::Error> {
+    Ok(Endpoint::new(url.to_owned())?
+        .connect_timeout(TIMEOUT)
+        .timeout(TIMEOUT)
+        .connect_lazy())
+}
+
+/// As [`connect`]. A node serves without its traces if that fails, as on a machine without certificate authorities.
+pub(crate) fn connect_or_warn(url: &str) -> Option<Channel> {
+    let warn = |error: &tonic::transport::Error| {
+        let cause = std::error::Error::source(error).map_or(error.to_string(), ToString::to_string);
+        tracing::warn!(
+            cause,
+            "no traces are sent to --otlp-endpoint; https needs the package ca-certificates or SSL_CERT_FILE, and a restart"
+        );
+    };
+    connect(url).inspect_err(warn).ok()
+}
+
+/// Sends until it is dropped.
+pub async fn export(traces: &Traces, node: NodeId, collector: Channel) {
+    let mut client = TraceServiceClient::new(collector);
+    let attributes = vec![
+        attribute("service.name", &"multiraft"),
+        attribute("service.version", &env!("CARGO_PKG_VERSION")),
+        attribute("service.instance.id", &node),
+    ];
+    let resource = Resource {
+        attributes,
+        ..Resource::default()
+    };
+    let mut is_failing = false;
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let spans: Vec<_> = traces.take_new().into_iter().flat_map(spans).collect();
+        if spans.is_empty() {
+            continue;
+        }
+        let resource_spans = vec![ResourceSpans {
+            resource: Some(resource.clone()),
+            scope_spans: vec![ScopeSpans {
+                spans,
+                ..ScopeSpans::default()
+            }],
+            ..ResourceSpans::default()
+        }];
+        let sent = client
+            .export(ExportTraceServiceRequest { resource_spans })
+            .await;
+        if !std::mem::replace(&mut is_failing, sent.is_err())
+            && let Err(status) = sent
+        {
+            tracing::warn!(%status, "traces are lost until the collector at --otlp-endpoint takes them");
+        }
+    }
+}
+
+fn spans(request: SlowRequest) -> Vec<Span> {
+    let span_id = || rand::random::<[u8; 8]>().to_vec();
+    let mut whole = Span {
+        trace_id: rand::random::<[u8; 16]>().to_vec(),
+        span_id: span_id(),
+        name: request.call,
+        kind: SpanKind::Server.into(),
+        start_time_unix_nano: request.begin_micros * 1000,
+        end_time_unix_nano: request.begin_micros * 1000,
+        attributes: vec![attribute("multiraft.group", &request.group_id)],
+        status: request.has_failed.then(|| Status {
+            code: StatusCode::Error.into(),
+            message: String::new(),
+        }),
+        ..Span::default()
+    };
+    let mut spans = Vec::new();
+    for stage in request.stages {
+        let begin = whole.end_time_unix_nano;
+        whole.end_time_unix_nano += stage.micros * 1000;
+        spans.push(Span {
+            trace_id: whole.trace_id.clone(),
+            span_id: span_id(),
+            parent_span_id: whole.span_id.clone(),
+            name: stage.name,
+            kind: SpanKind::Internal.into(),
+            start_time_unix_nano: begin,
+            end_time_unix_nano: whole.end_time_unix_nano,
+            ..Span::default()
+        });
+    }
+    spans.push(whole);
+    spans
+}
+
+fn attribute(key: &str, value: &impl ToString) -> KeyValue {
+    let value = Some(Value::StringValue(value.to_string()));
+    KeyValue {
+        key: key.to_owned(),
+        value: Some(AnyValue { value }),
+        ..KeyValue::default()
+    }
+}

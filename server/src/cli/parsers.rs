@@ -1,0 +1,37 @@
+//! Parsers for the values of flags that `serve` does not have.
+
+use std::net::IpAddr;
+
+/// A user with a password, as in `root:secret`.
+pub(super) fn parse_user(text: &str) -> Result<(String, String), String> {
+    let (name, password) = text.split_once(':').ok_or("write NAME:PASSWORD")?;
+    Ok((name.to_owned(), password.to_owned()))
+}
+
+/// The name of a host or an address, for a certificate; `*.example.com` stands for all names right below example.com.
+pub(super) fn parse_host_name(text: &str) -> Result<String, String> {
+    let is_label = |label: &str| {
+        let mut bytes = label.bytes();
+        !label.is_empty() && bytes.all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+    };
+    let name = text.strip_prefix("*.").unwrap_or(text);
+    if text.parse::<IpAddr>().is_ok() || name.split('.').all(is_label) {
+        Ok(text.to_owned())
+    } else {
+        Err(
+            "write a host name or an address without a port, as in node1.example or 10.0.0.1"
+                .to_owned(),
+        )
+    }
+}
+
+/// A name that a file can have.
+pub(super) fn parse_file_name(text: &str) -> Result<String, String> {
+    let mut chars = text.chars();
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '@');
+    if !text.is_empty() && !text.starts_with('.') && chars.all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err("write letters, digits and any of - _ . @".to_owned())
+    }
+}
