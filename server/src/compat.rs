@@ -6,12 +6,19 @@ pub use multiraft_server_service::{config, node};
 
 /// Roles on a node.
 pub mod access {
-    pub use multiraft_server_service::access::{Access, Guarded, Role, Roles};
+    pub use multiraft_server_service::access::{Access, Guarded};
+    pub use multiraft_server_service::config::{Role, Roles};
 }
 
 /// The node's own gRPC services.
 pub mod api {
-    pub use multiraft_server_service::api::{admin, node};
+    pub use multiraft_server_service::api::node;
+
+    /// The Admin service.
+    pub mod admin {
+        pub use multiraft_server_service::api::admin::AdminService;
+        pub use multiraft_server_service::groups::{About, NodeParts};
+    }
 }
 
 /// The backend of a running node.
@@ -21,15 +28,21 @@ pub mod backend {
 
 /// The etcd v3 API.
 pub mod etcd {
+    /// Automatic compaction of history.
+    pub mod auto_compaction {
+        pub use multiraft_server_service::config::Retention;
+        pub use multiraft_server_service::groups::auto_compaction::compact;
+    }
+
     pub use multiraft_server_service::access::certificate;
     pub use multiraft_server_service::admission::{concurrency as turns, responses as answers};
     pub use multiraft_server_service::api::etcd::{
         ETCD_VERSION, auth, cluster, election, kv, lease, lock, maintenance, watch,
     };
     pub use multiraft_server_service::api::http::health as pages;
+    pub use multiraft_server_service::error::BackendError;
     pub use multiraft_server_service::groups::{
-        Backend, BackendError, Gate, HeaderInfo, auto_compaction, backend, corruption, gate,
-        outcome as answer, route, status,
+        Backend, Gate, HeaderInfo, backend, corruption, gate, outcome as answer, route, status,
     };
 }
 

@@ -1,4 +1,19 @@
-//! A running multiraft node.
+//! A running multiraft node. [`node::Node`] starts one.
+//!
+//! The modules are layers. Each imports only those below it, and the test `layers` checks that.
+//!
+//! | Layer | Job |
+//! |---|---|
+//! | [`node`] | Opens the data directory, and wires and stops the parts |
+//! | [`api`] | gRPC services and HTTP pages |
+//! | `net` | Listeners, dispatch of requests, forwarding to peers |
+//! | [`groups`] | The path from a handler to a group's log and state |
+//! | [`access`] | Certificates, tokens and the audit log |
+//! | [`admission`] | Budgets, rate limits and concurrency limits |
+//! | [`telemetry`] | Call metrics and traces |
+//! | `methods` | The table of RPC methods |
+//! | [`config`] | Settings and their sources |
+//! | [`error`] | Why a request was not served |
 
 #![forbid(unsafe_code)]
 
@@ -6,7 +21,9 @@ pub mod access;
 pub mod admission;
 pub mod api;
 pub mod config;
+pub mod error;
 pub mod groups;
+mod methods;
 mod net;
 pub mod node;
 pub mod telemetry;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use multiraft_server_client::{Error as ClientError, Named, Warning, text};
 use multiraft_server_service::config::ConfigError;
-use multiraft_server_service::groups::BackendError;
+use multiraft_server_service::error::BackendError;
 use tonic::{Code, Status};
 
 /// Why a verb did not do what it was told.

@@ -1,5 +1,6 @@
 //! Who may do what with the node itself, and the audit of what was done. Keys are a matter of each group's `Auth`.
 
+mod audit;
 pub mod certificate;
 pub mod tls;
 mod visitor;
@@ -14,55 +15,13 @@ use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 use tonic::Status;
 
+pub(crate) use self::audit::{audit_refusal, caller};
 use self::certificate::{ClientCertificate, ClientNames};
 pub(crate) use self::visitor::Visitor;
-use crate::config::{Config, decode_text};
+use crate::config::{Config, Role, Roles, decode_text};
 
-const NODE: &str = "atomix.multiraft.v1.Node";
-const ADMIN: &str = "multiraft.admin.v1.Admin";
-pub(crate) const CLUSTER: &str = "etcdserverpb.Cluster";
-const CONSOLE: &str = "multiraft.console.v1.Console";
 /// A shorter token could be guessed.
 const SHORTEST_TOKEN: usize = 24;
-
-/// What a client may do with the node. Each role includes those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
-    /// Status, events and metrics.
-    Read,
-    /// Upkeep that loses nothing and shows no data: transfers, drains, snapshots, compactions of the log.
-    Write,
-    /// Everything: members, groups, their data.
-    Operate,
-}
-
-/// The roles, by the names that certificates and tokens give.
-pub type Roles = BTreeMap<String, Role>;
-
-impl Role {
-    /// The flag of `serve` that gives it.
-    pub fn flag(self) -> &'static str {
-        match self {
-            Self::Read => "--reader",
-            Self::Write => "--writer",
-            Self::Operate => "--operator",
-        }
-    }
-
-    /// The role that a call needs. A new call of the node's own services is for operators until it is listed.
-    pub(crate) fn needed_for(service: &str, method: &str) -> Option<Self> {
-        match (service, method) {
-            (NODE, "Watch") | (ADMIN, "Status") | (CONSOLE, "Overview" | "Group") => {
-                Some(Self::Read)
-            }
-            (ADMIN, "TransferLeadership" | "Drain" | "MakeSnapshot" | "CompactLog")
-            | (CONSOLE, "Upkeep") => Some(Self::Write),
-            (CLUSTER, "MemberList") => None,
-            (NODE | ADMIN | CONSOLE | CLUSTER, _) => Some(Self::Operate),
-            _ => None,
-        }
-    }
-}
 
 /// The rules in force; a reload replaces them.
 pub type Guarded = watch::Sender<Arc<Access>>;

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::certificate::ClientCertificate;
 use super::{Access, Guarded, hash, unknown};
-use crate::net::dispatch::is_grpc;
+use crate::methods::is_grpc;
 
 /// How long a connection lives without a name, where each call needs one.
 const STRANGER_TIME: Duration = Duration::from_secs(10);

@@ -24,34 +24,17 @@ use self::read_ahead::Ahead;
 use super::address::Outcome;
 use super::connection::OpenCall;
 use super::pacing::Batches;
-use crate::groups::BackendError;
+use crate::error::BackendError;
+use crate::methods::{Kind, Method, PREFIX_BYTES, Shape};
 
 /// Smaller messages are not counted: an open call takes as much in any case.
 const SMALL_BYTES: usize = 4 << 10;
 /// How long one message may take from its first byte to its last.
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
-/// A flag and a length stand before each message of gRPC.
-pub(crate) const PREFIX_BYTES: usize = 5;
 /// The largest message that a service takes.
 const MESSAGE_BYTES: usize = 4 << 20;
 /// What a header takes in memory beside its bytes.
 const HEADER_BYTES: usize = 128;
-/// An operator's stream, which is not read ahead: it brings gigabytes, and has to wait for the disk.
-const IMPORT: &str = "/multiraft.admin.v1.Admin/Import";
-const REFLECTION: &str = "/grpc.reflection.";
-/// The calls in which a client sends more than one message.
-const STREAMS: [&str; 5] = [
-    "/etcdserverpb.Watch/Watch",
-    "/etcdserverpb.Lease/LeaseKeepAlive",
-    IMPORT,
-    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-];
-
-/// Whether a client may send more than one message in this call.
-pub(crate) fn is_stream(path: &str) -> bool {
-    STREAMS.contains(&path)
-}
 
 /// The error for a message beyond [`MESSAGE_BYTES`], with the code that etcd returns.
 fn too_large() -> Status {
@@ -77,9 +60,7 @@ pub(crate) fn is_compressed<B>(request: &Request<B>) -> bool {
 /// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
 pub(crate) struct Upload {
     body: Incoming,
-    is_stream: bool,
-    /// Each of its messages counts as a call: no group pays for them.
-    is_reflection: bool,
+    method: Method,
     /// The last bytes of a call's one message, until the client ends the call.
     held: Option<Frame<Bytes>>,
     framing: Framing,
@@ -132,8 +113,11 @@ impl Framing {
 
 impl Upload {
     /// The request with a body that is counted, if there is room for the call.
-    pub fn of(request: Request<Incoming>, call: Arc<OpenCall>) -> Result<Request<Self>, Status> {
-        let is_stream = is_stream(request.uri().path());
+    pub fn of(
+        request: Request<Incoming>,
+        method: Method,
+        call: Arc<OpenCall>,
+    ) -> Result<Request<Self>, Status> {
         let headers = request.headers().iter();
         let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
@@ -141,11 +125,9 @@ impl Upload {
         if !call.has_place() || (head_bytes > SMALL_BYTES && !call.may_take(head_bytes)) {
             return Err(BackendError::Busy.into());
         }
-        let is_reflection = request.uri().path().starts_with(REFLECTION);
         Ok(request.map(|body| Self {
             body,
-            is_stream,
-            is_reflection,
+            method,
             held: None,
             framing: Framing::default(),
             head_bytes: if head_bytes > SMALL_BYTES {
@@ -163,7 +145,7 @@ impl Upload {
     pub fn for_router(request: Request<Self>, batches: &Batches) -> Request<axum::body::Body> {
         let (mut head, upload) = request.into_parts();
         let call = Arc::clone(&upload.call);
-        let mut body = if upload.is_stream && head.uri.path() != IMPORT {
+        let mut body = if upload.method.shape == Shape::Duplex {
             axum::body::Body::new(Ahead::new(upload, batches))
         } else {
             axum::body::Body::new(upload)
@@ -177,7 +159,7 @@ impl Upload {
 
     /// A frame of a stream has so many bytes, and the ends of so many messages.
     fn settle_messages(&self, bytes: usize, ended: usize) {
-        if self.is_reflection {
+        if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest;
             (0..ended).for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
         } else if let Some(balance) = self.call.earning() {
@@ -187,7 +169,7 @@ impl Upload {
 
     /// Ready when the call may wait no longer for its client.
     fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        if self.is_stream && self.framing.received == 0 {
+        if self.method.has_request_stream() && self.framing.received == 0 {
             return Poll::Pending;
         }
         let deadline = self
@@ -223,7 +205,7 @@ impl Body for Upload {
                 return Poll::Ready(Some(Err(surplus)));
             }
             let ended = self.framing.feed(data);
-            if self.is_stream {
+            if self.method.has_request_stream() {
                 self.settle_messages(data.len(), ended);
             }
             let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
@@ -231,7 +213,7 @@ impl Body for Upload {
                 return Poll::Ready(Some(Err(BackendError::Busy.into())));
             }
             if ended > 0 {
-                if !self.is_stream {
+                if !self.method.has_request_stream() {
                     self.held = Some(frame);
                     continue;
                 }
@@ -253,20 +235,6 @@ impl Body for Upload {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn all_streams_of_the_api_are_known() {
-        for service in multiraft_proto::descriptor_pool().services() {
-            for method in service.methods() {
-                let path = format!("/{}/{}", service.full_name(), method.name());
-                assert_eq!(
-                    STREAMS.contains(&path.as_str()),
-                    method.is_client_streaming(),
-                    "{path}"
-                );
-            }
-        }
-    }
 
     #[test]
     fn messages_are_found_however_their_bytes_are_cut() {

@@ -13,7 +13,7 @@ use prost::Message;
 use tonic::{Response as Reply, Status};
 
 use super::budget::{Share, Shares, keeping};
-use crate::groups::backend::BackendError;
+use crate::error::BackendError;
 
 /// Answers are counted in whole units of this size. An open call takes as much in any case.
 const UNIT_BYTES: usize = 4 << 10;

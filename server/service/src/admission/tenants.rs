@@ -23,7 +23,7 @@ use super::fairness::Fairness;
 use super::rate::{Bucket, Lane};
 use super::tenant::Tenant;
 use crate::config::ClientLimits;
-use crate::groups::BackendError;
+use crate::error::BackendError;
 use crate::telemetry::traces::{Kind, Traces};
 
 /// How long a request waits for its group's rate before it is refused.

@@ -38,8 +38,8 @@ use tonic::{Request, Response, Status};
 pub(crate) use self::http::router;
 use self::identity::Conflict;
 use self::report::Reporter;
-use crate::access::Role;
 use crate::api::admin::AdminService;
+use crate::config::Role;
 
 /// How long an overview is shown again.
 const FRESH: Duration = Duration::from_secs(1);

@@ -1,7 +1,6 @@
 //! Refuses the calls for which a client lacks the role, and audits those that change something or copy a group.
 
-use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -9,31 +8,25 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use multiraft_kv::auth::Need;
-use multiraft_proto::descriptor_pool;
-use multiraft_transport::throttle::Throttle;
-use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Extensions, Status};
+use tonic::{Code, Status};
 use tracing::Level;
 
-use crate::access::certificate::ClientNames;
-use crate::access::{CLUSTER, Role};
+use crate::access::{audit_refusal, caller};
 use crate::admission::concurrency::Turns;
-use crate::admission::request_body::PREFIX_BYTES;
+use crate::config::Role;
+use crate::error::BackendError;
+use crate::groups::Gate;
 use crate::groups::local::HostBackend;
-use crate::groups::{BackendError, Gate};
+use crate::methods::{self, Kind, Method, PREFIX_BYTES};
 use crate::telemetry::calls::on_end;
 
 /// The largest request that a service takes.
 const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
 /// The same of calls that are not for operators. Unknown fields take a hundred times their bytes here.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
-/// What a group's own clients may do, and the audit tells of.
-const AUDITED: [&str; 2] = [
-    "/etcdserverpb.Maintenance/Snapshot",
-    "/etcdserverpb.Maintenance/MoveLeader",
-];
-/// A group's clients make so many of those calls in [`AUDITED_PERIOD`]. A flood would push other lines out of the log.
+/// A group's clients make so many audited calls in [`AUDITED_PERIOD`]. A flood would push other lines out of the log.
 const MOST_AUDITED: usize = 30;
 const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 
@@ -73,13 +66,9 @@ pub(crate) async fn guard(
     next: Next,
 ) -> Response {
     let uri = request.uri().clone();
-    let (service, method) = uri
-        .path()
-        .trim_start_matches('/')
-        .split_once('/')
-        .unwrap_or_default();
-    let role = Role::needed_for(service, method);
-    if role.is_none() && !AUDITED.contains(&uri.path()) {
+    let method = Method::of(uri.path());
+    let role = method.role();
+    if role.is_none() && !method.is_audited() {
         return next.run(request).await;
     }
     let metadata = MetadataMap::from_headers(request.headers().clone());
@@ -87,22 +76,21 @@ pub(crate) async fn guard(
     let extensions = head.extensions();
     if let Err(refusal) = guard.admit(&head, role).await {
         audit_refusal(uri.path(), extensions);
-        let advice = if service == CLUSTER {
+        let advice = if method.kind == Kind::Membership {
             "; only operators change members: ask one"
         } else {
             ""
         };
         return Status::new(refusal.code(), format!("{}{advice}", refusal.message())).into_http();
     }
-    if role == Some(Role::Read) || !tracing::enabled!(target: "audit", Level::INFO) {
+    if !method.is_audited() || !tracing::enabled!(target: "audit", Level::INFO) {
         return next.run(request).await;
     }
-    let group = service
-        .starts_with("etcdserverpb.")
+    let group = matches!(method.kind, Kind::Membership | Kind::GroupRoot)
         .then(|| guard.gate.group(&head).ok());
     let (client, from) = caller(extensions);
     let mut audit = Audit {
-        call: method.to_owned(),
+        call: methods::split(uri.path()).unwrap_or_default().1.to_owned(),
         client,
         from,
         group: group.flatten().map(|group| group.0),
@@ -114,12 +102,9 @@ pub(crate) async fn guard(
     } else {
         SMALL_REQUEST_BYTES
     };
-    let known = describe(service, method);
     // A stream of requests carries data.
-    let input = known
-        .as_ref()
-        .filter(|known| !known.is_client_streaming())
-        .map(MethodDescriptor::input);
+    let known = methods::descriptor(uri.path()).filter(|_| !method.has_request_stream());
+    let input = known.map(|known| known.input());
     let response = match audit.read(request, most, input).await {
         Ok(request) => {
             audit.write("begun"); // also for a call whose end this process does not see
@@ -129,7 +114,7 @@ pub(crate) async fn guard(
     };
     match Status::from_header_map(response.headers()) {
         Some(status) => audit.end(status.code()),
-        None if known.is_some_and(|known| known.is_server_streaming()) => {
+        None if method.has_response_stream() => {
             return response.map(|body| {
                 Body::new(on_end(tonic::body::Body::new(body), |code| audit.end(code)))
             });
@@ -137,29 +122,6 @@ pub(crate) async fn guard(
         None => audit.end(Code::Ok),
     }
     response
-}
-
-/// Tells the audit of a request whose client lacks a name or a role: one line a second, with their number.
-pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
-    static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
-    if let Some(refusals) = REFUSALS.pass() {
-        let method = path.rsplit('/').next().unwrap_or_default();
-        let call: String = method.chars().take(64).collect();
-        let (client, from) = caller(extensions);
-        tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
-    }
-}
-
-/// A client's name and address.
-fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
-    let names = ClientNames::of(extensions).ok().flatten();
-    let from = extensions.get::<SocketAddr>().map(ToString::to_string);
-    (names.and_then(|names| names.common.clone()), from)
-}
-
-fn describe(service: &str, method: &str) -> Option<MethodDescriptor> {
-    let service = descriptor_pool().get_service_by_name(service)?;
-    service.methods().find(|known| known.name() == method)
 }
 
 /// A call in the audit. Its end is written when this is dropped, also where its client has gone.

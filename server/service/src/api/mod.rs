@@ -7,3 +7,7 @@ pub(crate) mod guard;
 pub mod http;
 pub mod node;
 pub(crate) mod router;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;

@@ -8,13 +8,13 @@ use clap::{Args, ValueEnum};
 use multiraft_logdb::{Compression, DEFAULT_SPARES};
 use multiraft_server_client::address::parse_host;
 
+use super::Retention;
 use super::limit_args::LimitArgs;
 use super::tls_args::{PeerArgs, TlsArgs};
 use super::values::{
     parse_duration, parse_election_timeout, parse_listen_host, parse_period, parse_url,
 };
 use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
-use crate::groups::auto_compaction::Retention;
 
 /// Runs one storage node until it is told to stop.
 #[derive(Debug, Clone, Args)]

@@ -7,6 +7,8 @@ mod file;
 pub mod limit_args;
 mod limits;
 mod log_filter;
+mod retention;
+mod roles;
 mod settings;
 pub mod spelling;
 #[cfg(test)]
@@ -26,9 +28,9 @@ use multiraft_transport::{CertificateFiles, SnapshotLimits};
 use self::args::{SegmentArgs, ServeArgs, SnapshotArgs};
 pub(crate) use self::file::decode_text;
 pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
+pub use self::retention::Retention;
+pub use self::roles::{Role, Roles};
 pub use self::settings::{Given, Settings};
-use crate::access::{Role, Roles};
-use crate::groups::auto_compaction::Retention;
 
 /// Where a node listens unless told otherwise: only its own machine can reach it there, which is
 /// safe as long as the ports ask nobody who they are.

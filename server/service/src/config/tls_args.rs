@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use multiraft_transport::{CertificateFiles, PemFile};
 
-use crate::access::{Role, Roles};
+use super::{Role, Roles};
 use crate::config::{OPERATOR, PeerIdentity};
 
 /// The certificates of the API, by etcd's flags.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::backend::Backend;
 use super::gate::Gate;
+use crate::config::Retention;
 
 /// Looks at a group within the time that its history is kept.
 const LOOKS: u32 = 10;
@@ -26,15 +27,6 @@ const COUNT_PERIOD: Duration = Duration::from_secs(300);
 const TOGETHER: usize = 32;
 /// Before it there is nothing to forget.
 const FIRST_REVISION: i64 = 1;
-
-/// How much history of each group is kept, whether somebody compacts it or not.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Retention {
-    /// What has happened within this time.
-    Time(Duration),
-    /// So many revisions.
-    Revisions(i64),
-}
 
 /// How far a group was, from the oldest look on that is still needed.
 #[derive(Debug, Default)]

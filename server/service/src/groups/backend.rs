@@ -10,10 +10,9 @@ use multiraft_engine::host::Timeline;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine};
-use tonic::metadata::MetadataValue;
-use tonic::{Code, Status};
 
 use super::route::Routes;
+pub use crate::error::BackendError;
 
 /// Who answers, for response headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,91 +108,3 @@ pub trait Backend: Send + Sync + 'static {
     /// Who may do what with the node; `None`: no client is asked who it is.
     fn access(&self) -> Option<&crate::access::Guarded>;
 }
-
-/// Why the node did not do what the service asked.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackendError {
-    /// No replica of the group is here. Ask another node, or start the group.
-    #[error(
-        "group {0} is not on this node: ask a node that has it, or start it with `multiraft group create {0}` \
-         (metadata multiraft-group, or a host name such as g{0}.localhost, chooses the group)"
-    )]
-    UnknownGroup(GroupId),
-    /// It was here, and other nodes have it. etcd's clients go there by themselves, as they do not after
-    /// [`Self::UnknownGroup`].
-    #[error("group {0} is not on this node any more: ask a node that has it")]
-    Elsewhere(GroupId),
-    /// There is none of this name.
-    #[error(
-        "there is no group {0} on this node: ask a node that has it, or start it with `multiraft group create {0}`; \
-         `multiraft group list` shows those that are there"
-    )]
-    UnknownName(String),
-    /// Two groups have the name.
-    #[error(
-        "{name} is the name of the groups {groups:?}: choose by id, and rename one with `multiraft group rename`"
-    )]
-    Ambiguous {
-        /// Their name.
-        name: String,
-        /// Their ids.
-        groups: Vec<u32>,
-    },
-    /// Not accepted: a queue is full. Try again later.
-    #[error("etcdserver: too many requests")]
-    Busy,
-    /// Not accepted: the log has no room.
-    #[error("etcdserver: mvcc: database space exceeded")]
-    DiskFull,
-    /// Not accepted: the group has no leader now.
-    #[error("etcdserver: no leader")]
-    NoLeader,
-    /// Not now; the text tells why.
-    #[error("multiraft: {0}")]
-    Unavailable(String),
-    /// No answer in time; the outcome is unknown. Code and text are exactly etcd's: after any other its clients send a write
-    /// again, that may have taken effect.
-    #[error("etcdserver: request timed out")]
-    Timeout,
-    /// The node is stopping.
-    #[error("etcdserver: server stopped")]
-    Stopped,
-    /// The node's log is fenced after a failed write or sync, or its store has failed; ask another node.
-    #[error(
-        "multiraft: this node's log or store failed, and serves nothing until it is restarted; ask another node"
-    )]
-    Fenced,
-}
-
-impl BackendError {
-    /// Whether nothing of the group is here.
-    pub fn is_absence(&self) -> bool {
-        matches!(self, Self::UnknownGroup(_) | Self::Elsewhere(_))
-    }
-}
-
-impl From<BackendError> for Status {
-    fn from(error: BackendError) -> Self {
-        let is_elsewhere = matches!(error, BackendError::Elsewhere(_));
-        let code = match error {
-            BackendError::UnknownGroup(_) | BackendError::UnknownName(_) => Code::NotFound,
-            BackendError::Ambiguous { .. } => Code::FailedPrecondition,
-            BackendError::Busy | BackendError::DiskFull => Code::ResourceExhausted,
-            BackendError::Timeout
-            | BackendError::Elsewhere(_)
-            | BackendError::NoLeader
-            | BackendError::Unavailable(_)
-            | BackendError::Stopped
-            | BackendError::Fenced => Code::Unavailable,
-        };
-        let mut status = Self::new(code, error.to_string());
-        if is_elsewhere {
-            let mark = MetadataValue::from_static("1");
-            status.metadata_mut().insert(ELSEWHERE, mark);
-        }
-        status
-    }
-}
-
-/// In the metadata of a refusal: nothing was done for the call, and another node can do it.
-pub const ELSEWHERE: &str = "multiraft-elsewhere";

@@ -8,8 +8,9 @@ use multiraft_kv::Credentials;
 use multiraft_server_client::Named;
 use tonic::{Request, Status};
 
-use super::backend::{Backend, BackendError};
+use super::backend::Backend;
 use super::gate::Gate;
+use crate::error::BackendError;
 
 /// A call's group, and the name by which the client chose it.
 pub(crate) struct Binding<B> {

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
-use super::backend::{Backend, BackendError};
+use super::backend::Backend;
 use super::outage::Lookout;
 use super::outcome::Answer;
 use super::status::{failed, refused};
@@ -26,6 +26,7 @@ use crate::admission::concurrency::Turns;
 use crate::admission::responses::{Answers, Held};
 use crate::admission::{Cost, Lane, Tenant, Tenants, Ticket};
 use crate::config::ClientLimits;
+use crate::error::BackendError;
 use crate::telemetry::traces::Kind;
 
 /// Threads that may wait for the disk for one group at a time. There are some hundred for all.

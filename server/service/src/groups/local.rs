@@ -24,10 +24,10 @@ use self::addresses::Directory;
 use self::lease_times::Batches;
 use super::events::EventHub;
 use super::route::{Routes, host_of};
-use super::{Backend, BackendError, HeaderInfo};
+use super::{About, Backend, HeaderInfo};
 use crate::access::Guarded;
-use crate::api::admin::About;
 use crate::config::{Config, Quotas};
+use crate::error::BackendError;
 
 /// How many election timeouts a request waits for a leader, and for its result.
 const PATIENCE_ELECTIONS: u32 = 5;

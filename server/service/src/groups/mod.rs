@@ -14,10 +14,12 @@ pub mod gate;
 pub mod local;
 pub(crate) mod outage;
 pub mod outcome;
+mod parts;
 pub mod route;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use backend::{Backend, BackendError, HeaderInfo};
+pub use backend::{Backend, HeaderInfo};
 pub use gate::Gate;
+pub use parts::{About, NodeParts};

@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::backend::{Backend, BackendError};
+use super::backend::Backend;
+use crate::error::BackendError;
 
 /// How often clients who wait have their node looked at.
 pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
@@ -116,59 +117,5 @@ impl Outage {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
-mod tests {
-    use std::sync::Arc;
-
-    use multiraft_kv::{Credentials, command};
-    use multiraft_proto::etcdserverpb::watch_client::WatchClient;
-    use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
-    use multiraft_proto::etcdserverpb::{
-        PutRequest, PutResponse, WatchCreateRequest, WatchRequest,
-    };
-    use tonic::Code;
-
-    use super::*;
-    use crate::api::etcd::wait_queue::Line;
-    use crate::api::etcd::watch::WatchService;
-    use crate::groups::Gate;
-    use crate::groups::testing::{GROUPS, GroupOfOne, connect};
-
-    /// Long beyond anything that works.
-    const AT_LAST: Duration = Duration::from_secs(60);
-
-    #[tokio::test]
-    async fn whoever_waits_is_sent_away_from_a_node_that_has_failed() {
-        let backend = GroupOfOne::new();
-        let gate = Gate::new(Arc::clone(&backend));
-        let put = PutRequest {
-            key: "k".into(),
-            ..PutRequest::default()
-        };
-        let put = command::Request::Put(put);
-        let done = gate.propose::<PutResponse>(GROUPS[0], &Credentials::None, put);
-        done.await.unwrap();
-        let channel = connect(WatchService::new(gate.clone()), None).await;
-        let create = WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::default())),
-        };
-        let mut watch = WatchClient::new(channel);
-        let told = watch.watch(tokio_stream::once(create)).await;
-        let mut told = told.unwrap().into_inner();
-        assert!(told.message().await.unwrap().unwrap().created);
-
-        *backend.local.lock().unwrap() = Err(BackendError::Fenced);
-        let mut news = backend.machine.news(GROUPS[0]);
-        let line = Line::new(gate, GROUPS[0], Credentials::None, b"lock");
-        let both = async { tokio::join!(told.message(), line.next(&mut news, None)) };
-        let (watched, waited) = tokio::time::timeout(AT_LAST, both).await.unwrap();
-        for status in [watched.unwrap_err(), waited.unwrap_err()] {
-            assert_eq!(status.code(), Code::Unavailable, "{status}");
-            assert!(status.message().contains("ask another node"), "{status}");
-        }
     }
 }

@@ -3,11 +3,9 @@
     clippy::unwrap_used,
     reason = "tests end at the first surprise"
 )]
-//! For tests of the services: a backend that applies at once, as groups of one, and connections to it.
+//! For tests of the services: a backend that applies at once, as groups of one.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::future::pending;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
@@ -18,24 +16,12 @@ use multiraft_engine::host::Timeline;
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvConfig, KvMachine};
-use multiraft_proto::etcdserverpb::kv_server::KvServer;
-use prometheus_client::metrics::gauge::Gauge;
-use tokio::net::TcpListener;
-use tonic::body::Body;
-use tonic::codegen::{Service, http};
-use tonic::server::NamedService;
-use tonic::transport::{Channel, Endpoint};
 
 use super::route::Routes;
-use super::{Backend, BackendError, HeaderInfo};
+use super::{Backend, HeaderInfo};
 use crate::access::Guarded;
-use crate::admission::address::Toll;
 use crate::admission::{Lane, Tenant};
-use crate::api::etcd::kv::KvService;
-use crate::config::ClientLimits;
-use crate::net::dispatch as front;
-use crate::net::dispatch::Front;
-use crate::net::listener::Port;
+use crate::error::BackendError;
 
 pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
 
@@ -223,56 +209,4 @@ impl Backend for GroupOfOne {
 pub fn is_in_debt(tenant: &Tenant, lane: Lane) -> bool {
     let mut cx = Context::from_waker(Waker::noop());
     pin!(tenant.bucket.wait(lane)).poll(&mut cx).is_pending()
-}
-
-/// Serves services as a node does; gives the address.
-pub async fn serve(services: tonic::service::Routes) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    let front = Front {
-        keys: None::<KvServer<KvService<GroupOfOne>>>,
-        others: services.into_axum_router(),
-        requests: Arc::default(),
-        tenants: Arc::default(),
-        access: None,
-        routes: None,
-        forwarder: None,
-        failed: Gauge::default(),
-    };
-    serve_front(listener, front);
-    address
-}
-
-/// Serves what comes to this port.
-pub(crate) fn serve_front(listener: TcpListener, front: Front<KvServer<KvService<GroupOfOne>>>) {
-    tokio::spawn(front::serve(
-        Port::new(
-            listener,
-            None,
-            1000,
-            Toll::of_api(Arc::clone(&front.tenants)),
-        ),
-        front,
-        ClientLimits::default(),
-        pending(),
-    ));
-}
-
-/// Serves a service, and connects: as `host`, or by address.
-pub async fn connect<S>(service: S, host: Option<&str>) -> Channel
-where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
-        + NamedService
-        + Clone
-        + Send
-        + Sync
-        + 'static,
-    S::Future: Send + 'static,
-{
-    let address = serve(tonic::service::Routes::new(service)).await;
-    let mut endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-    if let Some(host) = host {
-        endpoint = endpoint.origin(format!("http://{host}").parse().unwrap());
-    }
-    endpoint.connect().await.unwrap()
 }

@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use h2::Reason;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -35,43 +35,27 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
 use super::authority;
-use super::forward::{Credentials, Detour, Forwarder, is_forwardable};
+use super::forward::{Credentials, Detour, Forwarder};
 use super::listener::Port;
-use crate::access::{Guarded, Visitor};
+use crate::access::{Guarded, Visitor, audit_refusal};
 use crate::admission::address::Outcome;
 use crate::admission::connection::{Account, Budgets, OpenCall, Verdict};
 use crate::admission::pacing::{BATCH_FRAMES, Batches};
 use crate::admission::request_body::Upload;
 use crate::admission::{Tenants, request_body as uploads};
-use crate::api::etcd::streamed::RANGE_STREAM;
-use crate::api::guard::audit_refusal;
 use crate::config::ClientLimits;
-use crate::groups::backend::ELSEWHERE;
+use crate::error::{BackendError, ELSEWHERE};
+use crate::groups::convert;
 use crate::groups::route::{Routes, keep_authority};
-use crate::groups::{BackendError, convert};
+use crate::methods::{Kind, Method, Shape, is_grpc};
 use crate::telemetry::calls::{Call, Requests, code_in};
 
-/// The paths of the calls that a [`Front`] hands on by itself.
-const KEYS_PATH: &str = "/etcdserverpb.KV/";
 /// After so much silence a client is asked whether it is still there.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// Bytes of a stream that HTTP/2 takes while its client does not read.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The longest head of a request in HTTP/1.1, as in HTTP/2.
 const HEAD_BYTES: usize = 16 << 10;
-/// Where the calls of this API begin; all others are those of etcd, and of everybody.
-const OWN_PATH: &str = "/atomix.";
-/// What any node can do for a client that has the group.
-const SHARED_PATHS: [&str; 5] = [
-    KEYS_PATH,
-    "/etcdserverpb.Watch/",
-    "/etcdserverpb.Lease/",
-    "/v3lockpb.",
-    "/v3electionpb.",
-];
-
-/// Calls that do several things, one after the other.
-const RECIPE_PATHS: &str = "/v3";
 
 /// Whoever answers requests.
 pub(crate) struct Front<K> {
@@ -104,26 +88,26 @@ where
     fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> Answering {
         let open = client.account.open();
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
-        let known = self.identify(&mut request, client);
+        let method = Method::of(request.uri().path());
+        let known = self.identify(&mut request, method, client);
         let path = request.uri().path();
         let is_call = is_grpc(&request);
         let call = is_call.then(|| self.requests.begin(path)).flatten();
         let timeout = convert::timeout(request.headers()).filter(|_| is_call);
-        let is_own = path.starts_with(OWN_PATH);
-        let is_shared = is_shared(path);
+        let is_own = matches!(method.kind, Kind::Node(_));
         let outcome = match is_call {
-            true if is_shared && !uploads::is_stream(path) => Outcome::Paid,
+            true if method.is_data() && !method.has_request_stream() => Outcome::Paid,
             true => Outcome::Served,
             false => Outcome::Failed,
         };
-        let goes_on = is_shared && goes_on_elsewhere(request.headers());
-        let may_go_on = goes_on && !path.starts_with(RECIPE_PATHS); // a place in line may have been taken
-        let is_keys = is_call && path.starts_with(KEYS_PATH) && path != RANGE_STREAM;
+        let goes_on = method.is_data() && goes_on_elsewhere(request.headers());
+        let may_go_on = goes_on && method.kind != Kind::Recipe; // a place in line may have been taken
+        let is_keys = is_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_keys && !uploads::is_compressed(&request));
         let admitted = known.and_then(|()| {
-            let way = self.way(&mut request, client)?;
-            Ok((Upload::of(request, Arc::clone(&open))?, way))
+            let way = self.way(&mut request, method, client)?;
+            Ok((Upload::of(request, method, Arc::clone(&open))?, way))
         });
         let is_forwarded = matches!(admitted, Ok((_, Way::Forward(..))));
         let is_refused = self.failed.get() != 0 && goes_on && !is_forwarded;
@@ -178,9 +162,14 @@ where
     }
 
     /// Gives a request its client's name and address, and its authority.
-    fn identify(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Result<(), Status> {
+    fn identify(
+        &self,
+        request: &mut Request<Incoming>,
+        method: Method,
+        client: &Client<K>,
+    ) -> Result<(), Status> {
         let known = client.visitor.identify(request);
-        if known.is_err() || !request.uri().path().starts_with(KEYS_PATH) {
+        if known.is_err() || method.kind != Kind::Keys {
             request.extensions_mut().insert(client.from); // for the audit
         }
         known.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
@@ -190,19 +179,23 @@ where
     }
 
     /// An error is returned at once, before the request is read.
-    fn way(&self, request: &mut Request<Incoming>, client: &Client<K>) -> Result<Way, Status> {
+    fn way(
+        &self,
+        request: &mut Request<Incoming>,
+        method: Method,
+        client: &Client<K>,
+    ) -> Result<Way, Status> {
         let Some(forwarder) = &self.forwarder else {
             return Ok(Way::Local);
         };
-        let path = request.uri().path();
         let detour = if client.is_tunnel {
             forwarder.admit(request).map(|()| None)
         } else if !is_grpc(request) || !goes_on_elsewhere(request.headers()) {
             Ok(None)
-        } else if is_forwardable(path) {
+        } else if method.is_forwardable() {
             forwarder.detour(request)
         } else {
-            if is_shared(path) {
+            if method.is_data() {
                 forwarder.check_stream(request)?;
             }
             Ok(None)
@@ -213,10 +206,6 @@ where
             Err(status) => Way::Refuse(status),
         })
     }
-}
-
-fn is_shared(path: &str) -> bool {
-    SHARED_PATHS.iter().any(|shared| path.starts_with(shared))
 }
 
 /// Where a request is served.
@@ -284,13 +273,6 @@ impl Future for Answering {
         }
         Poll::Ready(Ok(response))
     }
-}
-
-/// Whether a request is one of gRPC, by its form. No browser makes such a one for a page of somebody else.
-pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
-    let content = request.headers().get(header::CONTENT_TYPE);
-    let is_named = content.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    is_named && request.version() == Version::HTTP_2
 }
 
 /// One client's connection.
@@ -432,78 +414,9 @@ pub(crate) async fn serve<K>(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
-    use multiraft_proto::etcdserverpb::kv_client::KvClient;
-    use multiraft_proto::etcdserverpb::kv_server::KvServer;
-    use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest};
-    use tokio::net::TcpListener;
     use tonic::Code;
-    use tonic::transport::Channel;
 
     use super::*;
-    use crate::api::etcd::kv::KvService;
-    use crate::groups::Gate;
-    use crate::groups::testing::{GROUPS, GroupOfOne, serve_front};
-
-    #[tokio::test]
-    async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_failed() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = format!("http://{}", listener.local_addr().unwrap());
-        let failed = Gauge::default();
-        let front = Front {
-            keys: None,
-            others: Router::new(),
-            requests: Arc::default(),
-            tenants: Arc::default(),
-            access: None,
-            routes: None,
-            forwarder: None,
-            failed: failed.clone(),
-        };
-        serve_front(listener, front);
-        let ask = async |agent: &'static str| {
-            let endpoint = Channel::from_shared(address.clone()).unwrap();
-            let channel = endpoint.user_agent(agent).unwrap().connect().await;
-            let mut client = KvClient::new(channel.unwrap());
-            client.range(RangeRequest::default()).await.unwrap_err()
-        };
-        assert_eq!(ask("grpc-go/1.77.0").await.code(), Code::Unimplemented);
-        failed.set(1);
-        let refused = ask("grpc-go/1.77.0").await;
-        assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-        assert_eq!(ask("another").await.code(), Code::Unimplemented);
-    }
-
-    #[tokio::test]
-    async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_moved() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = format!("http://{}", listener.local_addr().unwrap());
-        let backend = GroupOfOne::new();
-        *backend.local.lock().unwrap() = Err(BackendError::Elsewhere(GROUPS[0]));
-        let front = Front {
-            keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
-            others: Router::new(),
-            requests: Arc::default(),
-            tenants: Arc::default(),
-            access: None,
-            routes: None,
-            forwarder: None,
-            failed: Gauge::default(),
-        };
-        serve_front(listener, front);
-        for (agent, is_told) in [("another", true), ("grpc-go/1.77.0", false)] {
-            let endpoint = Channel::from_shared(address.clone()).unwrap();
-            let channel = endpoint.user_agent(agent).unwrap().connect().await;
-            let mut client = KvClient::new(channel.unwrap());
-            let put = PutRequest {
-                key: "k".into(),
-                ..PutRequest::default()
-            };
-            let refused = client.put(put).await.unwrap_err();
-            assert_eq!(refused.code(), Code::Unavailable);
-            let is_message = refused.message().contains("not on this node any more");
-            assert_eq!(is_message, is_told, "{agent}: {refused}");
-        }
-    }
 
     #[tokio::test]
     async fn a_call_ends_when_its_caller_waits_no_longer() {

@@ -43,22 +43,10 @@ use crate::access::Visitor;
 use crate::access::certificate::ClientCertificate;
 use crate::admission::connection::OpenCall;
 use crate::admission::request_body as uploads;
-use crate::api::admin::NodeParts;
-use crate::api::etcd::streamed::RANGE_STREAM;
-use crate::groups::backend::ELSEWHERE;
-use crate::groups::{Backend, BackendError};
+use crate::error::{BackendError, ELSEWHERE};
+use crate::groups::{Backend, NodeParts};
+use crate::methods::{Kind, Method};
 
-const AUTH_PATH: &str = "/etcdserverpb.Auth/";
-/// The services whose unary calls any member of the group serves alike.
-const SERVICES: [&str; 5] = [
-    "/etcdserverpb.KV/",
-    "/etcdserverpb.Lease/",
-    "/v3lockpb.",
-    "/v3electionpb.",
-    AUTH_PATH,
-];
-/// The calls among them with a stream of responses.
-const RESPONSE_STREAMS: [&str; 2] = [RANGE_STREAM, "/v3electionpb.Election/Observe"];
 /// The headers in which clients send tokens.
 const TOKENS: [&str; 2] = ["authorization", "token"];
 /// One certificate of the client's chain, as DER. It is read only from a tunnel.
@@ -87,13 +75,6 @@ pub(crate) struct Detour {
     /// The group as the client has named it. A name may belong to another id by now.
     group: Named,
     members: Members,
-}
-
-/// Whether this kind of call can be forwarded.
-pub(crate) fn is_forwardable(path: &str) -> bool {
-    SERVICES.iter().any(|service| path.starts_with(service))
-        && !RESPONSE_STREAMS.contains(&path)
-        && !uploads::is_stream(path)
 }
 
 /// Calls `look` with a request's headers as metadata, without a copy.
@@ -200,7 +181,7 @@ impl Forwarder {
         let (head, body) = request.into_parts();
         let message = uploads::read_message(body).await?;
         let headers = client.headers(&head, &detour.group)?;
-        let is_secret = head.uri.path().starts_with(AUTH_PATH)
+        let is_secret = Method::of(head.uri.path()).kind == Kind::Auth
             || TOKENS.iter().any(|name| headers.contains_key(*name));
         if self.has_peer_tls || !(is_secret && self.node.about.has_tls) {
             let members = detour.members.iter();
@@ -239,7 +220,7 @@ impl Forwarder {
     }
 
     fn check_forwarded<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
-        if !is_forwardable(request.uri().path()) {
+        if !Method::of(request.uri().path()).is_forwardable() {
             return Err(Status::permission_denied("this call cannot be forwarded"));
         }
         let chain = with_metadata(request, |metadata, _| {
@@ -355,21 +336,4 @@ fn marked(mut status: Status, mark: &'static str) -> Status {
     let value = MetadataValue::from_static("1");
     status.metadata_mut().insert(mark, value);
     status
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_unary_calls_about_a_group_are_forwarded() {
-        for service in multiraft_proto::descriptor_pool().services() {
-            let is_shared = ["KV", "Lease", "Lock", "Election", "Auth"].contains(&service.name());
-            for method in service.methods() {
-                let path = format!("/{}/{}", service.full_name(), method.name());
-                let is_unary = !method.is_client_streaming() && !method.is_server_streaming();
-                assert_eq!(is_forwardable(&path), is_shared && is_unary, "{path}");
-            }
-        }
-    }
 }

@@ -4,4 +4,5 @@ mod authority;
 pub(crate) mod dispatch;
 pub(crate) mod forward;
 pub(crate) mod listener;
+pub(crate) mod metrics_port;
 mod socket;

@@ -15,9 +15,10 @@ use futures_util::stream::try_unfold;
 use hyper::HeaderMap;
 use tonic::Status;
 
-use super::{MESSAGE_BYTES, PREFIX_BYTES, SMALL_BYTES, too_large};
+use super::{MESSAGE_BYTES, SMALL_BYTES, too_large};
 use crate::admission::connection::OpenCall;
-use crate::groups::BackendError;
+use crate::error::BackendError;
+use crate::methods::PREFIX_BYTES;
 
 pub(super) const ENCODING: &str = "grpc-encoding";
 /// The input of one step. A step's output is at most 32 KiB.

@@ -30,7 +30,8 @@ use tonic::{Status, Streaming};
 use self::upload::Upload;
 use super::{AdminService, LOOK_PERIOD};
 use crate::api::etcd::ETCD_VERSION;
-use crate::groups::{BackendError, convert};
+use crate::error::BackendError;
+use crate::groups::convert;
 
 /// Data in a part.
 const PART_BYTES: usize = 256 << 10;

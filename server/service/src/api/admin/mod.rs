@@ -15,12 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use adding::url_exists;
-use multiraft_engine::host::Host;
 use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_kv::KvMachine;
-use multiraft_logdb::LogDb;
 use multiraft_proto::admin::admin_server::Admin;
 use multiraft_proto::admin::{
     BootstrapGroupsRequest, BootstrapGroupsResponse, CompactLogRequest, CompactLogResponse,
@@ -33,19 +30,14 @@ use multiraft_proto::admin::{
 };
 use multiraft_proto::etcdserverpb::SnapshotResponse;
 use multiraft_proto::node::GroupConfig;
-use multiraft_transport::TcpTransport;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::access::certificate::expiry;
-use crate::access::tls::Certificates;
 use crate::admission::concurrency::Turns;
-use crate::groups::events::EventHub;
-use crate::groups::local::HostBackend;
-use crate::groups::{Gate, convert};
+use crate::groups::{NodeParts, convert};
 
 /// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
 pub const CORRUPT_EXPORT: &str = "multiraft-corrupt";
@@ -56,55 +48,6 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
 /// Looks after which it asks again: a leader gives up handing over after an election timeout.
 const LOOKS_PER_REQUEST: u32 = 50;
-
-/// What does not change while a node runs.
-#[derive(Debug, Clone)]
-pub struct About {
-    /// The node.
-    pub node: NodeId,
-    /// Its cluster.
-    pub cluster_id: u64,
-    /// Drawn when its data directory was made.
-    pub incarnation: u64,
-    /// Where clients reach its gRPC services.
-    pub api_address: String,
-    /// Where its peers reach it.
-    pub raft_address: String,
-    /// Where its data is.
-    pub data_dir: String,
-    /// Whether its gRPC services have a certificate.
-    pub has_tls: bool,
-}
-
-/// The parts of a running node that its services stand on.
-#[derive(Clone)]
-pub struct NodeParts {
-    /// Who it is.
-    pub about: About,
-    /// Its groups.
-    pub host: Arc<Host<KvMachine>>,
-    /// Their log.
-    pub log: Arc<LogDb>,
-    /// What is known of them.
-    pub events: Arc<EventHub>,
-    /// The way to its peers.
-    pub transport: Arc<TcpTransport>,
-    /// The way of requests to its groups.
-    pub gate: Gate<HostBackend>,
-    /// What its API shows clients.
-    pub certificates: Option<Certificates>,
-}
-
-impl NodeParts {
-    /// When the certificates for clients and for peers expire, in seconds since 1970.
-    pub fn expiries(&self) -> [Option<i64>; 2] {
-        let shown = [
-            self.certificates.as_ref().map(Certificates::shown),
-            self.transport.certificate(),
-        ];
-        shown.map(|shown| expiry(&shown?))
-    }
-}
 
 /// The service on a running node.
 pub struct AdminService {

@@ -11,8 +11,9 @@ use multiraft_server_client::{GROUP_METADATA, Named};
 use tonic::Status;
 
 use super::AdminService;
+use crate::error::BackendError;
 use crate::groups::condition::condition;
-use crate::groups::{BackendError, convert};
+use crate::groups::convert;
 
 impl AdminService {
     /// The group of this name. If it is not here any more, the refusal tells its id.

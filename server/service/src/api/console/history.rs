@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use multiraft_proto::console::Series;
 use parking_lot::Mutex;
 
-use crate::api::admin::NodeParts;
+use crate::groups::NodeParts;
 use crate::telemetry::process::cpu_time;
 
 const PERIOD: Duration = Duration::from_secs(2);

@@ -5,31 +5,20 @@
 use std::net::IpAddr;
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use multiraft_proto::descriptor_pool;
-use multiraft_proto::etcdserverpb::SnapshotResponse;
-use prost::Message;
-use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
-use tokio_stream::StreamExt;
-use tonic::codec::Codec;
-use tonic::codegen::Service;
-use tonic::{Code, Status, Streaming};
-use tonic_prost::ProstCodec;
+use tonic::{Code, Status};
 
-use crate::access::Role;
-use crate::admission::request_body::PREFIX_BYTES;
-use crate::api::admin::NodeParts;
-use crate::api::guard::audit_refusal;
-use crate::groups::Backend;
+use crate::access::audit_refusal;
+use crate::api::http::json;
+use crate::config::Role;
 use crate::groups::route::{Authority, host_of};
+use crate::groups::{Backend, NodeParts};
+use crate::methods::console_paths;
 
-const REQUEST_BYTES: usize = 16 << 10;
-const ANSWER_BYTES: usize = 8 << 20;
 const SCRIPT: &str = "text/javascript";
 const FILES: [(&str, &str, &str); 11] = [
     (
@@ -62,17 +51,6 @@ const FILES: [(&str, &str, &str); 11] = [
 ];
 /// The page asks no other address, runs no script but its own, and stands in no other page.
 const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
-/// The calls that the page makes.
-const CALLS: [&str; 8] = [
-    "/multiraft.console.v1.Console/Overview",
-    "/multiraft.console.v1.Console/Group",
-    "/multiraft.console.v1.Console/Upkeep",
-    "/multiraft.admin.v1.Admin/PromoteMember",
-    "/multiraft.admin.v1.Admin/RemoveMember",
-    "/multiraft.admin.v1.Admin/Export",
-    "/etcdserverpb.KV/Range",
-    "/etcdserverpb.Auth/Authenticate",
-];
 
 /// The page, in front of these services.
 pub fn router(services: Router, node: NodeParts) -> Router {
@@ -86,7 +64,7 @@ pub fn router(services: Router, node: NodeParts) -> Router {
         ];
         router = router.route(path, get((headers, text)));
     }
-    for path in CALLS {
+    for path in console_paths() {
         let answer = async move |State((services, node)), request| {
             call(services, &node, path, request)
                 .await
@@ -137,71 +115,15 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
     ))
 }
 
-fn method(path: &str) -> Option<MethodDescriptor> {
-    let (service, name) = path[1..].split_once('/')?;
-    descriptor_pool()
-        .get_service_by_name(service)?
-        .methods()
-        .find(|method| method.name() == name)
-}
-
 async fn call(
-    mut services: Router,
+    services: Router,
     node: &NodeParts,
     path: &'static str,
     request: Request,
 ) -> Result<Response, Status> {
-    let (mut head, body) = request.into_parts();
+    let (head, body) = request.into_parts();
     check_origin(node, &head)?;
     let allowed = node.gate.check_role(&head.extensions, Role::Read);
     allowed.inspect_err(|_| audit_refusal(path, &head.extensions))?;
-    let method = method(path).expect("the API has the calls of the page");
-    let json = to_bytes(body, REQUEST_BYTES).await.map_err(invalid)?;
-    let message = DynamicMessage::deserialize(
-        method.input(),
-        &mut serde_json::Deserializer::from_slice(&json),
-    );
-    let message = message.map_err(invalid)?.encode_to_vec();
-    let length = u32::try_from(message.len()).map_err(invalid)?.to_be_bytes();
-    head.uri = hyper::Uri::from_static(path);
-    head.headers
-        .insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-    let Ok(response) = services
-        .call(Request::from_parts(
-            head,
-            Body::from([&[0][..], &length, &message].concat()),
-        ))
-        .await;
-    if let Some(status) = Status::from_header_map(response.headers()) {
-        return Err(status);
-    }
-    if method.is_server_streaming() {
-        let decoder = ProstCodec::<(), SnapshotResponse>::default().decoder();
-        let parts =
-            Streaming::new_response(decoder, response.into_body(), StatusCode::OK, None, None);
-        return Ok(Body::from_stream(parts.map(|part| part.map(|part| part.blob))).into_response());
-    }
-    let (mut head, body) = response.into_parts();
-    let answer = to_bytes(body, ANSWER_BYTES).await.map_err(invalid)?;
-    let answer = DynamicMessage::decode(
-        method.output(),
-        answer.get(PREFIX_BYTES..).unwrap_or_default(),
-    )
-    .map_err(invalid)?;
-    let mut json = serde_json::Serializer::new(Vec::new());
-    answer
-        .serialize_with_options(
-            &mut json,
-            &SerializeOptions::new().skip_default_fields(false),
-        )
-        .map_err(invalid)?;
-    head.headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/json"),
-    );
-    Ok(Response::from_parts(head, json.into_inner().into()))
-}
-
-fn invalid(error: impl std::error::Error) -> Status {
-    Status::invalid_argument(error.to_string())
+    json::call(services, path, head, body).await
 }

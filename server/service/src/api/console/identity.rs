@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use multiraft_engine::raft::RoleName;
 use multiraft_proto::console::{Identities, ReplicaIdentity, Roster};
 
-use crate::api::admin::NodeParts;
+use crate::groups::NodeParts;
 
 /// What the operator has to resolve.
 #[derive(Debug, Clone, PartialEq, Eq)]

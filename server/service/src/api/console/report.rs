@@ -22,10 +22,10 @@ use super::diagnosis::LAG_ENTRIES;
 use super::history::History;
 use super::identity;
 use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, pack};
-use crate::api::admin::{AdminService, NodeParts};
+use crate::api::admin::AdminService;
 use crate::config::is_near_quota;
 use crate::groups::condition::condition;
-use crate::groups::{Backend, convert};
+use crate::groups::{Backend, NodeParts, convert};
 use crate::telemetry::process;
 
 /// Watches and leases that are told of.

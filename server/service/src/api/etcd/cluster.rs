@@ -22,7 +22,8 @@ use tonic::{Request, Response as Reply, Status};
 
 use self::reach::Choice;
 use crate::api::admin::{AdminService, url_exists};
-use crate::groups::backend::{Backend, BackendError};
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::local::addresses::Entry;
 use crate::groups::route::{Authority, host_of};

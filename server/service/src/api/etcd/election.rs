@@ -11,7 +11,8 @@ use tonic::{Request, Response as Reply, Status};
 use super::lease::grant_if_none;
 use super::streamed::{Messages, Sink, Source, produce};
 use super::wait_queue::{Line, Place};
-use crate::groups::backend::{Backend, BackendError};
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 

@@ -26,7 +26,8 @@ use tonic::{Request, Response as Reply, Status};
 use super::ETCD_VERSION;
 use crate::admission::{Cost, Lane};
 use crate::api::admin::AdminService;
-use crate::groups::backend::{Backend, BackendError};
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::status::refused;
 

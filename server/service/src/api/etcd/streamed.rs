@@ -24,11 +24,11 @@ use tonic::{Request, Response as Reply, Status, Streaming};
 use super::election::ElectionService;
 use super::kv::KvService;
 use crate::admission::budget::keeping;
-use crate::admission::request_body::PREFIX_BYTES;
 use crate::admission::responses::Held;
 use crate::groups::{Backend, Gate};
+use crate::methods::PREFIX_BYTES;
 
-pub(crate) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
 pub(super) type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

@@ -25,7 +25,8 @@ use tonic::Status;
 
 use crate::admission::budget::{Share, keeping};
 use crate::admission::{Cost, Unpaid};
-use crate::groups::backend::{Backend, BackendError};
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::outage::{LOOK_PERIOD, Outage};
 

@@ -13,10 +13,11 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::metrics::Metrics;
-use crate::access::Role;
+use crate::access::audit_refusal;
 use crate::api::etcd::ETCD_VERSION;
-use crate::api::guard::audit_refusal;
-use crate::groups::backend::{Backend, BackendError};
+use crate::config::Role;
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 
 /// The pages, for a node behind this gate.

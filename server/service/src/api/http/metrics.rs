@@ -1,14 +1,10 @@
 //! The page that Prometheus scrapes. No series is of one group: ten thousand groups make as few as one.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use multiraft_engine::shard::GroupSummary;
 use multiraft_proto::admin::NodeCondition;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
@@ -18,24 +14,18 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::admission::address::Toll;
-use crate::api::admin::NodeParts;
 use crate::config::is_near_quota;
-use crate::groups::Backend;
 use crate::groups::condition::condition;
 use crate::groups::condition::readiness::Readiness;
-use crate::net::listener::Port;
+use crate::groups::{Backend, NodeParts};
+use crate::net::metrics_port;
 use crate::telemetry::process;
 
 /// The format's media type.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Files that the port for metrics may take, and how long one of its connections may live.
-const PORT_FILES: usize = 32;
-const CONNECTION_TIME: Duration = Duration::from_secs(10);
 /// The groups are counted at most once in this time, and the page waits no longer for a shard that hangs.
 const COUNT_PERIOD: Duration = Duration::from_secs(2);
 
@@ -209,23 +199,10 @@ fn process() -> Registry {
 
 /// Serves `/metrics`, `/healthz` and `/readyz` until the task is dropped: one request on each connection.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
-    let toll = Toll::of_metrics(Arc::clone(metrics.node.gate.tenants()));
-    let mut port = Port::new(listener, None, PORT_FILES, toll);
-    let mut connections = JoinSet::new();
-    loop {
-        let (connection, place) = port.next().await;
-        while connections.try_join_next().is_some() {}
+    let tenants = Arc::clone(metrics.node.gate.tenants());
+    metrics_port::serve(listener, tenants, move |uri| {
         let metrics = Arc::clone(&metrics);
-        let answer = service_fn(move |request: hyper::Request<_>| {
-            let (uri, metrics) = (request.uri().clone(), Arc::clone(&metrics));
-            async move { Ok::<_, Infallible>(metrics.answer(uri.path()).await) }
-        });
-        let served = http1::Builder::new()
-            .keep_alive(false)
-            .serve_connection(TokioIo::new(connection), answer);
-        connections.spawn(async move {
-            let _place = place;
-            timeout(CONNECTION_TIME, served).await
-        });
-    }
+        async move { metrics.answer(uri.path()).await }
+    })
+    .await;
 }

@@ -10,9 +10,10 @@ use tonic::{Extensions, Request, Status};
 
 use super::Gate;
 use crate::access::certificate::ClientNames;
-use crate::access::{Role, unknown};
-use crate::api::guard::audit_refusal;
-use crate::groups::backend::{Backend, BackendError};
+use crate::access::{audit_refusal, unknown};
+use crate::config::Role;
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
 
 impl<B: Backend> Gate<B> {
     /// Which group a request means.

@@ -16,7 +16,8 @@ use tokio::sync::oneshot;
 
 use super::HostBackend;
 use super::peers::Question;
-use crate::groups::{Backend, BackendError};
+use crate::error::BackendError;
+use crate::groups::Backend;
 
 /// Questions in one inquiry, which holds 4 KiB.
 const BATCH: usize = 100;

@@ -18,8 +18,9 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::*;
-use crate::groups::BackendError;
-use crate::groups::testing::{GROUPS, GroupOfOne, connect};
+use crate::api::testing::connect;
+use crate::error::BackendError;
+use crate::groups::testing::{GROUPS, GroupOfOne};
 
 /// A state in memory.
 #[derive(Default)]

@@ -15,7 +15,8 @@ use tonic::Code;
 use super::keep_alive::{Answer, MOST_PROPOSALS, PAID_TOGETHER, seconds_left};
 use super::*;
 use crate::admission::Lane;
-use crate::groups::testing::{GROUPS, GroupOfOne, connect, is_in_debt};
+use crate::api::testing::connect;
+use crate::groups::testing::{GROUPS, GroupOfOne, is_in_debt};
 
 /// Long beyond anything that works.
 const PATIENCE: Duration = Duration::from_secs(60);

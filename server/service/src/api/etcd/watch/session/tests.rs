@@ -8,7 +8,8 @@ use prost::Message;
 
 use super::*;
 use crate::api::etcd::watch::WatchService;
-use crate::groups::testing::{GROUPS, GroupOfOne, connect};
+use crate::api::testing::connect;
+use crate::groups::testing::{GROUPS, GroupOfOne};
 
 async fn put(gate: &Gate<GroupOfOne>) {
     put_bytes(gate, 0).await;

@@ -1,0 +1,27 @@
+//! The audit log's entries about refused requests.
+
+use std::net::SocketAddr;
+use std::sync::LazyLock;
+
+use multiraft_transport::throttle::Throttle;
+use tonic::Extensions;
+
+use super::certificate::ClientNames;
+
+/// Tells the audit of a request whose client lacks a name or a role: one line a second, with their number.
+pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
+    static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+    if let Some(refusals) = REFUSALS.pass() {
+        let method = path.rsplit('/').next().unwrap_or_default();
+        let call: String = method.chars().take(64).collect();
+        let (client, from) = caller(extensions);
+        tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
+    }
+}
+
+/// A client's name and address.
+pub(crate) fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
+    let names = ClientNames::of(extensions).ok().flatten();
+    let from = extensions.get::<SocketAddr>().map(ToString::to_string);
+    (names.and_then(|names| names.common.clone()), from)
+}

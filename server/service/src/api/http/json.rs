@@ -1,0 +1,79 @@
+//! gRPC calls with proto3 JSON in place of protobuf.
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use multiraft_proto::etcdserverpb::SnapshotResponse;
+use prost::Message;
+use prost_reflect::{DynamicMessage, SerializeOptions};
+use tokio_stream::StreamExt;
+use tonic::codec::Codec;
+use tonic::codegen::Service;
+use tonic::{Status, Streaming};
+use tonic_prost::ProstCodec;
+
+use crate::methods::{self, PREFIX_BYTES};
+
+const REQUEST_BYTES: usize = 16 << 10;
+const ANSWER_BYTES: usize = 8 << 20;
+
+/// Calls the method at `path` with the JSON in `body`. The only response stream that it supports is a snapshot, which becomes a file.
+pub(crate) async fn call(
+    mut services: Router,
+    path: &'static str,
+    mut head: Parts,
+    body: Body,
+) -> Result<Response, Status> {
+    let method = methods::descriptor(path).expect("the path is that of a method");
+    let json = to_bytes(body, REQUEST_BYTES).await.map_err(invalid)?;
+    let message = DynamicMessage::deserialize(
+        method.input(),
+        &mut serde_json::Deserializer::from_slice(&json),
+    );
+    let message = message.map_err(invalid)?.encode_to_vec();
+    let length = u32::try_from(message.len()).map_err(invalid)?.to_be_bytes();
+    head.uri = hyper::Uri::from_static(path);
+    head.headers
+        .insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    let Ok(response) = services
+        .call(Request::from_parts(
+            head,
+            Body::from([&[0][..], &length, &message].concat()),
+        ))
+        .await;
+    if let Some(status) = Status::from_header_map(response.headers()) {
+        return Err(status);
+    }
+    if method.is_server_streaming() {
+        let decoder = ProstCodec::<(), SnapshotResponse>::default().decoder();
+        let parts =
+            Streaming::new_response(decoder, response.into_body(), StatusCode::OK, None, None);
+        return Ok(Body::from_stream(parts.map(|part| part.map(|part| part.blob))).into_response());
+    }
+    let (mut head, body) = response.into_parts();
+    let answer = to_bytes(body, ANSWER_BYTES).await.map_err(invalid)?;
+    let answer = DynamicMessage::decode(
+        method.output(),
+        answer.get(PREFIX_BYTES..).unwrap_or_default(),
+    )
+    .map_err(invalid)?;
+    let mut json = serde_json::Serializer::new(Vec::new());
+    answer
+        .serialize_with_options(
+            &mut json,
+            &SerializeOptions::new().skip_default_fields(false),
+        )
+        .map_err(invalid)?;
+    head.headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    );
+    Ok(Response::from_parts(head, json.into_inner().into()))
+}
+
+fn invalid(error: impl std::error::Error) -> Status {
+    Status::invalid_argument(error.to_string())
+}

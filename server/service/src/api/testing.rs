@@ -1,0 +1,73 @@
+//! For tests: services on a loopback port, behind the dispatcher of a node.
+#![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+
+use multiraft_proto::etcdserverpb::kv_server::KvServer;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::net::TcpListener;
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::server::NamedService;
+use tonic::transport::{Channel, Endpoint};
+
+use super::etcd::kv::KvService;
+use crate::admission::address::Toll;
+use crate::config::ClientLimits;
+use crate::groups::testing::GroupOfOne;
+use crate::net::dispatch::{self, Front};
+use crate::net::listener::Port;
+
+/// Serves services as a node does; gives the address.
+pub async fn serve(services: tonic::service::Routes) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let front = Front {
+        keys: None::<KvServer<KvService<GroupOfOne>>>,
+        others: services.into_axum_router(),
+        requests: Arc::default(),
+        tenants: Arc::default(),
+        access: None,
+        routes: None,
+        forwarder: None,
+        failed: Gauge::default(),
+    };
+    serve_front(listener, front);
+    address
+}
+
+/// Serves what comes to this port.
+pub(crate) fn serve_front(listener: TcpListener, front: Front<KvServer<KvService<GroupOfOne>>>) {
+    tokio::spawn(dispatch::serve(
+        Port::new(
+            listener,
+            None,
+            1000,
+            Toll::of_api(Arc::clone(&front.tenants)),
+        ),
+        front,
+        ClientLimits::default(),
+        pending(),
+    ));
+}
+
+/// Serves a service, and connects: as `host`, or by address.
+pub async fn connect<S>(service: S, host: Option<&str>) -> Channel
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
+        + NamedService
+        + Clone
+        + Send
+        + Sync
+        + 'static,
+    S::Future: Send + 'static,
+{
+    let address = serve(tonic::service::Routes::new(service)).await;
+    let mut endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    if let Some(host) = host {
+        endpoint = endpoint.origin(format!("http://{host}").parse().unwrap());
+    }
+    endpoint.connect().await.unwrap()
+}

@@ -1,0 +1,135 @@
+//! The directory of this node's groups: their leaders and members, as of the last event.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use multiraft_engine::raft::membership::{DataMembers, MemberRole, Membership};
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::{GroupId, NodeId, Term};
+use multiraft_proto::console::Leadership;
+
+use super::{EventHub, PresentGroup};
+
+impl EventHub {
+    /// The newest term seen of a group; `None` if it has no replica here.
+    pub fn term(&self, group: GroupId) -> Option<Term> {
+        let present = self.present.lock();
+        let group = present.groups.get(&group)?;
+        Some(group.leader.as_ref().map_or(Term::ZERO, |leader| leader.0))
+    }
+
+    /// Whether a group was here until it went on without this node.
+    pub fn is_elsewhere(&self, group: GroupId) -> bool {
+        let present = self.present.lock();
+        present.left.contains_key(&group) && !present.groups.contains_key(&group)
+    }
+
+    /// Who leads a group, as known here.
+    pub fn leader(&self, group: GroupId) -> Option<NodeId> {
+        let present = self.present.lock();
+        present.groups.get(&group)?.leader.as_ref()?.1
+    }
+
+    /// The last leaders of a group, the newest first.
+    pub fn leaders(&self, group: GroupId) -> Vec<Leadership> {
+        self.present
+            .lock()
+            .groups
+            .get(&group)
+            .map(|group| group.leaders.clone())
+            .unwrap_or_default()
+    }
+
+    /// The groups that this node leads.
+    pub fn led(&self) -> Vec<GroupId> {
+        let present = self.present.lock();
+        let leader = |group: &PresentGroup| group.leader.as_ref()?.1;
+        let groups = present.groups.iter();
+        let led = groups.filter(|(_, group)| leader(group) == Some(self.node));
+        led.map(|(group, _)| *group).collect()
+    }
+
+    /// The members of a group; `None` if it has no replica here.
+    pub fn membership(&self, group: GroupId) -> Option<Membership> {
+        let present = self.present.lock();
+        Some(Membership::clone(&present.groups.get(&group)?.membership))
+    }
+
+    /// The node that a group here has as a member at this address.
+    pub fn node_at(&self, address: &PeerAddress) -> Option<NodeId> {
+        let present = self.present.lock();
+        let groups = present.groups.values();
+        let mut members = groups.flat_map(|group| &group.membership.members);
+        let found = members.find(|(_, member)| member.address == *address);
+        found.map(|(node, _)| *node)
+    }
+
+    /// Whether a replica of the group is here and has its state.
+    pub fn is_ready(&self, group: GroupId) -> bool {
+        let present = self.present.lock();
+        present
+            .groups
+            .get(&group)
+            .is_some_and(PresentGroup::is_ready)
+    }
+
+    /// The other members that store a group's data, the leader first. For a group that this node has left, the last known ones.
+    pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
+        let present = self.present.lock();
+        let here = present.groups.get(&group);
+        let leader = here.and_then(|group| group.leader.as_ref()?.1);
+        let membership = here
+            .map(|group| &group.membership)
+            .or(present.left.get(&group));
+        let mut members = self.with_data(membership.into_iter());
+        members.sort_by_key(|(node, _)| Some(*node) != leader);
+        members
+    }
+
+    /// The members that store the data of any group that this node has left, or has no state of.
+    pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
+        let present = self.present.lock();
+        let groups = present.groups.values();
+        let stateless = groups.filter(|group| self.is_stateless(group));
+        let stateless = stateless.map(|group| &group.membership);
+        self.with_data(present.left.values().chain(stateless))
+    }
+
+    /// Whether any replica here is a witness or awaits its state.
+    pub(crate) fn has_stateless(&self) -> bool {
+        let present = self.present.lock();
+        let mut groups = present.groups.values();
+        groups.any(|group| self.is_stateless(group))
+    }
+
+    fn is_stateless(&self, group: &PresentGroup) -> bool {
+        let own = group.membership.members.get(&self.node);
+        !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
+    }
+
+    /// The other nodes that store data in these memberships. A node's last address counts.
+    fn with_data<'a>(
+        &self,
+        memberships: impl Iterator<Item = &'a Arc<Membership>>,
+    ) -> Vec<(NodeId, PeerAddress)> {
+        let members = memberships.flat_map(|membership| &membership.members);
+        let members = members
+            .filter(|(node, member)| **node != self.node && member.role != MemberRole::Witness);
+        let mut distinct = BTreeMap::new();
+        distinct.extend(members);
+        let distinct = distinct.into_iter();
+        distinct
+            .map(|(node, member)| (*node, member.address.clone()))
+            .collect()
+    }
+
+    /// Whom to ask for a group's data, if the replica here is a witness and keeps none.
+    pub fn data_elsewhere(&self, group: GroupId) -> Option<DataMembers> {
+        let present = self.present.lock();
+        let group = present.groups.get(&group)?;
+        let own = group.membership.members.get(&self.node)?;
+        let leader = group.leader.as_ref().and_then(|leader| leader.1);
+        let members = || group.membership.data_members(leader);
+        (own.role == MemberRole::Witness).then(members)
+    }
+}

@@ -1,0 +1,404 @@
+//! The table of all RPC methods: who may call each, who pays for it, and where it may be served.
+//!
+//! A new method needs a row in [`SERVICES`], and a test fails without one.
+
+use std::sync::LazyLock;
+
+use axum::http::{Request, Version, header};
+use multiraft_proto::descriptor_pool;
+use prost_reflect::MethodDescriptor;
+use rustc_hash::FxHashMap;
+
+use self::Kind::{
+    Admin, Auth, GroupRoot, Keys, Lease, Local, Membership, Node, Recipe, Reflection, Watch,
+};
+use crate::config::Role::{self, Operate, Read, Write};
+
+/// A flag and a length stand before each message of gRPC.
+pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// The class of a method, from which its rules follow.
+///
+/// | Kind | Node role | Audited | Paid by | Forwarded if unary | Retried by the client at another node |
+/// |---|---|---|---|---|---|
+/// | `Keys`, `Lease` | none | no | the group | yes | yes |
+/// | `Watch` | none | no | the group | no | yes |
+/// | `Recipe` | none | no | the group | yes | only before it starts |
+/// | `Auth` | none | no | the address | yes | no |
+/// | `GroupRoot` | none | yes | the address | no | no |
+/// | `Membership` | operator | yes | the address | no | no |
+/// | `Node`, `Admin` | as given | unless for readers | the address | no | no |
+/// | `Local`, `Reflection` | none | no | the address | no | no |
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Keys,
+    Lease,
+    Watch,
+    /// A lock or an election, which takes several proposals.
+    Recipe,
+    /// Its messages carry passwords or tokens.
+    Auth,
+    /// For the root user of a group. It copies the group or changes its leader.
+    GroupRoot,
+    /// A membership change through etcd's API.
+    Membership,
+    /// The Node API. Its timeout is `DEADLINE_EXCEEDED`, where all others have etcd's error.
+    Node(Role),
+    Admin(Role),
+    /// Its handler does all checks. HTTP pages and unknown services are of this kind too.
+    Local,
+    /// Each of its messages counts as a call.
+    Reflection,
+}
+
+/// Which side of a call sends a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shape {
+    Unary,
+    Responses,
+    /// The client alone. It may send gigabytes and has to wait for the disk, so its stream is not read ahead.
+    Upload,
+    Duplex,
+}
+
+/// One row of the table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Method {
+    name: &'static str,
+    pub kind: Kind,
+    pub shape: Shape,
+    /// The console's page may call it with JSON.
+    is_in_console: bool,
+}
+
+struct Service {
+    name: &'static str,
+    /// The kind of a method that this version does not know.
+    unlisted: Kind,
+    methods: &'static [Method],
+}
+
+const SERVICES: &[Service] = &[
+    Service {
+        name: "etcdserverpb.KV",
+        unlisted: Keys,
+        methods: &[
+            unary("Range", Keys).in_console(),
+            responses("RangeStream", Keys),
+            unary("Put", Keys),
+            unary("DeleteRange", Keys),
+            unary("Txn", Keys),
+            unary("Compact", Keys),
+        ],
+    },
+    Service {
+        name: "etcdserverpb.Watch",
+        unlisted: Watch,
+        methods: &[duplex("Watch", Watch)],
+    },
+    Service {
+        name: "etcdserverpb.Lease",
+        unlisted: Lease,
+        methods: &[
+            unary("LeaseGrant", Lease),
+            unary("LeaseRevoke", Lease),
+            duplex("LeaseKeepAlive", Lease),
+            unary("LeaseTimeToLive", Lease),
+            unary("LeaseLeases", Lease),
+        ],
+    },
+    Service {
+        name: "v3lockpb.Lock",
+        unlisted: Recipe,
+        methods: &[unary("Lock", Recipe), unary("Unlock", Recipe)],
+    },
+    Service {
+        name: "v3electionpb.Election",
+        unlisted: Recipe,
+        methods: &[
+            unary("Campaign", Recipe),
+            unary("Proclaim", Recipe),
+            unary("Leader", Recipe),
+            responses("Observe", Recipe),
+            unary("Resign", Recipe),
+        ],
+    },
+    Service {
+        name: "etcdserverpb.Auth",
+        unlisted: Auth,
+        methods: &[
+            unary("AuthEnable", Auth),
+            unary("AuthDisable", Auth),
+            unary("AuthStatus", Auth),
+            unary("Authenticate", Auth).in_console(),
+            unary("UserAdd", Auth),
+            unary("UserGet", Auth),
+            unary("UserList", Auth),
+            unary("UserDelete", Auth),
+            unary("UserChangePassword", Auth),
+            unary("UserGrantRole", Auth),
+            unary("UserRevokeRole", Auth),
+            unary("RoleAdd", Auth),
+            unary("RoleGet", Auth),
+            unary("RoleList", Auth),
+            unary("RoleDelete", Auth),
+            unary("RoleGrantPermission", Auth),
+            unary("RoleRevokePermission", Auth),
+        ],
+    },
+    Service {
+        name: "etcdserverpb.Cluster",
+        unlisted: Membership,
+        methods: &[
+            unary("MemberList", Local),
+            unary("MemberAdd", Membership),
+            unary("MemberRemove", Membership),
+            unary("MemberUpdate", Membership),
+            unary("MemberPromote", Membership),
+        ],
+    },
+    Service {
+        name: "etcdserverpb.Maintenance",
+        unlisted: Local,
+        methods: &[
+            unary("Alarm", Local),
+            unary("Status", Local),
+            unary("Defragment", Local),
+            unary("Hash", Local),
+            unary("HashKV", Local),
+            unary("Downgrade", Local),
+            responses("Snapshot", GroupRoot),
+            unary("MoveLeader", GroupRoot),
+        ],
+    },
+    Service {
+        name: "atomix.multiraft.v1.Node",
+        unlisted: Node(Operate),
+        methods: &[
+            unary("Bootstrap", Node(Operate)),
+            unary("Join", Node(Operate)),
+            unary("Leave", Node(Operate)),
+            responses("Watch", Node(Read)),
+        ],
+    },
+    Service {
+        name: "multiraft.admin.v1.Admin",
+        unlisted: Admin(Operate),
+        methods: &[
+            unary("Status", Admin(Read)),
+            unary("TransferLeadership", Admin(Write)),
+            unary("Drain", Admin(Write)),
+            unary("MakeSnapshot", Admin(Write)),
+            unary("CompactLog", Admin(Write)),
+            unary("BootstrapGroups", Admin(Operate)),
+            unary("JoinGroups", Admin(Operate)),
+            unary("DemoteMember", Admin(Operate)),
+            unary("RecoverQuorum", Admin(Operate)),
+            unary("NameGroup", Admin(Operate)),
+            unary("PromoteMember", Admin(Operate)).in_console(),
+            unary("RemoveMember", Admin(Operate)).in_console(),
+            responses("Export", Admin(Operate)).in_console(),
+            upload("Import", Admin(Operate)),
+        ],
+    },
+    Service {
+        name: "multiraft.console.v1.Console",
+        unlisted: Admin(Operate),
+        methods: &[
+            unary("Overview", Admin(Read)).in_console(),
+            unary("Group", Admin(Read)).in_console(),
+            unary("Upkeep", Admin(Write)).in_console(),
+        ],
+    },
+    Service {
+        name: "grpc.health.v1.Health",
+        unlisted: Local,
+        methods: &[unary("Check", Local), responses("Watch", Local)],
+    },
+    Service {
+        name: "grpc.reflection.v1.ServerReflection",
+        unlisted: Reflection,
+        methods: &[duplex("ServerReflectionInfo", Reflection)],
+    },
+    Service {
+        name: "grpc.reflection.v1alpha.ServerReflection",
+        unlisted: Reflection,
+        methods: &[duplex("ServerReflectionInfo", Reflection)],
+    },
+];
+
+const fn row(name: &'static str, kind: Kind, shape: Shape) -> Method {
+    Method {
+        name,
+        kind,
+        shape,
+        is_in_console: false,
+    }
+}
+
+const fn unary(name: &'static str, kind: Kind) -> Method {
+    row(name, kind, Shape::Unary)
+}
+
+const fn responses(name: &'static str, kind: Kind) -> Method {
+    row(name, kind, Shape::Responses)
+}
+
+const fn upload(name: &'static str, kind: Kind) -> Method {
+    row(name, kind, Shape::Upload)
+}
+
+const fn duplex(name: &'static str, kind: Kind) -> Method {
+    row(name, kind, Shape::Duplex)
+}
+
+static BY_PATH: LazyLock<FxHashMap<String, Method>> = LazyLock::new(|| {
+    let rows = |service: &'static Service| {
+        let methods = service.methods.iter();
+        methods.map(|method| (format!("/{}/{}", service.name, method.name), *method))
+    };
+    SERVICES.iter().flat_map(rows).collect()
+});
+
+impl Method {
+    const fn in_console(self) -> Self {
+        Self {
+            is_in_console: true,
+            ..self
+        }
+    }
+
+    /// The row for the path of any request.
+    pub fn of(path: &str) -> Self {
+        BY_PATH.get(path).copied().unwrap_or_else(|| {
+            let service = split(path)
+                .and_then(|(name, _)| SERVICES.iter().find(|service| service.name == name));
+            unary("", service.map_or(Local, |service| service.unlisted))
+        })
+    }
+
+    /// The role on the node that a caller needs.
+    pub fn role(self) -> Option<Role> {
+        match self.kind {
+            Node(role) | Admin(role) => Some(role),
+            Membership => Some(Operate),
+            Keys | Lease | Watch | Recipe | Auth | GroupRoot | Local | Reflection => None,
+        }
+    }
+
+    /// Whether each call gets entries in the audit log.
+    pub fn is_audited(self) -> bool {
+        self.kind == GroupRoot || self.role() > Some(Read)
+    }
+
+    /// Whether it works on a group's data. The group pays for it, and a client may repeat it at another member.
+    pub fn is_data(self) -> bool {
+        matches!(self.kind, Keys | Lease | Watch | Recipe)
+    }
+
+    /// Whether a node that cannot serve the group may pass the call to a member.
+    pub fn is_forwardable(self) -> bool {
+        matches!(self.kind, Keys | Lease | Recipe | Auth) && self.shape == Shape::Unary
+    }
+
+    /// Whether the client may send more than one message.
+    pub fn has_request_stream(self) -> bool {
+        matches!(self.shape, Shape::Upload | Shape::Duplex)
+    }
+
+    /// Whether the node may send more than one message.
+    pub fn has_response_stream(self) -> bool {
+        matches!(self.shape, Shape::Responses | Shape::Duplex)
+    }
+}
+
+/// The paths of the methods that the console's page calls.
+pub(crate) fn console_paths() -> impl Iterator<Item = &'static str> {
+    let in_console = BY_PATH.iter().filter(|(_, method)| method.is_in_console);
+    in_console.map(|(path, _)| path.as_str())
+}
+
+/// The service and the method of a path.
+pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
+    path.strip_prefix('/')?.split_once('/')
+}
+
+/// The protobuf descriptor of the method at a path.
+pub(crate) fn descriptor(path: &str) -> Option<MethodDescriptor> {
+    let (service, name) = split(path)?;
+    let service = descriptor_pool().get_service_by_name(service)?;
+    service.methods().find(|method| method.name() == name)
+}
+
+/// Whether a request is one of gRPC, by its form. No browser makes such a one for a page of somebody else.
+pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
+    let content = request.headers().get(header::CONTENT_TYPE);
+    let is_named = content.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    is_named && request.version() == Version::HTTP_2
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+
+    #[test]
+    fn the_table_has_exactly_the_methods_that_a_node_serves() {
+        let mut pool = DescriptorPool::clone(descriptor_pool());
+        for set in [
+            tonic_health::pb::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+        ] {
+            pool.decode_file_descriptor_set(set).expect("a valid set");
+        }
+        let mut count = 0;
+        for service in pool.services() {
+            for method in service.methods() {
+                let path = format!("/{}/{}", service.full_name(), method.name());
+                let row = BY_PATH
+                    .get(&path)
+                    .unwrap_or_else(|| panic!("{path} has no row"));
+                assert_eq!(
+                    (row.has_request_stream(), row.has_response_stream()),
+                    (method.is_client_streaming(), method.is_server_streaming()),
+                    "{path}"
+                );
+                count += 1;
+            }
+        }
+        let rows = SERVICES.iter().map(|service| service.methods.len());
+        assert_eq!(rows.sum::<usize>(), count, "a row is stale or repeated");
+    }
+
+    #[test]
+    fn only_unary_calls_about_a_group_are_forwarded() {
+        for service in descriptor_pool().services() {
+            let is_shared = ["KV", "Lease", "Lock", "Election", "Auth"].contains(&service.name());
+            for method in service.methods() {
+                let path = format!("/{}/{}", service.full_name(), method.name());
+                let is_unary = !method.is_client_streaming() && !method.is_server_streaming();
+                assert_eq!(
+                    Method::of(&path).is_forwardable(),
+                    is_shared && is_unary,
+                    "{path}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn an_unknown_method_of_a_privileged_service_is_for_operators() {
+        for service in SERVICES {
+            let is_privileged = service.methods.iter().any(|method| method.role().is_some());
+            let unknown = Method::of(&format!("/{}/Unknown", service.name));
+            assert_eq!(
+                unknown.role(),
+                is_privileged.then_some(Operate),
+                "{}",
+                service.name
+            );
+        }
+    }
+}

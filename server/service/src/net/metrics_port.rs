@@ -1,0 +1,48 @@
+//! The metrics port: HTTP/1.1 without TLS, and one request on each connection.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::Response;
+use futures_util::FutureExt;
+use hyper::Uri;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::listener::Port;
+use crate::admission::Tenants;
+use crate::admission::address::Toll;
+
+/// Files that the port for metrics may take, and how long one of its connections may live.
+const PORT_FILES: usize = 32;
+const CONNECTION_TIME: Duration = Duration::from_secs(10);
+
+/// Serves the pages of `handler` until the task is dropped.
+pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
+    listener: TcpListener,
+    tenants: Arc<Tenants>,
+    handler: impl Fn(Uri) -> F + Clone + Send + 'static,
+) {
+    let mut port = Port::new(listener, None, PORT_FILES, Toll::of_metrics(tenants));
+    let mut connections = JoinSet::new();
+    loop {
+        let (connection, slot) = port.next().await;
+        while connections.try_join_next().is_some() {}
+        let handler = handler.clone();
+        let service = service_fn(move |request: hyper::Request<_>| {
+            handler(request.uri().clone()).map(Ok::<_, Infallible>)
+        });
+        let served = http1::Builder::new()
+            .keep_alive(false)
+            .serve_connection(TokioIo::new(connection), service);
+        connections.spawn(async move {
+            let _slot = slot;
+            timeout(CONNECTION_TIME, served).await
+        });
+    }
+}
