@@ -217,7 +217,7 @@ impl Node {
         };
         let toll = Toll::of_api(Arc::clone(parts.gate.tenants()));
         let port = Port::new(api, tls, files_for_clients(), toll);
-        let server = serve(admin, health_service, figures, port, config.limits, stopped)?;
+        let server = serve(admin, health_service, figures, port, stopped)?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
         Ok(Self {

@@ -20,7 +20,8 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::frames::{DATA, Scanner};
-use super::{Cost, Lane, Tenants};
+use super::rate::AddressLane;
+use super::{Cost, Tenants};
 
 /// A balance is counted in frames. So many are one request unit.
 const UNIT_FRAMES: u32 = 16;
@@ -52,8 +53,7 @@ fn signed(count: usize) -> i64 {
 pub(crate) struct Toll {
     tenants: Arc<Tenants>,
     units: u32,
-    /// Each port has its own: a probe of health must not wait behind a flood of the API.
-    lane: Lane,
+    lane: AddressLane,
 }
 
 impl Toll {
@@ -62,7 +62,7 @@ impl Toll {
         Self {
             tenants,
             units: 4,
-            lane: Lane::Background,
+            lane: AddressLane::ApiConnections,
         }
     }
 
@@ -71,7 +71,7 @@ impl Toll {
         Self {
             tenants,
             units: 16,
-            lane: Lane::Scans,
+            lane: AddressLane::MetricsConnections,
         }
     }
 
@@ -79,11 +79,7 @@ impl Toll {
     pub fn pay(&self, from: IpAddr) -> impl Future<Output = bool> + use<> {
         let (address, cost) = (self.tenants.of_address(from), Cost::of_units(self.units));
         let lane = self.lane;
-        async move {
-            let turn = address.wait(lane).await;
-            address.charge(lane, cost);
-            turn.is_some()
-        }
+        async move { address.pay_for_address(lane, cost).await }
     }
 }
 
@@ -238,11 +234,14 @@ impl Meter {
             if is_limited {
                 // A task of its own: a connection that cannot write is not polled, and would keep its address's turn.
                 self.paying = Some(tokio::spawn(async move {
-                    let paid = timeout(frames * FRAME_TIME, address.pay(Lane::Calls, cost));
-                    paid.await.map_or(0, |()| covered)
+                    let paid = timeout(
+                        frames * FRAME_TIME,
+                        address.pay_for_address(AddressLane::Traffic, cost),
+                    );
+                    paid.await.map_or(0, |_| covered)
                 }));
             } else {
-                address.charge(Lane::Calls, cost);
+                address.charge_address(AddressLane::Traffic, cost);
                 self.balance.add(covered);
             }
         }
@@ -326,8 +325,8 @@ mod tests {
         let tenants = Arc::<Tenants>::default();
         let address = tenants.of_address(FROM);
         address.set_quota(1);
-        address.charge(Lane::Calls, Cost::of_units(2));
-        let _neighbours_turn = address.wait(Lane::Calls).await;
+        address.charge_address(AddressLane::Traffic, Cost::of_units(2));
+        let _neighbours_turn = address.wait_in(AddressLane::Traffic as usize).await;
         let mut meter = meter(&tenants);
         meter.count(&PING.repeat(1030));
         let paid = std::future::poll_fn(|cx| meter.poll_paid(cx));
@@ -342,7 +341,7 @@ mod tests {
         assert!(!toll.pay(FROM).await);
         tenants
             .of_address(FROM)
-            .charge(Lane::Background, Cost::of_units(800));
+            .charge_address(AddressLane::ApiConnections, Cost::of_units(800));
         let throttled = async { while !toll.pay(FROM).await {} };
         assert!(timeout(Duration::from_secs(60), throttled).await.is_ok());
         let mut meter = meter(&tenants);

@@ -22,7 +22,6 @@ use tonic::body::Body;
 use super::address::{Balance, Outcome};
 use super::budget::{Share, Shares, keeping};
 use super::responses::Held;
-use crate::config::ClientLimits;
 
 /// Bytes a second that a client must read while an answer has waited for a whole period.
 const SLOWEST_READER: u64 = 16 << 10;
@@ -32,6 +31,7 @@ const MOST_PERIODS: usize = 30;
 const MOST_REFUSALS: usize = 1024;
 
 /// What all connections share, by address.
+#[derive(Debug)]
 pub(crate) struct Budgets {
     calls: Arc<Shares<IpAddr>>,
     uploads: Arc<Shares<IpAddr>>,
@@ -73,10 +73,10 @@ pub(crate) struct OpenCall {
 }
 
 impl Budgets {
-    pub fn new(limits: &ClientLimits) -> Arc<Self> {
+    pub(super) fn new(calls: usize, request_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
-            calls: Shares::new(limits.calls),
-            uploads: Shares::new(limits.request_bytes),
+            calls: Shares::new(calls),
+            uploads: Shares::new(request_bytes),
         })
     }
 
@@ -272,7 +272,7 @@ mod tests {
     #[tokio::test]
     async fn a_quiet_call_keeps_its_connection_and_an_unread_answer_ends_it() {
         for verdict in [Verdict::Idle, Verdict::Unread] {
-            let account = Budgets::new(&ClientLimits::default()).account([127, 0, 0, 1].into());
+            let account = Budgets::new(8, 1 << 20).account([127, 0, 0, 1].into());
             let mut judged =
                 pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
             let call = account.open();

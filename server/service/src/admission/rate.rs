@@ -28,7 +28,7 @@ const RECENT: Duration = Duration::from_secs(2);
 pub enum Lane {
     /// Writes, and reads of one key.
     Calls,
-    /// Reads of many keys; an address's connections to the port for metrics.
+    /// Reads of many keys.
     Scans,
     /// Events.
     Watches,
@@ -40,8 +40,18 @@ pub enum Lane {
     KeepAlives,
     /// Hashes of passwords, which any client can ask for.
     Passwords,
-    /// Exports, and all that needs a thread of its own; an address's new connections to the API.
+    /// Exports, and all that needs a thread of its own.
     Background,
+}
+
+/// The lanes of a client's address.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum AddressLane {
+    /// Frames, and calls for which no group pays.
+    Traffic,
+    ApiConnections,
+    /// A health probe must not wait behind a flood of the API port.
+    MetricsConnections,
 }
 
 const LANES: usize = Lane::Background as usize + 1;
@@ -129,7 +139,7 @@ impl Bucket {
     }
 
     /// Seconds until a lane is out of debt.
-    fn debt(&self, lane: Lane) -> Option<f64> {
+    fn debt(&self, lane: usize) -> Option<f64> {
         let mut usage = self.usage.lock();
         let rate = self.advance(&mut usage)?;
         // A burst is one second of the group's own rate, or of the guaranteed one: a rising ceiling must release no flood.
@@ -140,24 +150,27 @@ impl Bucket {
         } else {
             rate
         };
-        let seconds =
-            Some((usage.used[lane as usize] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
-        usage.throttled[lane as usize] = Some(usage.at);
+        let seconds = Some((usage.used[lane] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
+        usage.throttled[lane] = Some(usage.at);
         self.fairness.on_heavy(usage.load, usage.at);
         Some(seconds)
     }
 
     /// Waits until a lane is out of debt. The next request of a throttled lane waits for what is returned.
     pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
+        self.wait_in(lane as usize).await
+    }
+
+    pub(super) async fn wait_in(&self, lane: usize) -> Option<OwnedMutexGuard<()>> {
         self.is_limited().then_some(())?;
-        let turn = Arc::clone(&self.queues[lane as usize]).lock_owned().await;
+        let turn = Arc::clone(&self.queues[lane]).lock_owned().await;
         while let Some(seconds) = self.debt(lane) {
             tokio::time::sleep(Duration::from_secs_f64(
                 seconds.clamp(BATCH_SECONDS, LOOK_SECONDS),
             ))
             .await;
         }
-        let throttled = self.usage.lock().throttled[lane as usize];
+        let throttled = self.usage.lock().throttled[lane];
         throttled.is_some_and(|at| at.elapsed() < RECENT).then(|| {
             self.fairness.throttled.inc();
             turn
@@ -171,10 +184,26 @@ impl Bucket {
     }
 
     /// Counts work.
-    pub fn charge(&self, lane: Lane, Cost(units): Cost) {
+    pub fn charge(&self, lane: Lane, cost: Cost) {
+        self.charge_in(lane as usize, cost);
+    }
+
+    /// As [`Self::pay`], for an address. Returns whether the lane is throttled.
+    pub(super) async fn pay_for_address(&self, lane: AddressLane, cost: Cost) -> bool {
+        let turn = self.wait_in(lane as usize).await;
+        self.charge_address(lane, cost);
+        turn.is_some()
+    }
+
+    /// As [`Self::charge`], for an address.
+    pub(super) fn charge_address(&self, lane: AddressLane, cost: Cost) {
+        self.charge_in(lane as usize, cost);
+    }
+
+    fn charge_in(&self, lane: usize, Cost(units): Cost) {
         let mut usage = self.usage.lock();
         self.advance(&mut usage);
-        usage.used[lane as usize] += units;
+        usage.used[lane] += units;
         usage.load += units;
         if self.fairness.is_heavy(usage.load) {
             self.fairness.on_heavy(usage.load, usage.at);

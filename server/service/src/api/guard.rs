@@ -1,6 +1,5 @@
 //! Refuses the calls for which a client lacks the role, and audits those that change something or copy a group.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -14,7 +13,6 @@ use tonic::{Code, Status};
 use tracing::Level;
 
 use crate::access::{audit_refusal, caller};
-use crate::admission::concurrency::Turns;
 use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::Gate;
@@ -26,42 +24,34 @@ use crate::telemetry::calls::on_end;
 const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
 /// The same of calls that are not for operators. Unknown fields take a hundred times their bytes here.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
-/// A group's clients make so many audited calls in [`AUDITED_PERIOD`]. A flood would push other lines out of the log.
-const MOST_AUDITED: usize = 30;
+/// How long an audited call of a group's own client keeps its permit.
 const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 
-/// The state of [`guard`].
-pub(crate) struct Guard {
-    gate: Gate<HostBackend>,
-    audited: Turns,
-}
-
-impl Guard {
-    pub fn new(gate: Gate<HostBackend>) -> Arc<Self> {
-        Arc::new(Self {
-            gate,
-            audited: Turns::new(MOST_AUDITED),
-        })
+/// A call without a role is for the root of its group. A refused call takes no turn.
+async fn admit(
+    gate: &Gate<HostBackend>,
+    head: &tonic::Request<()>,
+    role: Option<Role>,
+) -> Result<(), Status> {
+    if let Some(role) = role {
+        return gate.check_role(head.extensions(), role);
     }
-
-    /// A call without a role is for the root of its group. A refused call takes no turn.
-    async fn admit(&self, head: &tonic::Request<()>, role: Option<Role>) -> Result<(), Status> {
-        if let Some(role) = role {
-            return self.gate.check_role(head.extensions(), role);
-        }
-        let group = self.gate.admit(head, Need::Root).await?;
-        let turn = self.audited.try_take(group).ok_or(BackendError::Busy)?;
-        tokio::spawn(async {
-            tokio::time::sleep(AUDITED_PERIOD).await;
-            drop(turn);
-        });
-        Ok(())
-    }
+    let group = gate.admit(head, Need::Root).await?;
+    let turn = gate
+        .admission
+        .audited_calls
+        .try_take(group)
+        .ok_or(BackendError::Busy)?;
+    tokio::spawn(async {
+        tokio::time::sleep(AUDITED_PERIOD).await;
+        drop(turn);
+    });
+    Ok(())
 }
 
 /// Stands before all services.
 pub(crate) async fn guard(
-    State(guard): State<Arc<Guard>>,
+    State(gate): State<Gate<HostBackend>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -74,7 +64,7 @@ pub(crate) async fn guard(
     let metadata = MetadataMap::from_headers(request.headers().clone());
     let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
     let extensions = head.extensions();
-    if let Err(refusal) = guard.admit(&head, role).await {
+    if let Err(refusal) = admit(&gate, &head, role).await {
         audit_refusal(uri.path(), extensions);
         let advice = if method.kind == Kind::Membership {
             "; only operators change members: ask one"
@@ -86,8 +76,8 @@ pub(crate) async fn guard(
     if !method.is_audited() || !tracing::enabled!(target: "audit", Level::INFO) {
         return next.run(request).await;
     }
-    let group = matches!(method.kind, Kind::Membership | Kind::GroupRoot)
-        .then(|| guard.gate.group(&head).ok());
+    let group =
+        matches!(method.kind, Kind::Membership | Kind::GroupRoot).then(|| gate.group(&head).ok());
     let (client, from) = caller(extensions);
     let mut audit = Audit {
         call: methods::split(uri.path()).unwrap_or_default().1.to_owned(),

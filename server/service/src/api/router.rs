@@ -36,7 +36,6 @@ use super::http::metrics::Metrics;
 use super::{console, guard};
 use crate::api::admin::AdminService;
 use crate::api::node::NodeService;
-use crate::config::ClientLimits;
 use crate::groups::{Backend, NodeParts};
 use crate::methods::is_grpc;
 use crate::net::dispatch as front;
@@ -59,14 +58,13 @@ pub(crate) fn serve(
     health_service: HealthServer<impl Health>,
     figures: Figures,
     port: Port,
-    limits: ClientLimits,
     stopped: oneshot::Receiver<()>,
 ) -> Result<JoinHandle<()>, NodeError> {
     let node = admin.node.clone();
     let failed = node.host.metrics().fenced.clone();
     let pages = pages::router(node.gate.clone(), figures.metrics);
     let keys = KvServer::new(KvService::new(node.gate.clone()));
-    let guard = middleware::from_fn_with_state(guard::Guard::new(node.gate.clone()), guard::guard);
+    let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
     let routes = services(admin, health_service)?
         .add_service(ConsoleServer::from_arc(figures.console))
         .add_service(keys.clone())
@@ -84,13 +82,13 @@ pub(crate) fn serve(
         routes: Some(node.gate.backend().routes().clone()),
         forwarder: Some(Forwarder::new(node.clone())),
         requests: figures.requests,
-        tenants: Arc::clone(node.gate.tenants()),
+        admission: Arc::clone(&node.gate.admission),
         failed,
     };
     let until = async {
         drop(stopped.await); // told, or the node was dropped
     };
-    Ok(tokio::spawn(front::serve(port, front, limits, until)))
+    Ok(tokio::spawn(front::serve(port, front, until)))
 }
 
 fn services(

@@ -14,6 +14,7 @@ use tonic::server::NamedService;
 use tonic::transport::{Channel, Endpoint};
 
 use super::etcd::kv::KvService;
+use crate::admission::Admission;
 use crate::admission::address::Toll;
 use crate::config::ClientLimits;
 use crate::groups::testing::GroupOfOne;
@@ -28,7 +29,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
         keys: None::<KvServer<KvService<GroupOfOne>>>,
         others: services.into_axum_router(),
         requests: Arc::default(),
-        tenants: Arc::default(),
+        admission: Admission::new(&ClientLimits::default()),
         access: None,
         routes: None,
         forwarder: None,
@@ -45,10 +46,9 @@ pub(crate) fn serve_front(listener: TcpListener, front: Front<KvServer<KvService
             listener,
             None,
             1000,
-            Toll::of_api(Arc::clone(&front.tenants)),
+            Toll::of_api(Arc::clone(&front.admission.tenants)),
         ),
         front,
-        ClientLimits::default(),
         pending(),
     ));
 }

@@ -22,6 +22,8 @@ use super::etcd::kv::KvService;
 use super::etcd::wait_queue::Line;
 use super::etcd::watch::WatchService;
 use super::testing::{connect, serve_front};
+use crate::admission::Admission;
+use crate::config::ClientLimits;
 use crate::error::BackendError;
 use crate::groups::Gate;
 use crate::groups::testing::{GROUPS, GroupOfOne};
@@ -70,7 +72,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
         keys: None,
         others: Router::new(),
         requests: Arc::default(),
-        tenants: Arc::default(),
+        admission: Admission::new(&ClientLimits::default()),
         access: None,
         routes: None,
         forwarder: None,
@@ -100,7 +102,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
         keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
         others: Router::new(),
         requests: Arc::default(),
-        tenants: Arc::default(),
+        admission: Admission::new(&ClientLimits::default()),
         access: None,
         routes: None,
         forwarder: None,

@@ -24,15 +24,11 @@ use super::outcome::Answer;
 use super::status::{failed, refused};
 use crate::admission::concurrency::Turns;
 use crate::admission::responses::{Answers, Held};
-use crate::admission::{Cost, Lane, Tenant, Tenants, Ticket};
+use crate::admission::{Admission, Cost, Lane, Tenant, Tenants, Ticket};
 use crate::config::ClientLimits;
 use crate::error::BackendError;
 use crate::telemetry::traces::Kind;
 
-/// Threads that may wait for the disk for one group at a time. There are some hundred for all.
-const MOST_ASKING: usize = 4;
-/// The same, for looking up who sends a write.
-const MOST_IDENTIFYING: usize = 2;
 /// What may go a little beyond a group's quota.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 
@@ -40,27 +36,19 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub struct Gate<B> {
     backend: Arc<B>,
-    asking: Arc<Turns>,
-    identifying: Arc<Turns>,
-    heavy: Arc<Turns>,
+    pub(crate) admission: Arc<Admission>,
     /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
     pub(crate) places: Arc<Turns<(GroupId, u64)>>,
     lookout: Arc<Lookout>,
-    answers: Answers,
-    tenants: Arc<Tenants>,
 }
 
 impl<B> Clone for Gate<B> {
     fn clone(&self) -> Self {
         Self {
             backend: Arc::clone(&self.backend),
-            asking: Arc::clone(&self.asking),
-            identifying: Arc::clone(&self.identifying),
-            heavy: Arc::clone(&self.heavy),
+            admission: Arc::clone(&self.admission),
             places: Arc::clone(&self.places),
             lookout: Arc::clone(&self.lookout),
-            answers: self.answers.clone(),
-            tenants: Arc::clone(&self.tenants),
         }
     }
 }
@@ -73,22 +61,17 @@ impl<B: Backend> Gate<B> {
 
     /// The same with these limits.
     pub fn with_limits(backend: Arc<B>, limits: &ClientLimits) -> Self {
-        let asking = Arc::new(Turns::new(MOST_ASKING));
         Self {
             backend,
-            asking,
-            identifying: Arc::new(Turns::new(MOST_IDENTIFYING)),
-            heavy: Arc::new(Turns::new(work::MOST_HEAVY)),
+            admission: Admission::new(limits),
             places: Arc::new(Turns::new(1)),
             lookout: Arc::default(),
-            answers: Answers::new(limits.answer_bytes),
-            tenants: Arc::new(Tenants::new(limits.request_bytes)),
         }
     }
 
     /// What the groups' clients ask of this node.
     pub fn tenants(&self) -> &Arc<Tenants> {
-        &self.tenants
+        &self.admission.tenants
     }
 
     /// The same of one group.
@@ -99,7 +82,7 @@ impl<B: Backend> Gate<B> {
                 .check_local(group)
                 .is_err_and(|error| error.is_absence())
         };
-        let tenant = self.tenants.of(group, exists);
+        let tenant = self.admission.tenants.of(group, exists);
         tenant.bucket.set_quota(self.backend.group_rate(group));
         tenant
     }
@@ -119,7 +102,10 @@ impl<B: Backend> Gate<B> {
             Kind::Scan => Lane::Scans,
             Kind::Renewal => Lane::Renewals,
         };
-        self.tenants.admit(tenant, lane, kind, bytes).await
+        self.admission
+            .tenants
+            .admit(tenant, lane, kind, bytes)
+            .await
     }
 
     /// Waits until the group has paid for requests that were read from a stream of renewals.
@@ -140,7 +126,7 @@ impl<B: Backend> Gate<B> {
 
     /// The answers on their way to clients.
     pub fn answers(&self) -> &Answers {
-        &self.answers
+        &self.admission.responses
     }
 
     /// Wakes those who wait for news of a group, each second while it is out of service here.
@@ -253,7 +239,7 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.identifying.take(group).await;
+        let turn = self.admission.identity_lookups.take(group).await;
         self.ask_in(turn, None, group, ask).await
     }
 
@@ -380,7 +366,7 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.asking.take(group).await;
+        let turn = self.admission.store_reads.take(group).await;
         self.tenant(group).bucket.wait(Lane::Background).await;
         self.ask_in(turn, Some(Lane::Background), group, ask).await
     }

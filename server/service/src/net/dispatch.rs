@@ -39,11 +39,10 @@ use super::forward::{Credentials, Detour, Forwarder};
 use super::listener::Port;
 use crate::access::{Guarded, Visitor, audit_refusal};
 use crate::admission::address::Outcome;
-use crate::admission::connection::{Account, Budgets, OpenCall, Verdict};
+use crate::admission::connection::{Account, OpenCall, Verdict};
 use crate::admission::pacing::{BATCH_FRAMES, Batches};
 use crate::admission::request_body::Upload;
-use crate::admission::{Tenants, request_body as uploads};
-use crate::config::ClientLimits;
+use crate::admission::{Admission, request_body as uploads};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::convert;
 use crate::groups::route::{Routes, keep_authority};
@@ -64,8 +63,7 @@ pub(crate) struct Front<K> {
     pub others: Router,
     /// Told of each call.
     pub requests: Arc<Requests>,
-    /// The rates of clients' addresses.
-    pub tenants: Arc<Tenants>,
+    pub admission: Arc<Admission>,
     /// Not zero: log or store have failed.
     pub failed: Gauge,
     /// `None`: no client is asked who it is.
@@ -306,12 +304,8 @@ where
 }
 
 /// Serves the connections that come `until` then, and returns when they have ended.
-pub(crate) async fn serve<K>(
-    mut port: Port,
-    front: Front<K>,
-    limits: ClientLimits,
-    until: impl Future<Output = ()>,
-) where
+pub(crate) async fn serve<K>(mut port: Port, front: Front<K>, until: impl Future<Output = ()>)
+where
     K: Service<
             Request<Upload>,
             Response = Response<Body>,
@@ -322,6 +316,7 @@ pub(crate) async fn serve<K>(
         + Sync
         + 'static,
 {
+    let limits = front.admission.limits;
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -345,7 +340,6 @@ pub(crate) async fn serve<K>(
     let (stop, stopping) = watch::channel(());
     let mut until = pin!(until);
     let mut clients = JoinSet::new(); // whoever ends this task ends them
-    let budgets = Budgets::new(&limits);
     loop {
         let (mut connection, place) = tokio::select! {
             () = &mut until => break,
@@ -361,14 +355,17 @@ pub(crate) async fn serve<K>(
             front: Arc::clone(&front),
             visitor: Visitor::new(access, connection.certificate.clone()),
             from: connection.from,
-            account: budgets.account(holder(connection.from.ip())),
+            account: front
+                .admission
+                .connections
+                .account(holder(connection.from.ip())),
             batches: Arc::clone(&batches),
             chain: Arc::clone(&connection.chain),
             is_tunnel: connection.is_tunnel,
         };
         connection.meter(
             Arc::clone(&client.account.balance),
-            Arc::clone(&front.tenants),
+            Arc::clone(&front.admission.tenants),
         );
         let unwelcome = Arc::clone(&client.visitor).lapse();
         let judged =

@@ -9,7 +9,7 @@
 //! opens connections without end; 2. the log cannot begin its next segment; 3. no group can write any more.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use multiraft_logdb::raise_open_files;
-use multiraft_transport::pending::{Pending, holder};
+use multiraft_transport::pending::holder;
 use multiraft_transport::throttle::Throttle;
 use multiraft_transport::tunnel::Tunnel;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
@@ -34,15 +34,12 @@ use super::authority::Escaper;
 use super::socket::Socket;
 use crate::access::certificate::ClientCertificate;
 use crate::access::tls::{Certificates, handshake_failure};
-use crate::admission::Tenants;
 use crate::admission::address::{Balance, Meter, Toll};
-use crate::admission::budget::{Share, Shares};
 use crate::admission::pacing::{Batches, Pace};
+use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 
 /// What a process may open where the system does not say.
 const USUAL_FILES: u64 = 1024;
-/// Connections that may be in their greeting at a time.
-const MOST_GREETINGS: usize = 4096;
 /// How long a client may take to show who it is, and which HTTP it speaks.
 const GREETING_TIME: Duration = Duration::from_secs(10);
 /// After so much silence the kernel asks whether a client is still there.
@@ -63,12 +60,9 @@ pub(crate) struct Port {
     incoming: TcpIncoming,
     certificates: Option<Certificates>,
     toll: Toll,
-    pending: Arc<Pending>,
     greetings: JoinSet<io::Result<Connection>>,
     greeting_time: Duration,
-    places: Arc<Shares<IpAddr>>,
-    /// The part of the places for connections that were asked for a certificate and have none.
-    guests: Arc<Shares<IpAddr>>,
+    slots: ConnectionSlots,
     warnings: Throttle,
 }
 
@@ -180,7 +174,6 @@ impl Port {
         files: usize,
         toll: Toll,
     ) -> Self {
-        let greetings = (files / 4).min(MOST_GREETINGS);
         Self {
             // Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
             incoming: TcpIncoming::from(listener)
@@ -188,17 +181,15 @@ impl Port {
                 .with_keepalive(Some(TCP_KEEPALIVE)),
             certificates,
             toll,
-            pending: Pending::new(greetings),
             greetings: JoinSet::new(),
             greeting_time: GREETING_TIME,
-            places: Shares::new(files - greetings),
-            guests: Shares::new(files / 8),
+            slots: ConnectionSlots::new(files),
             warnings: Throttle::default(),
         }
     }
 
     /// The next connection that is let in, and its place. Dropping the future loses none.
-    pub async fn next(&mut self) -> (Connection, [Share<IpAddr>; 2]) {
+    pub async fn next(&mut self) -> (Connection, ConnectionSlot) {
         loop {
             let greeted = tokio::select! {
                 biased;
@@ -249,7 +240,7 @@ impl Port {
         let Ok(from) = stream.peer_addr() else {
             return; // the client has gone
         };
-        let mut place = self.pending.admit(from.ip());
+        let mut place = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
         let (paid, time) = (self.toll.pay(holder(from.ip())), self.greeting_time);
         let greeting = async move {
@@ -270,15 +261,10 @@ impl Port {
         Connection {
             from, certificate, ..
         }: &Connection,
-    ) -> Option<[Share<IpAddr>; 2]> {
+    ) -> Option<ConnectionSlot> {
         let is_guest =
             certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
-        let holder = holder(from.ip());
-        let place = self
-            .guests
-            .take(holder, is_guest.into())
-            .zip(self.places.take(holder, 1))
-            .map(Into::into);
+        let place = self.slots.take(holder(from.ip()), is_guest);
         if place.is_none()
             && let Some(refused) = self.warnings.pass()
         {

@@ -29,6 +29,7 @@ use tonic::{Status, Streaming};
 
 use self::upload::Upload;
 use super::{AdminService, LOOK_PERIOD};
+use crate::admission::{MOST_BACKUPS, MOST_BACKUPS_OF_GROUP};
 use crate::api::etcd::ETCD_VERSION;
 use crate::error::BackendError;
 use crate::groups::convert;
@@ -39,10 +40,6 @@ const PART_BYTES: usize = 256 << 10;
 const PARTS_QUEUED: usize = 8;
 /// A client that sends nothing, or takes nothing, for so long has gone.
 const STALLED: Duration = Duration::from_secs(60);
-/// Copies that are on their way at once, out and in. Each holds a thread that may block; reads of keys need such threads too.
-pub(super) const MAX_COPIES: usize = 16;
-/// Those of one group: whoever may read it alone leaves places to the others.
-pub(super) const MAX_COPIES_OF_GROUP: usize = 2;
 /// Bytes a second of a whole copy below which the other end counts as gone, after the first [`STALLED`]: with a part a
 /// minute it would have its place for days.
 const LEAST_RATE: u64 = 128 << 10;
@@ -100,10 +97,11 @@ impl AdminService {
                 "{count} copies {whose} are on their way from or to this node: try again when one is done"
             ))
         };
-        let of_group = self.copies_of.try_take(group);
-        let of_group = of_group.ok_or_else(|| taken(MAX_COPIES_OF_GROUP, "of the group"))?;
-        let place = Arc::clone(&self.copies).try_acquire_owned();
-        let place = place.map_err(|_| taken(MAX_COPIES, "of groups"))?;
+        let limit = &self.node.gate.admission.backups;
+        let of_group = limit.group.try_take(group);
+        let of_group = of_group.ok_or_else(|| taken(MOST_BACKUPS_OF_GROUP, "of the group"))?;
+        let place = limit.node.try_take(());
+        let place = place.ok_or_else(|| taken(MOST_BACKUPS, "of groups"))?;
         Ok((place, of_group))
     }
 

@@ -31,12 +31,10 @@ use multiraft_proto::admin::{
 use multiraft_proto::etcdserverpb::SnapshotResponse;
 use multiraft_proto::node::GroupConfig;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::admission::concurrency::Turns;
 use crate::groups::{NodeParts, convert};
 
 /// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
@@ -52,10 +50,6 @@ const LOOKS_PER_REQUEST: u32 = 50;
 /// The service on a running node.
 pub struct AdminService {
     pub(crate) node: NodeParts,
-    /// A place for each copy that is being made.
-    copies: Arc<Semaphore>,
-    /// Those of one group.
-    copies_of: Turns,
     /// Groups that are being imported.
     imports: Arc<Mutex<BTreeSet<GroupId>>>,
 }
@@ -65,8 +59,6 @@ impl AdminService {
     pub fn new(node: NodeParts) -> Self {
         Self {
             node,
-            copies: Arc::new(Semaphore::new(backup::MAX_COPIES)),
-            copies_of: Turns::new(backup::MAX_COPIES_OF_GROUP),
             imports: Arc::default(),
         }
     }

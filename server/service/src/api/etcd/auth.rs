@@ -2,9 +2,6 @@
 //!
 //! The rules are the machine's ([`multiraft_kv::auth`]). Here passwords become hashes before they go anywhere.
 
-use std::sync::Arc;
-use std::thread::available_parallelism;
-
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, password};
 use multiraft_kv::{KvError, KvMachine, Refusal, command};
@@ -23,11 +20,9 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_proto::kv_command::auth_change::Change;
 use multiraft_proto::kv_command::{AuthChange, AuthEnabling};
-use tokio::sync::Semaphore;
 use tonic::{Request, Response as Reply, Status};
 
 use crate::admission::Lane;
-use crate::admission::concurrency::Turns;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::outcome::Answer;
@@ -37,10 +32,6 @@ use crate::groups::status::refused;
 #[derive(Debug)]
 pub struct AuthService<B> {
     gate: Gate<B>,
-    /// For passwords that are hashed at a time: half of the cores go on with all else, however many log in.
-    hashing: Arc<Semaphore>,
-    /// A group that has many of them waits for itself, and not the others for it.
-    turns: Turns,
 }
 
 type Answered<A> = Result<Reply<A>, Status>;
@@ -48,14 +39,7 @@ type Answered<A> = Result<Reply<A>, Status>;
 impl<B: Backend> AuthService<B> {
     /// Behind this gate.
     pub fn new(gate: Gate<B>) -> Self {
-        let cores = available_parallelism().map_or(1, usize::from);
-        let hashing = Arc::new(Semaphore::new((cores / 2).max(1)));
-        let turns = Turns::new(1);
-        Self {
-            gate,
-            hashing,
-            turns,
-        }
+        Self { gate }
     }
 
     /// Does work that hashes one password. It has its leave until the end, also if the client has gone.
@@ -64,10 +48,10 @@ impl<B: Backend> AuthService<B> {
         group: GroupId,
         work: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.turns.take(group).await;
+        let limit = &self.gate.admission.password_hashes;
+        let turn = limit.group.take(group).await;
         self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before what all groups share
-        let shared = Arc::clone(&self.hashing).acquire_owned().await;
-        let leave = shared.expect("nobody closes it");
+        let leave = limit.node.take(()).await;
         let done = self
             .gate
             .ask_in(turn, Some(Lane::Passwords), group, move |machine| {

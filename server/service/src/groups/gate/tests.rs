@@ -6,13 +6,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::*;
+use crate::admission::MOST_STORE_READS;
 use crate::groups::testing::{GROUPS, GroupOfOne};
 
 #[tokio::test]
 async fn the_sender_of_a_write_is_looked_up_while_background_work_has_all_turns_and_the_rate() {
     let (gate, group) = (Gate::new(GroupOfOne::new()), GROUPS[0]);
-    let _turns: Vec<_> = (0..MOST_ASKING)
-        .map(|_| gate.asking.try_take(group).unwrap())
+    let _turns: Vec<_> = (0..MOST_STORE_READS)
+        .map(|_| gate.admission.store_reads.try_take(group).unwrap())
         .collect();
     *gate.backend.rate.lock().unwrap() = 1;
     let tenant = gate.tenant(group);

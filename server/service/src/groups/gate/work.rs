@@ -19,9 +19,6 @@ use super::Gate;
 use crate::admission::{Cost, Ticket};
 use crate::groups::backend::Backend;
 
-/// Heavy requests of one group between this node's gate and its state machine.
-pub(super) const MOST_HEAVY: usize = 8;
-
 /// A count goes by a state that is at most so much older than its request.
 const MOST_AGE: Duration = Duration::from_secs(1);
 
@@ -90,7 +87,7 @@ impl<B: Backend> Gate<B> {
                 ticket.pay(due).await?;
                 paid = cost;
             } else if heavy.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
-                heavy = Some(Arc::new(self.heavy.take(group).await));
+                heavy = Some(Arc::new(self.admission.expensive_writes.take(group).await));
             } else {
                 ticket.charge(due);
                 return Ok(heavy);
@@ -126,6 +123,7 @@ mod tests {
     use multiraft_proto::etcdserverpb::{PutRequest, PutResponse};
 
     use super::*;
+    use crate::admission::MOST_EXPENSIVE_WRITES;
     use crate::groups::testing::{GROUPS, GroupOfOne};
 
     /// Puts so many bytes; without any the put keeps the value.
@@ -189,13 +187,23 @@ mod tests {
         let gate = Gate::new(Arc::clone(&backend));
         put(gate.clone(), 1).await;
         hold(&backend, &gate);
-        for count in 1..=MOST_HEAVY {
+        for count in 1..=MOST_EXPENSIVE_WRITES {
             let client = tokio::spawn(put(gate.clone(), 0));
             proposed(&backend, count).await;
             client.abort();
             client.await.unwrap_err();
         }
-        assert!(gate.heavy.try_take(GROUPS[0]).is_none());
-        assert!(gate.heavy.try_take(GROUPS[1]).is_some());
+        assert!(
+            gate.admission
+                .expensive_writes
+                .try_take(GROUPS[0])
+                .is_none()
+        );
+        assert!(
+            gate.admission
+                .expensive_writes
+                .try_take(GROUPS[1])
+                .is_some()
+        );
     }
 }
