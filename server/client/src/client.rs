@@ -19,7 +19,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::text::escape;
 use crate::tls::ClientTls;
-use crate::{Error, Failover, GROUP_METADATA, Named, Options, Warning, dial};
+use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};
 
 /// The largest answer taken. A range without a limit can be large; a node's own limits are lower.
 pub const ANSWER_BYTES: usize = 256 << 20;
@@ -154,7 +154,7 @@ impl Client {
     /// Connects to the first node that has a replica of the group, to have it work. Returns the group's id with it.
     pub async fn connect_to_replica(
         options: &Options,
-        group: &Named,
+        group: &GroupRef,
     ) -> Result<(Self, u32), Error> {
         Failover::new(options).connect_to_replica(group).await
     }
@@ -260,7 +260,7 @@ impl Client {
     }
 
     /// A request to one group's key-value store.
-    pub fn group_request<T>(&self, group: &Named, message: T) -> Request<T> {
+    pub fn group_request<T>(&self, group: &GroupRef, message: T) -> Request<T> {
         let mut request = self.request(message);
         if !group.is_unspecified() {
             let group = group.to_string().parse().expect("a name is plain text");
@@ -275,7 +275,7 @@ impl Client {
     /// Requests to the group are this user's from now on.
     pub async fn log_in(
         &mut self,
-        group: &Named,
+        group: &GroupRef,
         (name, password): (String, String),
     ) -> Result<(), Error> {
         let request = self.group_request(group, AuthenticateRequest { name, password });
@@ -286,12 +286,12 @@ impl Client {
     }
 
     /// What the node says of itself and of these groups, or of all if none is given.
-    pub async fn status(&self, groups: &[Named]) -> Result<StatusResponse, Error> {
+    pub async fn status(&self, groups: &[GroupRef]) -> Result<StatusResponse, Error> {
         let mut request = StatusRequest::default();
         for group in groups {
             match group {
-                Named::Id(group) => request.group_ids.push(group.0),
-                Named::Name(name) => request.names.push(name.clone()),
+                GroupRef::Id(group) => request.group_ids.push(group.0),
+                GroupRef::Name(name) => request.names.push(name.clone()),
             }
         }
         let mut admin = self.admin();
@@ -300,15 +300,15 @@ impl Client {
     }
 
     /// The id of a group that may be given by name; the node is asked.
-    pub async fn group_id(&self, group: &Named) -> Result<u32, Error> {
+    pub async fn group_id(&self, group: &GroupRef) -> Result<u32, Error> {
         match group {
-            Named::Id(group) => Ok(group.0),
-            Named::Name(_) => self.replica_id(group).await,
+            GroupRef::Id(group) => Ok(group.0),
+            GroupRef::Name(_) => self.replica_id(group).await,
         }
     }
 
     /// The id of a group, if the node has a replica of it.
-    pub(crate) async fn replica_id(&self, group: &Named) -> Result<u32, Error> {
+    pub(crate) async fn replica_id(&self, group: &GroupRef) -> Result<u32, Error> {
         let answer = self.status(std::slice::from_ref(group)).await?;
         let id = answer.groups.first().map(|group| group.group_id);
         id.ok_or_else(|| Error::Refused {
@@ -318,7 +318,7 @@ impl Client {
     }
 
     /// The id of a group, also of one that the node has left: whoever repeats `leave` means that one.
-    pub async fn group_id_or_left(&self, group: &Named) -> Result<u32, Error> {
+    pub async fn group_id_or_left(&self, group: &GroupRef) -> Result<u32, Error> {
         let found = self.group_id(group).await;
         if let Err(Error::Status { status, .. }) = &found
             && let Some(left) = group_of(status)

@@ -1,6 +1,6 @@
 //! Failover between the endpoints of a client. Each endpoint is tried at most once, in the given order.
 
-use crate::{Client, Error, Named, Options, Warning};
+use crate::{Client, Error, GroupRef, Options, Warning};
 
 /// The endpoints that remain, and the failures of the earlier ones.
 pub struct Failover {
@@ -54,7 +54,7 @@ impl Failover {
     /// Connects to the next node that has a replica of the group, and returns the group's id with it.
     ///
     /// The client waits for responses as long as a node may work on a request.
-    pub async fn connect_to_replica(&mut self, group: &Named) -> Result<(Client, u32), Error> {
+    pub async fn connect_to_replica(&mut self, group: &GroupRef) -> Result<(Client, u32), Error> {
         loop {
             let client = self.connect().await?;
             let found = if self.has_more() {

@@ -9,14 +9,14 @@ pub const GROUP_METADATA: &str = "multiraft-group";
 
 /// The group that somebody names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Named {
+pub enum GroupRef {
     /// By its id.
     Id(GroupId),
     /// By its name.
     Name(String),
 }
 
-impl Named {
+impl GroupRef {
     /// Whether the node is to choose the group: by certificate, host name or default. The empty name stands for that.
     pub fn is_unspecified(&self) -> bool {
         matches!(self, Self::Name(name) if name.is_empty())
@@ -39,13 +39,13 @@ impl Named {
     }
 }
 
-impl From<u32> for Named {
+impl From<u32> for GroupRef {
     fn from(id: u32) -> Self {
         Self::Id(GroupId(id))
     }
 }
 
-impl std::fmt::Display for Named {
+impl std::fmt::Display for GroupRef {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Id(group) => group.fmt(f),
@@ -54,7 +54,7 @@ impl std::fmt::Display for Named {
     }
 }
 
-impl std::str::FromStr for Named {
+impl std::str::FromStr for GroupRef {
     type Err = Status;
 
     /// An id, decimal, or a name.
@@ -66,9 +66,9 @@ impl std::str::FromStr for Named {
     }
 }
 
-fn name(text: &str) -> Result<Named, Status> {
+fn name(text: &str) -> Result<GroupRef, Status> {
     check_name(text).map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
-    Ok(Named::Name(text.to_owned()))
+    Ok(GroupRef::Name(text.to_owned()))
 }
 
 fn is_number(text: &str) -> bool {

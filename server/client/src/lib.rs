@@ -24,6 +24,6 @@ pub use client::{ANSWER_BYTES, Channel, Client};
 pub use dial::dial;
 pub use error::{Error, Warning};
 pub use failover::Failover;
-pub use group_ref::{GROUP_METADATA, Named};
+pub use group_ref::{GROUP_METADATA, GroupRef};
 pub use options::Options;
 pub use survey::Survey;

@@ -28,20 +28,20 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::access::tls::{Certificates, Uncertified};
-use crate::access::{Access, Guarded};
-use crate::admission::address::Toll;
+use crate::access::{Access, SharedAccess};
+use crate::admission::address::ConnectionRate;
 use crate::api::admin::AdminService;
 use crate::api::console::ConsoleService;
-use crate::api::http::metrics as metrics_http;
+use crate::api::http::metrics;
 use crate::api::http::metrics::Metrics;
-use crate::api::router::{Figures, serve};
+use crate::api::router::{Telemetry, serve};
 use crate::config::{Config, PeerIdentity};
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
-use crate::groups::{About, Backend, Gate, NodeParts, auto_compaction, condition, corruption};
-use crate::net::listener::{Port, files_for_clients};
-use crate::telemetry::calls::Requests;
+use crate::groups::{Backend, Gate, NodeInfo, NodeParts, auto_compaction, condition, corruption};
+use crate::net::listener::{Listener, files_for_clients};
+use crate::telemetry::calls::CallMetrics;
 use crate::telemetry::traces::otlp;
 
 /// How long a node that stops waits for the next leaders of what it leads.
@@ -152,7 +152,7 @@ impl Node {
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
         check_exposure(config, &api)?;
         let tls = certificates(config)?;
-        let access = Access::load(config)?.map(|access| Guarded::new(access.into()));
+        let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
         let collector = config
             .otlp_endpoint
             .as_deref()
@@ -190,7 +190,7 @@ impl Node {
             certificates: tls.clone(),
         };
         set_limits(&parts, config);
-        let requests = Arc::<Requests>::default();
+        let requests = Arc::<CallMetrics>::default();
         let readiness = Arc::<Readiness>::default();
         let page = Arc::new(Metrics {
             readiness: readiness.clone(),
@@ -210,13 +210,13 @@ impl Node {
         let mut watching = watch(&parts, config, &health, collector);
         watching.spawn(console.clone().run());
         watching.spawn(readiness.catch_up(parts.host.clone()));
-        let figures = Figures {
+        let figures = Telemetry {
             metrics: page,
             requests,
             console,
         };
-        let toll = Toll::of_api(Arc::clone(parts.gate.tenants()));
-        let port = Port::new(api, tls, files_for_clients(), toll);
+        let toll = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
+        let port = Listener::new(api, tls, files_for_clients(), toll);
         let server = serve(admin, health_service, figures, port, stopped)?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
@@ -232,7 +232,7 @@ impl Node {
     }
 
     /// Who this node is and where it serves.
-    pub fn about(&self) -> &About {
+    pub fn about(&self) -> &NodeInfo {
         &self.parts.about
     }
 
@@ -513,10 +513,10 @@ fn host_and_port(host: &str, port: u16) -> String {
     PeerAddress { host, port }.to_string()
 }
 
-fn about(config: &Config, log: &LogDb, clients: &PeerAddress, raft: SocketAddr) -> About {
+fn about(config: &Config, log: &LogDb, clients: &PeerAddress, raft: SocketAddr) -> NodeInfo {
     let raft_address = advertised(config.raft_advertise.as_ref(), config.raft_port);
     let shown = Path::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-    About {
+    NodeInfo {
         node: config.node,
         cluster_id: config.cluster_id,
         incarnation: log.incarnation(),
@@ -549,7 +549,7 @@ fn engine_config(config: &Config, incarnation: u64) -> EngineConfig {
     engine
 }
 
-fn registry(node: &NodeParts, snapshots: &SnapshotDir, requests: &Requests) -> Registry {
+fn registry(node: &NodeParts, snapshots: &SnapshotDir, requests: &CallMetrics) -> Registry {
     let mut registry = Registry::default();
     requests.register(&mut registry);
     let own = registry.sub_registry_with_prefix("multiraft");
@@ -577,5 +577,5 @@ async fn serve_metrics(
     page: Arc<Metrics>,
 ) -> Result<JoinHandle<()>, NodeError> {
     let listener = listen(&config.api_host, port, "metrics", "--metrics-port").await?;
-    Ok(tokio::spawn(metrics_http::serve(listener, page)))
+    Ok(tokio::spawn(metrics::serve(listener, page)))
 }

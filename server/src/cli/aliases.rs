@@ -13,7 +13,7 @@ use multiraft_proto::etcdserverpb::RangeRequest;
 use multiraft_proto::node::{BootstrapResponse, GroupConfig, MemberConfig};
 use multiraft_server_client::address::parse_member;
 use multiraft_server_client::groups::bootstrap_each;
-use multiraft_server_client::{Client, Named};
+use multiraft_server_client::{Client, GroupRef};
 use multiraft_server_service::config::DEFAULT_GROUP;
 
 use super::backup_verbs::{BumpArgs, hex};
@@ -201,7 +201,7 @@ impl Alias {
             Self::Import(args) => import(args).await,
             Self::Watch(args) => watch_verb::watch(args).await,
             Self::Status { groups, connection } => {
-                let groups: Vec<Named> = groups.into_iter().map(Named::from).collect();
+                let groups: Vec<GroupRef> = groups.into_iter().map(GroupRef::from).collect();
                 status_verbs::show_as(&connection, &groups, old_fields, old_tables).await
             }
             Self::Put(mut args) => {
@@ -219,7 +219,7 @@ impl Alias {
 }
 
 impl Group {
-    fn split(self) -> (Named, ConnectionArgs) {
+    fn split(self) -> (GroupRef, ConnectionArgs) {
         (self.id.into(), self.connection)
     }
 }

@@ -17,7 +17,7 @@ use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportRequest
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, MemberConfig};
 use multiraft_server_client::groups::{add, name_group, new_id, own_member};
-use multiraft_server_client::{Client, Error, Failover, Named, Options};
+use multiraft_server_client::{Client, Error, Failover, GroupRef, Options};
 use multiraft_server_service::api::admin::CORRUPT_EXPORT;
 use tempfile::TempPath;
 use tokio::fs::File;
@@ -243,8 +243,8 @@ async fn import_and_follow(
     let group_id = new_id(&client, &args.group, &args.connection.options()).await?;
     let options = ImportOptions {
         name: match &args.group {
-            Named::Name(name) => name.clone(),
-            Named::Id(_) => String::new(),
+            GroupRef::Name(name) => name.clone(),
+            GroupRef::Id(_) => String::new(),
         },
         bump_revision,
     };
@@ -256,12 +256,12 @@ async fn import_and_follow(
     warn_of_oversized(&response);
     // From here on the leases of the group would end by themselves.
     let target = Target {
-        group: Named::Id(GroupId(group_id)),
+        group: GroupRef::Id(GroupId(group_id)),
         connection: args.connection.clone(),
         user: source.user(),
     };
     let leases = args.follow.then(|| Leases::keep(target.clone()));
-    if let Named::Name(name) = &args.group {
+    if let GroupRef::Name(name) = &args.group {
         let named = name_group(&client, group_id, "", name).await;
         if named.is_err() {
             writeln!(
@@ -361,7 +361,7 @@ async fn join_at_last(
 
 /// Says it if a group has fewer nodes than it was to have, or a single one.
 fn check_members(
-    group: &Named,
+    group: &GroupRef,
     first: &str,
     others: &[String],
     missing: &[String],

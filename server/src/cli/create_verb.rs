@@ -3,7 +3,7 @@
 use multiraft_proto::admin::NameGroupResponse;
 use multiraft_proto::node::{BootstrapResponse, LeaveResponse};
 use multiraft_server_client::text::members_text;
-use multiraft_server_client::{Named, groups};
+use multiraft_server_client::{GroupRef, groups};
 
 use super::output::{print_answer, print_line};
 use super::{CreateArgs, DeleteArgs, Failure, RenameArgs};
@@ -13,8 +13,8 @@ pub(super) async fn create(args: CreateArgs) -> Result<(), Failure> {
     let group = groups::create(&args.group, &args.members, &args.nodes, &options).await?;
     let (group_id, nodes) = (group.group_id, members_text(&group.members));
     let text = match &args.group {
-        Named::Id(_) => format!("group {group_id} runs on the nodes {nodes}"),
-        Named::Name(name) => format!("group {name} (id {group_id}) runs on the nodes {nodes}"),
+        GroupRef::Id(_) => format!("group {group_id} runs on the nodes {nodes}"),
+        GroupRef::Name(name) => format!("group {name} (id {group_id}) runs on the nodes {nodes}"),
     };
     print_answer("create", args.connection.json, &BootstrapResponse {}, &text)
 }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use multiraft_server_client::{Error as ClientError, Named, Warning, text};
+use multiraft_server_client::{Error as ClientError, GroupRef, Warning, text};
 use multiraft_server_service::config::ConfigError;
 use multiraft_server_service::error::BackendError;
 use tonic::{Code, Status};
@@ -39,7 +39,7 @@ pub enum Failure {
         timeout: Duration,
     },
     #[error("get (NOT_FOUND): there is no key {key} in {}", group_text(group))]
-    NoSuchKey { key: String, group: Named },
+    NoSuchKey { key: String, group: GroupRef },
     /// The node sent what has no JSON form, such as a time before the year 1.
     #[error("{what} (DATA_LOSS): the answer has no JSON form: {source}")]
     Json {
@@ -218,7 +218,7 @@ impl Failure {
     }
 }
 
-fn group_text(group: &Named) -> String {
+fn group_text(group: &GroupRef) -> String {
     if group.is_unspecified() {
         "the group".to_owned()
     } else {

@@ -19,7 +19,7 @@ use multiraft_proto::etcdserverpb::{
     LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
 use multiraft_proto::mvccpb::Event;
-use multiraft_server_client::{Client, Named};
+use multiraft_server_client::{Client, GroupRef};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -56,7 +56,7 @@ const LAST_QUIET: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(super) struct Target {
     /// By its id, which stays.
-    pub group: Named,
+    pub group: GroupRef,
     pub connection: ConnectionArgs,
     /// The etcd's users are the group's.
     pub user: Option<(String, String)>,
@@ -82,7 +82,7 @@ impl Target {
 pub(super) struct Follower {
     target: Target,
     /// As it was named to us.
-    shown: Named,
+    shown: GroupRef,
     client: Client,
     source: Source,
     leases: Leases,
@@ -103,7 +103,7 @@ pub(super) struct Follower {
 impl Follower {
     pub(super) async fn new(
         target: Target,
-        shown: Named,
+        shown: GroupRef,
         source: Source,
         leases: Leases,
     ) -> Result<Self, Failure> {
@@ -331,7 +331,7 @@ impl Follower {
             keys_only: true,
             ..RangeRequest::default()
         };
-        self.ask(async |client: &Client, group: &Named| {
+        self.ask(async |client: &Client, group: &GroupRef| {
             let request = client.group_request(group, request.clone());
             client.kv().range(request).await
         })
@@ -406,7 +406,7 @@ impl Follower {
     /// Asks the group until it answers.
     async fn ask<T>(
         &mut self,
-        ask: impl AsyncFn(&Client, &Named) -> Result<tonic::Response<T>, Status>,
+        ask: impl AsyncFn(&Client, &GroupRef) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Failure> {
         loop {
             match ask(&self.client, &self.target.group).await {
@@ -471,7 +471,11 @@ impl Step {
         }
     }
 
-    async fn send(&self, client: &Client, group: &Named) -> Result<Option<ResponseHeader>, Status> {
+    async fn send(
+        &self,
+        client: &Client,
+        group: &GroupRef,
+    ) -> Result<Option<ResponseHeader>, Status> {
         match self {
             Self::Txn(txn) => {
                 let request = client.group_request(group, txn.clone());

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use multiraft_proto::node::MemberConfig;
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_member;
 use multiraft_server_service::config::values::parse_group;
 
@@ -66,7 +66,7 @@ pub enum GroupCommand {
 pub struct CreateArgs {
     /// The new group: its name, or an id from 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The nodes that are to have it, by id.
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "members",
         value_parser = clap::value_parser!(u32).range(1..))]
@@ -96,7 +96,7 @@ pub struct GroupListArgs {
 pub struct GroupStatusArgs {
     /// The groups to show, by name or id. Without them, all groups are shown.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub groups: Vec<Named>,
+    pub groups: Vec<GroupRef>,
     /// How to reach the nodes.
     #[command(flatten)]
     pub connection: ConnectionArgs,
@@ -111,7 +111,7 @@ pub struct GroupStatusArgs {
 pub struct RenameArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// Its new name.
     pub name: String,
     /// How to reach a node of the group.
@@ -129,10 +129,10 @@ pub struct RenameArgs {
 pub struct DeleteArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The same again: its data will be gone.
     #[arg(long, value_name = "GROUP", value_parser = parse_group)]
-    pub confirm: Option<Named>,
+    pub confirm: Option<GroupRef>,
     /// How to reach a node of the group.
     #[command(flatten)]
     pub connection: ConnectionArgs,
@@ -169,7 +169,7 @@ pub struct JoinArgs {
 pub struct LeaveArgs {
     /// The group to leave, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// Leave also as the group's last member: the group and all its data are deleted.
     #[arg(long)]
     pub delete_group: bool,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use multiraft_server_client::{Channel, Client, Error, Failover, Named};
+use multiraft_server_client::{Channel, Client, Error, Failover, GroupRef};
 use multiraft_server_service::config::{DEFAULT_GROUP, GROUP_DOMAIN};
 use multiraft_server_service::error::{BackendError, ELSEWHERE};
 use multiraft_server_service::groups::route::Routes;
@@ -25,7 +25,7 @@ pub(super) struct KeyClient<'a> {
     /// The current endpoint.
     pub client: Client,
     failover: Failover,
-    group: Named,
+    group: GroupRef,
     user: Option<&'a (String, String)>,
 }
 
@@ -203,7 +203,7 @@ pub(super) fn may_name_group(endpoint: &str) -> bool {
 }
 
 /// The group in the endpoint's host name, if the node has responded that it lacks that group.
-fn missing_group_of_host(failure: &Error) -> Option<Named> {
+fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
     let Error::Status {
         endpoint, status, ..
     } = failure
@@ -217,7 +217,7 @@ fn missing_group_of_host(failure: &Error) -> Option<Named> {
 }
 
 /// The group that a host name selects on a node with this group domain.
-fn group_below(host: &str, domain: &str) -> Option<Named> {
+fn group_below(host: &str, domain: &str) -> Option<GroupRef> {
     let routes = Routes {
         default: GroupId(DEFAULT_GROUP),
         domains: vec![domain.to_owned()],

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 use multiraft_proto::etcdserverpb::{Compare, RequestOp};
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
 
 use super::ConnectionArgs;
@@ -34,7 +34,7 @@ pub struct KeyArgs {
     /// client certificate, by the endpoint's host name as in orders.localhost, or else its default group.
     #[arg(long, env = "MULTIRAFT_GROUP", value_name = "GROUP", default_value = NO_GROUP,
         hide_default_value = true, value_parser = parse_optional_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The user who asks, if the group has authentication enabled.
     #[arg(
         long,
@@ -52,9 +52,9 @@ pub struct KeyArgs {
 /// The default of `--group`. No argument or variable can contain it, so an empty `--group "$NAME"` stays an error.
 const NO_GROUP: &str = "\0";
 
-fn parse_optional_group(text: &str) -> Result<Named, String> {
+fn parse_optional_group(text: &str) -> Result<GroupRef, String> {
     match text {
-        NO_GROUP => Ok(Named::Name(String::new())),
+        NO_GROUP => Ok(GroupRef::Name(String::new())),
         text => parse_group(text),
     }
 }

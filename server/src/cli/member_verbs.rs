@@ -5,7 +5,7 @@ use multiraft_proto::admin::{
 };
 use multiraft_proto::node::{GroupConfig, JoinRequest, JoinResponse, LeaveRequest, MemberConfig};
 use multiraft_server_client::text::{self, members_text};
-use multiraft_server_client::{Client, Named, groups};
+use multiraft_server_client::{Client, GroupRef, groups};
 
 use super::output::{print_answer, print_line};
 use super::{AddArgs, DecommissionArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
@@ -55,7 +55,7 @@ pub(super) async fn remove(args: MemberArgs) -> Result<(), Failure> {
     print_answer("remove", args.connection.json, &answer, &text)
 }
 
-fn members_are(group: &Named, members: &[MemberConfig]) -> String {
+fn members_are(group: &GroupRef, members: &[MemberConfig]) -> String {
     format!("the members of group {group} are {}", members_text(members))
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use multiraft_proto::node::member_config::Role;
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
 
 use super::{ConnectionArgs, NodeArgs, SourceArgs, WatchArgs};
@@ -15,7 +15,7 @@ use super::{ConnectionArgs, NodeArgs, SourceArgs, WatchArgs};
 pub struct TransferArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The node that is to lead it: one of its voters.
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub to: u32,
@@ -35,7 +35,7 @@ pub struct TransferArgs {
 pub struct ReplicaArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The node whose replica is meant.
     #[command(flatten)]
     pub node: NodeArgs,
@@ -89,7 +89,7 @@ pub struct DrainArgs {
 pub struct MemberArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The member's node.
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub node: u32,
@@ -129,7 +129,7 @@ impl From<RoleName> for Role {
 pub struct AddArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The API address of the node that is to be a member.
     #[arg(long, value_name = "HOST:PORT")]
     pub new: String,
@@ -177,7 +177,7 @@ pub struct DecommissionArgs {
 pub struct RecoverArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// All nodes of the group that are left, by id, but for those that a refusal says to leave out. All others are removed
     /// from it.
     #[arg(long, value_name = "NODE", value_delimiter = ',', required = true,
@@ -203,7 +203,7 @@ pub struct RecoverArgs {
 pub struct ExportArgs {
     /// The group, by name or id.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// The file to write.
     pub file: PathBuf,
     /// Replace the file if it is there already.
@@ -231,7 +231,7 @@ pub struct ExportArgs {
 pub struct ImportArgs {
     /// The group to start: its name, or an id from 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
-    pub group: Named,
+    pub group: GroupRef,
     /// A snapshot: what `export`, `etcdctl snapshot save` or an etcd has written. It may be compressed with gzip.
     /// With - it is read from standard input.
     #[arg(required_unless_present = "from", conflicts_with = "from")]

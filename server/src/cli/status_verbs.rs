@@ -1,7 +1,7 @@
 //! The verbs that show nodes and groups.
 
 use multiraft_proto::admin::StatusResponse;
-use multiraft_server_client::{Client, Named};
+use multiraft_server_client::{Client, GroupRef};
 
 use super::output::{json_line, print_line};
 use super::status_table::{group_table, list_table, node_table};
@@ -22,7 +22,7 @@ pub(super) async fn list(args: GroupListArgs) -> Result<(), Failure> {
 /// Asks every endpoint, and shows what answered even if some did not.
 async fn show(
     args: &ConnectionArgs,
-    groups: &[Named],
+    groups: &[GroupRef],
     table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
     show_as(args, groups, |status| status, table).await
@@ -31,7 +31,7 @@ async fn show(
 /// The same, with each response passed through `select` first.
 pub(super) async fn show_as(
     args: &ConnectionArgs,
-    groups: &[Named],
+    groups: &[GroupRef],
     select: fn(StatusResponse) -> StatusResponse,
     table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {

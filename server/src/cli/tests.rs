@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser};
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 
 use super::*;
 
@@ -110,7 +110,7 @@ fn endpoints_and_timeout_are_read() {
     };
     assert_eq!(args.connection.endpoint, ["a:1", "b:2"]);
     assert_eq!(args.connection.timeout, Some(Duration::from_millis(250)));
-    let groups = [Named::from(3), Named::Name("orders".to_owned())];
+    let groups = [GroupRef::from(3), GroupRef::Name("orders".to_owned())];
     assert_eq!(
         (&args.groups[..], args.connection.json),
         (&groups[..], true)

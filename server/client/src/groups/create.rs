@@ -11,7 +11,7 @@ use super::delete::take_back;
 use super::members::own_member;
 use super::names::{draw, find_called, name_group, taken};
 use super::target::{Target, target};
-use crate::{Error, Named, Options, Warning};
+use crate::{Error, GroupRef, Options, Warning};
 
 /// More members make each write slower and lose no less. Who wants them says so.
 const MOST_MEMBERS: usize = 7;
@@ -20,22 +20,22 @@ const MOST_MEMBERS: usize = 7;
 ///
 /// Without `members`, the nodes at the endpoints and their peers become voters: those in `nodes`, or all if that is empty.
 pub async fn create(
-    named: &Named,
+    named: &GroupRef,
     members: &[MemberConfig],
     nodes: &[u32],
     options: &Options,
 ) -> Result<GroupConfig, Error> {
     let mut targets = targets(options).await?;
     let called = match named {
-        Named::Id(_) => None,
-        Named::Name(name) => {
+        GroupRef::Id(_) => None,
+        GroupRef::Name(name) => {
             let known: Vec<_> = targets.iter().map(|target| &target.status).collect();
             find_called(name, &known, options).await?
         }
     };
     let is_held_nearby = match named {
-        Named::Id(group) => is_held(&targets, group.0),
-        Named::Name(_) => has_data(called.as_ref()),
+        GroupRef::Id(group) => is_held(&targets, group.0),
+        GroupRef::Name(_) => has_data(called.as_ref()),
     };
     let members = if members.is_empty() {
         choose(&mut targets, nodes, options).await?
@@ -44,17 +44,17 @@ pub async fn create(
     };
     let is_new = called.is_none();
     let group_id = match named {
-        Named::Id(group) => group.0,
-        Named::Name(name) => id_for(name, called, &targets, &members)?,
+        GroupRef::Id(group) => group.0,
+        GroupRef::Name(name) => id_for(name, called, &targets, &members)?,
     };
     let group = GroupConfig { group_id, members };
     if is_held_nearby || is_held(&targets, group_id) {
         check_not_founding(&targets, &group)?;
     }
     match named {
-        Named::Name(name) if is_new => begin_new(&mut targets, &group, name, options).await?,
+        GroupRef::Name(name) if is_new => begin_new(&mut targets, &group, name, options).await?,
         // Whoever repeats the call means the same id.
-        Named::Id(_) | Named::Name(_) => {
+        GroupRef::Id(_) | GroupRef::Name(_) => {
             for target in &targets {
                 begin(target, &group).await?;
             }

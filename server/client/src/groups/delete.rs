@@ -18,11 +18,11 @@ use tonic::Code;
 
 use super::names::name_group;
 use super::target::{Target, target};
-use crate::{Client, Error, Named, Options, Warning};
+use crate::{Client, Error, GroupRef, Options, Warning};
 
 /// Deletes a group with all its data. `on_removed` receives the id of each member that was removed, except the last.
 pub async fn delete(
-    group: &Named,
+    group: &GroupRef,
     options: &Options,
     on_removed: impl Fn(u32),
 ) -> Result<(), Error> {

@@ -6,7 +6,7 @@ use multiraft_proto::admin::{GroupStatus, NameGroupRequest, StatusResponse};
 use multiraft_proto::node::MemberConfig;
 
 use crate::text::members_text;
-use crate::{Client, Error, Named, Options, Survey, Warning};
+use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 
 /// Groups with a name get an id from here, drawn anew for each: a node that has left a group never takes one of the
 /// same id again, and ids that people choose are small.
@@ -52,10 +52,10 @@ pub(super) async fn find_called(
 }
 
 /// An id for a group that is to begin on this node.
-pub async fn new_id(client: &Client, group: &Named, options: &Options) -> Result<u32, Error> {
+pub async fn new_id(client: &Client, group: &GroupRef, options: &Options) -> Result<u32, Error> {
     let name = match group {
-        Named::Id(group) => return Ok(group.0),
-        Named::Name(name) => name,
+        GroupRef::Id(group) => return Ok(group.0),
+        GroupRef::Name(name) => name,
     };
     let status = client.status(&[]).await?;
     match find_called(name, &[&status], options).await? {
@@ -99,13 +99,13 @@ pub async fn name_group(
 }
 
 /// Gives a group a name that no other group has. Returns the group's id.
-pub async fn rename(group: &Named, new_name: &str, options: &Options) -> Result<u32, Error> {
+pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Result<u32, Error> {
     let Survey {
         clients, statuses, ..
     } = Survey::of(options).await?;
     let is_meant = |replica: &GroupStatus| match group {
-        Named::Id(group) => replica.group_id == group.0,
-        Named::Name(name) => replica.name == *name,
+        GroupRef::Id(group) => replica.group_id == group.0,
+        GroupRef::Name(name) => replica.name == *name,
     };
     let has_replica = |status: &StatusResponse| status.groups.iter().any(is_meant);
     let at = statuses.iter().position(has_replica).unwrap_or(0);

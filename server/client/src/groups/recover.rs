@@ -8,7 +8,7 @@ use multiraft_proto::admin::{
     GroupStatus, RecoverQuorumRequest, RecoverQuorumResponse, StatusResponse,
 };
 
-use crate::{Client, Error, Named, Options, Survey};
+use crate::{Client, Error, GroupRef, Options, Survey};
 
 /// The steps of a recovery.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub struct Recovery {
 impl Recovery {
     /// Asks the nodes at the endpoints and makes a plan. Nothing changes.
     pub async fn prepare(
-        group: &Named,
+        group: &GroupRef,
         survivors: &BTreeSet<u32>,
         options: &Options,
     ) -> Result<Self, Error> {
@@ -82,10 +82,10 @@ fn refused(message: String) -> Error {
 }
 
 /// The group, as one of the survivors knows it.
-fn id_of(group: &Named, statuses: &[StatusResponse]) -> Result<u32, Error> {
+fn id_of(group: &GroupRef, statuses: &[StatusResponse]) -> Result<u32, Error> {
     let name = match group {
-        Named::Id(group) => return Ok(group.0),
-        Named::Name(name) => name,
+        GroupRef::Id(group) => return Ok(group.0),
+        GroupRef::Name(name) => name,
     };
     let mut groups = statuses.iter().flat_map(|status| &status.groups);
     let group = groups.find(|group| group.name == *name);

@@ -2,8 +2,8 @@
 
 mod audit;
 pub mod certificate;
+mod principal;
 pub mod tls;
-mod visitor;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,14 +17,14 @@ use tonic::Status;
 
 pub(crate) use self::audit::{audit_refusal, caller};
 use self::certificate::{ClientCertificate, ClientNames};
-pub(crate) use self::visitor::Visitor;
+pub(crate) use self::principal::Principal;
 use crate::config::{Config, Role, Roles, decode_text};
 
 /// A shorter token could be guessed.
 const SHORTEST_TOKEN: usize = 24;
 
 /// The rules in force; a reload replaces them.
-pub type Guarded = watch::Sender<Arc<Access>>;
+pub type SharedAccess = watch::Sender<Arc<Access>>;
 
 /// Which names there are, and what they open.
 pub struct Access {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-pub use multiraft_server_client::tls::client_tls;
 use multiraft_server_client::tls::{OWN_VERSION, SUPPORTED};
 use multiraft_transport::CertificateFiles;
 use multiraft_transport::certificates::{self as transport, CertificateError, Renewed};

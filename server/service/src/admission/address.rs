@@ -5,7 +5,7 @@
 //!
 //! Each connection has a balance. Frames and such calls lower it, and a group's calls raise it. A connection with a deficit is
 //! not read until its address has paid, at the rate of a busy group, or until its own allowance has. So a neighbour behind the same
-//! address can hold up a sound connection only for a moment. A new connection is paid for before its handshake ([`Toll`]).
+//! address can hold up a sound connection only for a moment. A new connection is paid for before its handshake ([`ConnectionRate`]).
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -50,13 +50,13 @@ fn signed(count: usize) -> i64 {
 }
 
 /// What an address pays for a new connection.
-pub(crate) struct Toll {
+pub(crate) struct ConnectionRate {
     tenants: Arc<Tenants>,
     units: u32,
     lane: AddressLane,
 }
 
-impl Toll {
+impl ConnectionRate {
     /// At the API's port: a handshake of TLS.
     pub fn of_api(tenants: Arc<Tenants>) -> Self {
         Self {
@@ -85,15 +85,15 @@ impl Toll {
 
 /// One connection's balance.
 #[derive(Debug)]
-pub(crate) struct Balance(AtomicI64);
+pub(crate) struct FrameCredit(AtomicI64);
 
-impl Default for Balance {
+impl Default for FrameCredit {
     fn default() -> Self {
         Self(AtomicI64::new(FIRST_BALANCE))
     }
 }
 
-impl Balance {
+impl FrameCredit {
     fn add(&self, frames: i64) {
         self.0.fetch_add(frames, Relaxed);
     }
@@ -175,8 +175,8 @@ impl Frames {
 }
 
 /// Stands before a connection's reads.
-pub(crate) struct Meter {
-    balance: Arc<Balance>,
+pub(crate) struct FrameLimiter {
+    balance: Arc<FrameCredit>,
     frames: Frames,
     from: IpAddr,
     tenants: Arc<Tenants>,
@@ -186,10 +186,10 @@ pub(crate) struct Meter {
     paying: Option<JoinHandle<i64>>,
 }
 
-impl Meter {
+impl FrameLimiter {
     /// `preface`: the bytes before the first frame, if the connection speaks HTTP/2.
     pub fn new(
-        balance: Arc<Balance>,
+        balance: Arc<FrameCredit>,
         preface: Option<usize>,
         from: IpAddr,
         tenants: Arc<Tenants>,
@@ -270,11 +270,11 @@ mod tests {
     const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0opaque!!";
     const FROM: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn meter(tenants: &Arc<Tenants>) -> Meter {
-        Meter::new(Arc::default(), Some(0), FROM, Arc::clone(tenants))
+    fn meter(tenants: &Arc<Tenants>) -> FrameLimiter {
+        FrameLimiter::new(Arc::default(), Some(0), FROM, Arc::clone(tenants))
     }
 
-    fn is_read(meter: &mut Meter) -> bool {
+    fn is_read(meter: &mut FrameLimiter) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         meter.poll_paid(&mut cx).is_ready()
     }
@@ -286,7 +286,8 @@ mod tests {
         let empty = b"\0\0\0\0\x01\0\0\0\x01";
         let bytes = [b"preface", PING, &data, empty, &headers, PING].concat();
         for size in 1..=bytes.len() {
-            let mut frames = Meter::new(Arc::default(), Some(7), FROM, Arc::default()).frames;
+            let mut frames =
+                FrameLimiter::new(Arc::default(), Some(7), FROM, Arc::default()).frames;
             let counted: usize = bytes.chunks(size).map(|part| frames.count(part)).sum();
             assert_eq!(counted, 1 + 1 + 1 + 5 + 1, "in parts of {size}");
         }
@@ -296,7 +297,7 @@ mod tests {
     async fn a_flood_waits_and_a_sound_connection_of_its_address_does_not() {
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(FROM).set_quota(1);
-        let floods: [fn(&mut Meter); 3] = [
+        let floods: [fn(&mut FrameLimiter); 3] = [
             |meter| meter.count(&PING.repeat(4000)),
             |meter| (0..200).for_each(|_| meter.balance.on_call(0, Outcome::Failed)),
             |meter| meter.balance.on_call(4 << 20, Outcome::Rejected),
@@ -337,7 +338,7 @@ mod tests {
     async fn a_connection_that_had_to_wait_begins_with_little() {
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(FROM).set_quota(400);
-        let toll = Toll::of_api(Arc::clone(&tenants));
+        let toll = ConnectionRate::of_api(Arc::clone(&tenants));
         assert!(!toll.pay(FROM).await);
         tenants
             .of_address(FROM)
@@ -354,12 +355,12 @@ mod tests {
     async fn a_probe_does_not_wait_behind_the_connections_of_the_api() {
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(FROM).set_quota(1);
-        let is_paid = |toll: Toll| {
+        let is_paid = |toll: ConnectionRate| {
             let mut cx = Context::from_waker(Waker::noop());
             std::pin::pin!(toll.pay(FROM)).poll(&mut cx).is_ready()
         };
-        while is_paid(Toll::of_api(Arc::clone(&tenants))) {}
-        assert!(is_paid(Toll::of_metrics(tenants)));
+        while is_paid(ConnectionRate::of_api(Arc::clone(&tenants))) {}
+        assert!(is_paid(ConnectionRate::of_metrics(tenants)));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 /// The last quarter is kept for modest holders: the first may have a sixteenth of the whole, and each further one less. So it
 /// takes hundreds of holders to leave nothing.
 #[derive(Debug)]
-pub struct Shares<K> {
+pub struct Budget<K> {
     limit: usize,
     /// What each holder may have even beyond the limit.
     floor: usize,
@@ -27,13 +27,13 @@ struct Taken<K> {
 
 /// A part of the budget, given back when it is dropped.
 #[derive(Debug)]
-pub struct Share<K: Copy + Eq + Hash> {
-    shares: Arc<Shares<K>>,
+pub struct Reservation<K: Copy + Eq + Hash> {
+    shares: Arc<Budget<K>>,
     holder: K,
     amount: usize,
 }
 
-impl<K: Copy + Eq + Hash> Shares<K> {
+impl<K: Copy + Eq + Hash> Budget<K> {
     /// Nothing is taken yet.
     pub fn new(limit: usize) -> Arc<Self> {
         Self::with_floor(limit, 0)
@@ -58,7 +58,7 @@ impl<K: Copy + Eq + Hash> Shares<K> {
     }
 
     /// Takes `amount` for a holder, if there is room for it.
-    pub fn take(self: &Arc<Self>, holder: K, amount: usize) -> Option<Share<K>> {
+    pub fn take(self: &Arc<Self>, holder: K, amount: usize) -> Option<Reservation<K>> {
         let mut share = self.nothing(holder);
         share.grow_to(amount).then_some(share)
     }
@@ -82,15 +82,15 @@ impl<K: Copy + Eq + Hash> Shares<K> {
     }
 
     /// Counts what is there already, with or without room.
-    pub fn overdraw(self: &Arc<Self>, holder: K, amount: usize) -> Share<K> {
+    pub fn overdraw(self: &Arc<Self>, holder: K, amount: usize) -> Reservation<K> {
         let mut share = self.nothing(holder);
         share.add_if(amount, |_, _, _| true);
         share
     }
 
     /// A share that may grow.
-    pub fn nothing(self: &Arc<Self>, holder: K) -> Share<K> {
-        Share {
+    pub fn nothing(self: &Arc<Self>, holder: K) -> Reservation<K> {
+        Reservation {
             shares: Arc::clone(self),
             holder,
             amount: 0,
@@ -98,13 +98,13 @@ impl<K: Copy + Eq + Hash> Shares<K> {
     }
 }
 
-impl<K: Copy + Eq + Hash> Share<K> {
+impl<K: Copy + Eq + Hash> Reservation<K> {
     /// Whether the share has this amount now.
     pub fn grow_to(&mut self, amount: usize) -> bool {
-        self.add_if(amount.saturating_sub(self.amount), Shares::fits)
+        self.add_if(amount.saturating_sub(self.amount), Budget::fits)
     }
 
-    fn add_if(&mut self, more: usize, fits: impl Fn(&Shares<K>, usize, usize) -> bool) -> bool {
+    fn add_if(&mut self, more: usize, fits: impl Fn(&Budget<K>, usize, usize) -> bool) -> bool {
         if more == 0 {
             return true;
         }
@@ -131,7 +131,7 @@ pub fn keeping(bytes: Bytes, kept: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Owner(bytes, kept))
 }
 
-impl<K: Copy + Eq + Hash> Drop for Share<K> {
+impl<K: Copy + Eq + Hash> Drop for Reservation<K> {
     fn drop(&mut self) {
         if self.amount == 0 {
             return;
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_greedy_holder_leaves_room_for_modest_ones() {
-        let shares = Shares::new(64);
+        let shares = Budget::new(64);
         let all_of = |holder| -> Vec<_> { std::iter::from_fn(|| shares.take(holder, 1)).collect() };
         let held = [0, 1, 2, 3, 4, 5].map(all_of);
         assert_eq!(held.each_ref().map(Vec::len), [48, 4, 2, 1, 1, 1]);
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_whole_subnet_does_not_take_all_calls() {
-        let shares = &Shares::new(32_768);
+        let shares = &Budget::new(32_768);
         let all_of = |holder| std::iter::from_fn(move || shares.take(holder, 1));
         let mut held: Vec<_> = (0..256).flat_map(all_of).collect();
         assert!(shares.has_room(256, 1));

@@ -11,13 +11,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// See the module's documentation. Another key than the group has turns in the same way.
 #[derive(Debug)]
-pub struct Turns<K = GroupId> {
+pub struct ConcurrencyLimit<K = GroupId> {
     most: usize,
     /// Nothing is kept of a group that does nothing, but for its entry here, which goes when the map would grow.
     groups: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
-impl<K: Eq + Hash> Turns<K> {
+impl<K: Eq + Hash> ConcurrencyLimit<K> {
     /// So many at a time.
     pub fn new(most: usize) -> Self {
         Self {
@@ -60,7 +60,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_group_waits_for_its_own_turns_alone() {
-        let turns = Turns::new(2);
+        let turns = ConcurrencyLimit::new(2);
         let first = turns.take(GroupId(1)).await;
         let _second = turns.take(GroupId(1)).await;
         let mut third = pin!(turns.take(GroupId(1)));

@@ -19,9 +19,9 @@ use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::address::{Balance, Outcome};
-use super::budget::{Share, Shares, keeping};
-use super::responses::Held;
+use super::address::{FrameCredit, Outcome};
+use super::budget::{Budget, Reservation, keeping};
+use super::responses::ResponseReservation;
 
 /// Bytes a second that a client must read while an answer has waited for a whole period.
 const SLOWEST_READER: u64 = 16 << 10;
@@ -32,17 +32,17 @@ const MOST_REFUSALS: usize = 1024;
 
 /// What all connections share, by address.
 #[derive(Debug)]
-pub(crate) struct Budgets {
-    calls: Arc<Shares<IpAddr>>,
-    uploads: Arc<Shares<IpAddr>>,
+pub(crate) struct ConnectionBudgets {
+    calls: Arc<Budget<IpAddr>>,
+    uploads: Arc<Budget<IpAddr>>,
 }
 
 /// One connection.
-pub(crate) struct Account {
-    pub balance: Arc<Balance>,
+pub(crate) struct ConnectionUsage {
+    pub balance: Arc<FrameCredit>,
     from: IpAddr,
-    budgets: Arc<Budgets>,
-    uploads: Arc<Shares<()>>,
+    budgets: Arc<ConnectionBudgets>,
+    uploads: Arc<Budget<()>>,
     /// Each answer that begins to wait for the client holds the mark of that period.
     period: Mutex<Arc<()>>,
     calls: AtomicU64,
@@ -53,7 +53,7 @@ pub(crate) struct Account {
 
 /// Why a connection ends.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Verdict {
+pub(crate) enum CloseReason {
     #[error("the connection is idle")]
     Idle,
     #[error("the client does not read its answers")]
@@ -64,29 +64,29 @@ pub(crate) enum Verdict {
 
 /// One call.
 pub(crate) struct OpenCall {
-    account: Arc<Account>,
-    place: Result<Share<IpAddr>, Arc<()>>,
-    request: Mutex<Option<(Share<()>, Share<IpAddr>)>>,
+    account: Arc<ConnectionUsage>,
+    place: Result<Reservation<IpAddr>, Arc<()>>,
+    request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
     /// The most that the request has wanted to take.
     bytes: AtomicUsize,
     outcome: Mutex<Outcome>,
 }
 
-impl Budgets {
+impl ConnectionBudgets {
     pub(super) fn new(calls: usize, request_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
-            calls: Shares::new(calls),
-            uploads: Shares::new(request_bytes),
+            calls: Budget::new(calls),
+            uploads: Budget::new(request_bytes),
         })
     }
 
     /// A connection may have three quarters of what its address may have.
-    pub fn account(self: &Arc<Self>, from: IpAddr) -> Arc<Account> {
-        Arc::new(Account {
+    pub fn account(self: &Arc<Self>, from: IpAddr) -> Arc<ConnectionUsage> {
+        Arc::new(ConnectionUsage {
             balance: Arc::default(),
             from,
             budgets: Arc::clone(self),
-            uploads: Shares::new(self.uploads.most()),
+            uploads: Budget::new(self.uploads.most()),
             period: Mutex::default(),
             calls: AtomicU64::new(0),
             refusals: Arc::default(),
@@ -95,7 +95,7 @@ impl Budgets {
     }
 }
 
-impl Account {
+impl ConnectionUsage {
     /// One more call, with a place if there is one.
     pub fn open(self: &Arc<Self>) -> Arc<OpenCall> {
         self.calls.fetch_add(1, Relaxed);
@@ -121,7 +121,7 @@ impl Account {
         self: Arc<Self>,
         period: Duration,
         written: Arc<AtomicU64>,
-    ) -> impl Future<Output = Verdict> {
+    ) -> impl Future<Output = CloseReason> {
         let without_calls = Arc::strong_count(&self);
         async move {
             let (mut earlier, mut idle) = (VecDeque::<Weak<()>>::new(), 0);
@@ -134,17 +134,17 @@ impl Account {
                 }
                 let is_slow = written.swap(0, Relaxed) / SLOWEST_READER < period.as_secs().max(1);
                 if earlier.len() >= if is_slow { 1 } else { MOST_PERIODS } {
-                    return Verdict::Unread;
+                    return CloseReason::Unread;
                 }
                 earlier.push_back(Arc::downgrade(&std::mem::take(&mut *self.period.lock())));
                 let is_used =
                     self.calls.swap(0, Relaxed) > 0 || Arc::strong_count(&self) > without_calls;
                 idle = if is_used { 0 } else { idle + 1 };
                 if idle == MOST_PERIODS {
-                    return Verdict::Idle;
+                    return CloseReason::Idle;
                 }
             }
-            Verdict::Flood
+            CloseReason::Flood
         }
     }
 }
@@ -156,7 +156,7 @@ impl OpenCall {
 
     /// Whether the request may take so many bytes.
     pub fn may_take(&self, bytes: usize) -> bool {
-        let Account {
+        let ConnectionUsage {
             from,
             budgets,
             uploads,
@@ -175,12 +175,12 @@ impl OpenCall {
     }
 
     /// The balance of the call's connection.
-    pub fn balance(&self) -> &Balance {
+    pub fn balance(&self) -> &FrameCredit {
         &self.account.balance
     }
 
     /// The same, if the call is served: its messages earn nothing otherwise.
-    pub fn earning(&self) -> Option<&Balance> {
+    pub fn earning(&self) -> Option<&FrameCredit> {
         matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
     }
 
@@ -200,7 +200,7 @@ impl OpenCall {
         }
         let held = response.extensions_mut().remove();
         response.map(|body| {
-            Body::new(Download {
+            Body::new(ResponseBody {
                 body,
                 call: self,
                 held,
@@ -218,15 +218,15 @@ impl Drop for OpenCall {
 }
 
 /// The body of an answer.
-struct Download {
+struct ResponseBody {
     body: Body,
     call: Arc<OpenCall>,
-    held: Option<Held>,
+    held: Option<ResponseReservation>,
     /// Since when HTTP has not asked for more.
     waiting: Option<Arc<()>>,
 }
 
-impl hyper::body::Body for Download {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -271,8 +271,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_quiet_call_keeps_its_connection_and_an_unread_answer_ends_it() {
-        for verdict in [Verdict::Idle, Verdict::Unread] {
-            let account = Budgets::new(8, 1 << 20).account([127, 0, 0, 1].into());
+        for verdict in [CloseReason::Idle, CloseReason::Unread] {
+            let account = ConnectionBudgets::new(8, 1 << 20).account([127, 0, 0, 1].into());
             let mut judged =
                 pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
             let call = account.open();
@@ -280,7 +280,7 @@ mod tests {
                 .await
                 .unwrap_err();
             let _unread =
-                Some(call.follow(Response::default())).filter(|_| verdict == Verdict::Unread);
+                Some(call.follow(Response::default())).filter(|_| verdict == CloseReason::Unread);
             assert_eq!(judged.await, verdict);
         }
     }

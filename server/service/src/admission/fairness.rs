@@ -43,12 +43,12 @@ pub(super) struct Fairness {
     /// Units a second; 0: there is none.
     ceiling: AtomicU32,
     has_light_groups: AtomicBool,
-    seen: Mutex<Seen>,
+    seen: Mutex<Samples>,
     pub throttled: Counter,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Samples {
     latencies: Vec<(Duration, GroupId)>,
     streak: u32,
     /// Seconds of the usual tail.

@@ -3,8 +3,8 @@
 //! The checks guard different resources at different moments. Three primitives implement them:
 //!
 //! - A **budget** (`budget`) divides bytes or slots among holders, and refuses when it is used up.
-//! - A **rate limit** ([`Bucket`]) counts request units ([`Cost`]), and delays a holder that is in debt.
-//! - A **concurrency limit** ([`Turns`]) lets a fixed number of operations run for each key.
+//! - A **rate limit** ([`RateLimit`]) counts request units ([`Cost`]), and delays a holder that is in debt.
+//! - A **concurrency limit** ([`ConcurrencyLimit`]) lets a fixed number of operations run for each key.
 //!
 //! `Admission::new` builds all pools of a node, and `ConnectionSlots::new` those of a port. A request meets the checks in this
 //! order:
@@ -12,10 +12,10 @@
 //! | Stage | Check | Primitive | Key | Pool or state | Applied in |
 //! |---|---|---|---|---|---|
 //! | Connection | Pending handshakes | evicting queue | address | `ConnectionSlots::handshakes` | `net::listener` |
-//! | | New connections | rate | address | `address::Toll` | `net::listener` |
+//! | | New connections | rate | address | `address::ConnectionRate` | `net::listener` |
 //! | | Connections without a certificate | budget | address | `ConnectionSlots::anonymous` | `net::listener` |
 //! | | Open connections | budget | address | `ConnectionSlots::all` | `net::listener` |
-//! | Before decoding | Frames, failed calls, decompression | rate | connection, address | `address::Meter` | `net::listener` |
+//! | Before decoding | Frames, failed calls, decompression | rate | connection, address | `address::FrameLimiter` | `net::listener` |
 //! | | Bursts of frames, stream resets | batch size | connection | `pacing` | `net::listener` |
 //! | | Streams | HTTP/2 setting | connection | `Admission::limits` | `net::dispatch` |
 //! | | Open calls | budget | address | `Admission::connections` | `request_body` |
@@ -34,7 +34,7 @@
 //! | Proposing | Free disk space | free bytes | node | the state machine | `groups::local` |
 //! | | Queued proposals | the engine's budget | node | the host | `multiraft_engine::host` |
 //! | Response | Response bytes | budget | group | `Admission::responses` | [`responses`] |
-//! | | Slow readers, idle connections | deadline | connection | `connection::Account` | `net::dispatch` |
+//! | | Slow readers, idle connections | deadline | connection | `connection::ConnectionUsage` | `net::dispatch` |
 //!
 //! `docs/limits.md` describes the same limits for operators.
 
@@ -58,14 +58,14 @@ use std::thread::available_parallelism;
 
 pub use cost::Cost;
 use multiraft_transport::pending::Pending;
-pub use rate::{Bucket, Lane};
-pub use tenant::{Tenant, Unpaid, WatchCount};
-pub use tenants::{Tenants, Ticket};
+pub use rate::{Lane, RateLimit};
+pub use tenant::{PendingCost, Tenant, WatchCount};
+pub use tenants::{Permit, Tenants};
 
-use self::budget::{Share, Shares};
-use self::concurrency::Turns;
-use self::connection::Budgets;
-use self::responses::Answers;
+use self::budget::{Budget, Reservation};
+use self::concurrency::ConcurrencyLimit;
+use self::connection::ConnectionBudgets;
+use self::responses::ResponseBudget;
 use crate::config::ClientLimits;
 
 /// Connections of one port that may be in their handshake at a time.
@@ -87,13 +87,13 @@ pub(crate) const MOST_BACKUPS: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub limits: ClientLimits,
-    pub connections: Arc<Budgets>,
-    pub audited_calls: Turns,
-    pub responses: Answers,
+    pub connections: Arc<ConnectionBudgets>,
+    pub audited_calls: ConcurrencyLimit,
+    pub responses: ResponseBudget,
     pub tenants: Arc<Tenants>,
-    pub identity_lookups: Turns,
-    pub expensive_writes: Turns,
-    pub store_reads: Turns,
+    pub identity_lookups: ConcurrencyLimit,
+    pub expensive_writes: ConcurrencyLimit,
+    pub store_reads: ConcurrencyLimit,
     pub password_hashes: NestedLimit,
     pub backups: NestedLimit,
 }
@@ -101,8 +101,8 @@ pub(crate) struct Admission {
 /// A concurrency limit for each group, within one for the node. The group's permit is taken first.
 #[derive(Debug)]
 pub(crate) struct NestedLimit {
-    pub group: Turns,
-    pub node: Turns<()>,
+    pub group: ConcurrencyLimit,
+    pub node: ConcurrencyLimit<()>,
 }
 
 impl Admission {
@@ -111,20 +111,20 @@ impl Admission {
         Arc::new(Self {
             limits: *limits,
             // `--request-memory` sizes two pools: bytes on the wire by address, and decoded requests by group.
-            connections: Budgets::new(limits.calls, limits.request_bytes),
+            connections: ConnectionBudgets::new(limits.calls, limits.request_bytes),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
-            audited_calls: Turns::new(MOST_AUDITED_CALLS),
-            responses: Answers::new(limits.answer_bytes),
-            identity_lookups: Turns::new(MOST_IDENTITY_LOOKUPS),
-            expensive_writes: Turns::new(MOST_EXPENSIVE_WRITES),
-            store_reads: Turns::new(MOST_STORE_READS),
+            audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),
+            responses: ResponseBudget::new(limits.answer_bytes),
+            identity_lookups: ConcurrencyLimit::new(MOST_IDENTITY_LOOKUPS),
+            expensive_writes: ConcurrencyLimit::new(MOST_EXPENSIVE_WRITES),
+            store_reads: ConcurrencyLimit::new(MOST_STORE_READS),
             password_hashes: NestedLimit {
-                group: Turns::new(1),
-                node: Turns::new((cores / 2).max(1)), // half of the cores stay free, however many clients log in
+                group: ConcurrencyLimit::new(1),
+                node: ConcurrencyLimit::new((cores / 2).max(1)), // half of the cores stay free, however many clients log in
             },
             backups: NestedLimit {
-                group: Turns::new(MOST_BACKUPS_OF_GROUP),
-                node: Turns::new(MOST_BACKUPS),
+                group: ConcurrencyLimit::new(MOST_BACKUPS_OF_GROUP),
+                node: ConcurrencyLimit::new(MOST_BACKUPS),
             },
         })
     }
@@ -133,13 +133,13 @@ impl Admission {
 /// The pools of a port. Each connection takes one of the process's files.
 pub(crate) struct ConnectionSlots {
     pub handshakes: Arc<Pending>,
-    all: Arc<Shares<IpAddr>>,
+    all: Arc<Budget<IpAddr>>,
     /// The part of `all` for connections that were asked for a certificate and have none.
-    anonymous: Arc<Shares<IpAddr>>,
+    anonymous: Arc<Budget<IpAddr>>,
 }
 
 /// A connection's slot, which is freed when it is dropped.
-pub(crate) type ConnectionSlot = [Share<IpAddr>; 2];
+pub(crate) type ConnectionSlot = [Reservation<IpAddr>; 2];
 
 impl ConnectionSlots {
     /// For connections that may take so many files together.
@@ -147,8 +147,8 @@ impl ConnectionSlots {
         let handshakes = (files / 4).min(MOST_HANDSHAKES);
         Self {
             handshakes: Pending::new(handshakes),
-            all: Shares::new(files - handshakes),
-            anonymous: Shares::new(files / 8),
+            all: Budget::new(files - handshakes),
+            anonymous: Budget::new(files / 8),
         }
     }
 

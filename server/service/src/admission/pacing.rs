@@ -59,7 +59,7 @@ impl Batches {
 }
 
 /// Cuts the bytes of a socket into batches.
-pub(crate) struct Pace {
+pub(crate) struct Pacer {
     batches: Arc<Batches>,
     frames: Scanner,
     /// The start of the current period, and its resets.
@@ -69,7 +69,7 @@ pub(crate) struct Pace {
     is_tunnel: bool,
 }
 
-impl Pace {
+impl Pacer {
     pub fn new(batches: Arc<Batches>, preface_bytes: usize, is_tunnel: bool) -> Self {
         Self {
             batches,

@@ -58,7 +58,7 @@ const LANES: usize = Lane::Background as usize + 1;
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub struct Bucket {
+pub struct RateLimit {
     fairness: Arc<Fairness>,
     /// The own rate; 0: it has none.
     quota: AtomicU32,
@@ -101,7 +101,7 @@ impl Usage {
     }
 }
 
-impl Bucket {
+impl RateLimit {
     pub(super) fn new(fairness: Arc<Fairness>) -> Self {
         let usage = Usage {
             at: Instant::now(),

@@ -20,7 +20,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
-use self::read_ahead::Ahead;
+use self::read_ahead::ReadAhead;
 use super::address::Outcome;
 use super::connection::OpenCall;
 use super::pacing::Batches;
@@ -52,13 +52,13 @@ pub(crate) async fn read_message(body: axum::body::Body) -> Result<Bytes, Status
     })
 }
 
-/// Whether a request needs [`Upload::for_router`] to decompress it.
+/// Whether a request needs [`RequestBody::for_router`] to decompress it.
 pub(crate) fn is_compressed<B>(request: &Request<B>) -> bool {
     gzip::is_used(request.headers())
 }
 
 /// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
-pub(crate) struct Upload {
+pub(crate) struct RequestBody {
     body: Incoming,
     method: Method,
     /// The last bytes of a call's one message, until the client ends the call.
@@ -111,7 +111,7 @@ impl Framing {
     }
 }
 
-impl Upload {
+impl RequestBody {
     /// The request with a body that is counted, if there is room for the call.
     pub fn of(
         request: Request<Incoming>,
@@ -146,7 +146,7 @@ impl Upload {
         let (mut head, upload) = request.into_parts();
         let call = Arc::clone(&upload.call);
         let mut body = if upload.method.shape == Shape::Duplex {
-            axum::body::Body::new(Ahead::new(upload, batches))
+            axum::body::Body::new(ReadAhead::new(upload, batches))
         } else {
             axum::body::Body::new(upload)
         };
@@ -181,7 +181,7 @@ impl Upload {
     }
 }
 
-impl Body for Upload {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 

@@ -12,7 +12,7 @@ use multiraft_engine::types::GroupId;
 use prost::Message;
 use tonic::{Response as Reply, Status};
 
-use super::budget::{Share, Shares, keeping};
+use super::budget::{Budget, Reservation, keeping};
 use crate::error::BackendError;
 
 /// Answers are counted in whole units of this size. An open call takes as much in any case.
@@ -24,35 +24,35 @@ const WRITE_BYTES: usize = 2 << 20;
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
-pub struct Answers {
-    all: Arc<Shares<GroupId>>,
+pub struct ResponseBudget {
+    all: Arc<Budget<GroupId>>,
     /// For answers to writes, which cannot be asked for again.
-    reserve: Arc<Shares<GroupId>>,
+    reserve: Arc<Budget<GroupId>>,
 }
 
 /// Goes with an answer as long as it is here: in its extensions, then with its bytes.
 #[derive(Debug, Clone)]
-pub struct Held(#[expect(dead_code, reason = "it lives")] Arc<Share<GroupId>>);
+pub struct ResponseReservation(#[expect(dead_code, reason = "it lives")] Arc<Reservation<GroupId>>);
 
 /// An answer that is counted while it is read.
-pub struct Growing {
-    share: Share<GroupId>,
+pub struct PartialResponse {
+    share: Reservation<GroupId>,
     bytes: usize,
     most: usize,
 }
 
-impl Answers {
+impl ResponseBudget {
     /// With so many bytes for all.
     pub fn new(bytes: usize) -> Self {
         Self {
-            all: Shares::with_floor(bytes, FLOOR_BYTES),
-            reserve: Shares::with_floor(bytes / 4, WRITE_BYTES),
+            all: Budget::with_floor(bytes, FLOOR_BYTES),
+            reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
         }
     }
 
     /// An answer without bytes so far.
-    pub fn begin(&self, group: GroupId) -> Growing {
-        Growing {
+    pub fn begin(&self, group: GroupId) -> PartialResponse {
+        PartialResponse {
             share: self.all.nothing(group),
             bytes: 0,
             most: self.all.most(),
@@ -60,7 +60,11 @@ impl Answers {
     }
 
     /// Counts an answer of this size.
-    pub fn hold(&self, group: GroupId, bytes: usize) -> Result<Option<Held>, Status> {
+    pub fn hold(
+        &self,
+        group: GroupId,
+        bytes: usize,
+    ) -> Result<Option<ResponseReservation>, Status> {
         let mut answer = self.begin(group);
         if answer.add(bytes) {
             Ok(answer.end())
@@ -93,14 +97,16 @@ impl Answers {
         let bytes = response.encoded_len();
         let held = match self.hold(group, bytes) {
             Ok(held) => held,
-            Err(_) => Some(Held(Arc::new(self.reserve.take(group, bytes)?))),
+            Err(_) => Some(ResponseReservation(Arc::new(
+                self.reserve.take(group, bytes)?,
+            ))),
         };
         Some(counted(response, held))
     }
 
     /// Room for events, which cannot be asked for in parts: a quarter of a group's room does for any size. Large events leave a
     /// little for small ones, so that stuck watchers do not silence the others.
-    pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+    pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
         if bytes >= FLOOR_BYTES / 2 && !self.all.has_room(group, bytes + self.most() / 64) {
             return None;
@@ -115,7 +121,7 @@ impl Answers {
     }
 }
 
-impl Growing {
+impl PartialResponse {
     /// Whether there is room for so many more bytes.
     pub fn add(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
@@ -134,13 +140,13 @@ impl Growing {
     }
 
     /// The answer is whole.
-    pub fn end(self) -> Option<Held> {
-        (self.bytes >= UNIT_BYTES).then(|| Held(Arc::new(self.share)))
+    pub fn end(self) -> Option<ResponseReservation> {
+        (self.bytes >= UNIT_BYTES).then(|| ResponseReservation(Arc::new(self.share)))
     }
 }
 
 /// A reply with its count.
-pub fn counted<T>(response: T, held: Option<Held>) -> Reply<T> {
+pub fn counted<T>(response: T, held: Option<ResponseReservation>) -> Reply<T> {
     let mut reply = Reply::new(response);
     if let Some(held) = held {
         reply.extensions_mut().insert(held);
@@ -158,7 +164,7 @@ mod tests {
 
     #[test]
     fn large_answers_have_a_bound_together() {
-        let answers = Answers::new(16 * MIB);
+        let answers = ResponseBudget::new(16 * MIB);
         let refusal = |bytes| answers.hold(GROUP, bytes).unwrap_err().message().to_owned();
         assert!(refusal(12 * MIB + 1).contains("in pages"));
         let first = answers.hold(GROUP, 12 * MIB).unwrap();
@@ -174,7 +180,7 @@ mod tests {
 
     #[test]
     fn an_answer_is_counted_as_long_as_its_bytes_are_somewhere() {
-        let answers = Answers::new(MIB);
+        let answers = ResponseBudget::new(MIB);
         let part = answers.count(GROUP, vec![0; MIB].into()).slice(..1);
         assert!(answers.room_for(GROUP, 1).is_none());
         drop(part);

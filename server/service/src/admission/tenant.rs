@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::cost::Cost;
 use super::fairness::Fairness;
-use super::rate::{Bucket, Lane};
+use super::rate::{Lane, RateLimit};
 
 /// Bytes of a watched key that are shown.
 const SHOWN_KEY_BYTES: usize = 80;
@@ -21,7 +21,7 @@ const SHOWN_KEY_BYTES: usize = 80;
 pub struct Tenant {
     pub(super) group: GroupId,
     /// The group's rate.
-    pub bucket: Bucket,
+    pub bucket: RateLimit,
     watches: Mutex<Vec<Weak<WatchCount>>>,
     /// The replica here has applied all that was committed before this moment.
     pub confirmed: Mutex<Option<Instant>>,
@@ -29,9 +29,9 @@ pub struct Tenant {
 
 /// The small costs of one watching task. They are paid a unit at a time, so that the tasks of a group seldom meet at its lock.
 #[derive(Debug, Default)]
-pub struct Unpaid(f64);
+pub struct PendingCost(f64);
 
-impl Unpaid {
+impl PendingCost {
     /// Adds a cost, and waits for the group's rate if it is time to pay.
     pub async fn add(&mut self, tenant: &Tenant, Cost(units): Cost) {
         self.0 += units;
@@ -55,7 +55,7 @@ impl Tenant {
     pub(super) fn new(group: GroupId, fairness: Arc<Fairness>) -> Self {
         Self {
             group,
-            bucket: Bucket::new(fairness),
+            bucket: RateLimit::new(fairness),
             watches: Mutex::default(),
             confirmed: Mutex::default(),
         }

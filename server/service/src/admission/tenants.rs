@@ -17,10 +17,10 @@ use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use tokio::sync::OwnedMutexGuard;
 
-use super::budget::{Share, Shares};
+use super::budget::{Budget, Reservation};
 use super::cost::Cost;
 use super::fairness::Fairness;
-use super::rate::{Bucket, Lane};
+use super::rate::{Lane, RateLimit};
 use super::tenant::Tenant;
 use crate::config::ClientLimits;
 use crate::error::BackendError;
@@ -43,16 +43,16 @@ const OTHER_ADDRESSES: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 pub struct Tenants {
     groups: RwLock<HashMap<GroupId, Arc<Tenant>>>,
     /// Each address has a rate like a group, for the work that no group pays for.
-    addresses: Mutex<HashMap<IpAddr, Arc<Bucket>>>,
+    addresses: Mutex<HashMap<IpAddr, Arc<RateLimit>>>,
     fairness: Arc<Fairness>,
     /// Requests under way, and watches.
-    memory: Arc<Shares<GroupId>>,
+    memory: Arc<Budget<GroupId>>,
     /// What was served, and what was slow.
     pub traces: Traces,
 }
 
 /// A request that was let in. Its end is recorded when this is dropped, also where its client has gone.
-pub struct Ticket<'a> {
+pub struct Permit<'a> {
     tenants: &'a Tenants,
     tenant: Arc<Tenant>,
     lane: Lane,
@@ -60,7 +60,7 @@ pub struct Ticket<'a> {
     /// Where its time goes.
     pub timeline: Arc<Timeline>,
     has_failed: bool,
-    _memory: Share<GroupId>,
+    _memory: Reservation<GroupId>,
     turn: Option<OwnedMutexGuard<()>>,
 }
 
@@ -77,7 +77,7 @@ impl Tenants {
             groups: RwLock::default(),
             addresses: Mutex::default(),
             fairness: Arc::default(),
-            memory: Shares::with_floor(bytes, 16 * SMALL_BYTES),
+            memory: Budget::with_floor(bytes, 16 * SMALL_BYTES),
             traces: Traces::default(),
         }
     }
@@ -114,11 +114,11 @@ impl Tenants {
     }
 
     /// The rate of a client's address.
-    pub fn of_address(&self, from: IpAddr) -> Arc<Bucket> {
+    pub fn of_address(&self, from: IpAddr) -> Arc<RateLimit> {
         let mut addresses = self.addresses.lock();
         let has_own = addresses.len() < MOST_ADDRESSES || addresses.contains_key(&from);
         let bucket = addresses.entry(if has_own { from } else { OTHER_ADDRESSES });
-        Arc::clone(bucket.or_insert_with(|| Arc::new(Bucket::new(Arc::clone(&self.fairness)))))
+        Arc::clone(bucket.or_insert_with(|| Arc::new(RateLimit::new(Arc::clone(&self.fairness)))))
     }
 
     /// Waits until a request of so many bytes may begin.
@@ -128,9 +128,9 @@ impl Tenants {
         lane: Lane,
         kind: Kind,
         bytes: usize,
-    ) -> Result<Ticket<'_>, BackendError> {
+    ) -> Result<Permit<'_>, BackendError> {
         let counted = if bytes < SMALL_BYTES { 0 } else { bytes };
-        let ticket = Ticket {
+        let ticket = Permit {
             _memory: self
                 .memory
                 .take(tenant.group, counted)
@@ -153,12 +153,12 @@ impl Tenants {
     }
 
     /// Room for something that a stream keeps, a watch or a renewal, with so many bytes of its own.
-    pub fn room_in_stream(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+    pub fn room_in_stream(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         self.memory.take(group, ITEM_BYTES + bytes)
     }
 
     /// The same for a watch. Watches stay, so they leave room for writes and renewals.
-    pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Share<GroupId>> {
+    pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         self.room_in_stream(group, bytes)
             .filter(|_| self.memory.has_room(group, self.memory.most() / 64))
     }
@@ -200,7 +200,7 @@ impl Tenants {
     }
 }
 
-impl Ticket<'_> {
+impl Permit<'_> {
     async fn wait(&self) -> Result<Option<OwnedMutexGuard<()>>, BackendError> {
         if !self.tenant.bucket.is_limited() {
             return Ok(None);
@@ -250,7 +250,7 @@ impl Ticket<'_> {
     }
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
         if !self.has_failed && self.kind != Kind::Scan {

@@ -27,7 +27,7 @@ use multiraft_proto::console::{
     GroupRequest, GroupResponse, IdentitiesRequest, Inquiry, Node, OverviewRequest,
     OverviewResponse, Replica, Report, UpkeepRequest, UpkeepResponse,
 };
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
 use multiraft_transport::inquiry::INQUIRY_TIME;
 use prost::Message;
@@ -53,13 +53,13 @@ const MOST_NODES: usize = 256;
 /// The service.
 pub(crate) struct ConsoleService {
     reporter: Arc<Reporter>,
-    seen: Mutex<Seen>,
+    seen: Mutex<CachedOverview>,
     /// A peer serves only a few inquiries at a time.
     group_turns: Semaphore,
 }
 
 #[derive(Default)]
-struct Seen {
+struct CachedOverview {
     at: Option<Instant>,
     /// The last one of each node, also of a node that is silent now.
     reports: BTreeMap<u32, Report>,
@@ -312,7 +312,7 @@ impl Console for ConsoleService {
     ) -> Result<Response<GroupResponse>, Status> {
         let (role, named) = (
             self.role(&request)?,
-            request.into_inner().group.parse::<Named>()?,
+            request.into_inner().group.parse::<GroupRef>()?,
         );
         let nodes = &mut self.look().await.nodes.clone();
         let mut replicas = self.replicas(nodes, named.to_string()).await;
@@ -322,7 +322,7 @@ impl Console for ConsoleService {
         let id = found.ok_or_else(|| {
             Status::not_found(format!("no node that answers has the group {named}"))
         })?;
-        if matches!(named, Named::Name(_)) {
+        if matches!(named, GroupRef::Name(_)) {
             replicas = self.replicas(nodes, id.to_string()).await; // a replica without data knows no name
         }
         for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {

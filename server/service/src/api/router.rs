@@ -31,24 +31,24 @@ use super::etcd::lock::LockService;
 use super::etcd::maintenance::MaintenanceService;
 use super::etcd::streamed;
 use super::etcd::watch::WatchService;
-use super::http::health as pages;
+use super::http::health;
 use super::http::metrics::Metrics;
 use super::{console, guard};
 use crate::api::admin::AdminService;
 use crate::api::node::NodeService;
 use crate::groups::{Backend, NodeParts};
 use crate::methods::is_grpc;
-use crate::net::dispatch as front;
-use crate::net::dispatch::Front;
+use crate::net::dispatch;
+use crate::net::dispatch::Dispatcher;
 use crate::net::forward::Forwarder;
-use crate::net::listener::Port;
+use crate::net::listener::Listener;
 use crate::node::NodeError;
-use crate::telemetry::calls::Requests;
+use crate::telemetry::calls::CallMetrics;
 
 /// What the node counts.
-pub(crate) struct Figures {
+pub(crate) struct Telemetry {
     pub metrics: Arc<Metrics>,
-    pub requests: Arc<Requests>,
+    pub requests: Arc<CallMetrics>,
     pub console: Arc<ConsoleService>,
 }
 
@@ -56,13 +56,13 @@ pub(crate) struct Figures {
 pub(crate) fn serve(
     admin: Arc<AdminService>,
     health_service: HealthServer<impl Health>,
-    figures: Figures,
-    port: Port,
+    figures: Telemetry,
+    port: Listener,
     stopped: oneshot::Receiver<()>,
 ) -> Result<JoinHandle<()>, NodeError> {
     let node = admin.node.clone();
     let failed = node.host.metrics().fenced.clone();
-    let pages = pages::router(node.gate.clone(), figures.metrics);
+    let pages = health::router(node.gate.clone(), figures.metrics);
     let keys = KvServer::new(KvService::new(node.gate.clone()));
     let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
     let routes = services(admin, health_service)?
@@ -72,7 +72,7 @@ pub(crate) fn serve(
         .merge(streamed::router(&node.gate))
         .layer(guard);
     let console = console::router(routes.clone(), node.clone());
-    let front = Front {
+    let dispatcher = Dispatcher {
         keys: Some(keys),
         others: routes
             .layer(middleware::from_fn(grpc_only))
@@ -88,7 +88,7 @@ pub(crate) fn serve(
     let until = async {
         drop(stopped.await); // told, or the node was dropped
     };
-    Ok(tokio::spawn(front::serve(port, front, until)))
+    Ok(tokio::spawn(dispatch::serve(port, dispatcher, until)))
 }
 
 fn services(

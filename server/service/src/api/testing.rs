@@ -15,17 +15,17 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::etcd::kv::KvService;
 use crate::admission::Admission;
-use crate::admission::address::Toll;
+use crate::admission::address::ConnectionRate;
 use crate::config::ClientLimits;
 use crate::groups::testing::GroupOfOne;
-use crate::net::dispatch::{self, Front};
-use crate::net::listener::Port;
+use crate::net::dispatch::{self, Dispatcher};
+use crate::net::listener::Listener;
 
 /// Serves services as a node does; gives the address.
 pub async fn serve(services: tonic::service::Routes) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let front = Front {
+    let dispatcher = Dispatcher {
         keys: None::<KvServer<KvService<GroupOfOne>>>,
         others: services.into_axum_router(),
         requests: Arc::default(),
@@ -35,20 +35,23 @@ pub async fn serve(services: tonic::service::Routes) -> String {
         forwarder: None,
         failed: Gauge::default(),
     };
-    serve_front(listener, front);
+    serve_dispatcher(listener, dispatcher);
     address
 }
 
 /// Serves what comes to this port.
-pub(crate) fn serve_front(listener: TcpListener, front: Front<KvServer<KvService<GroupOfOne>>>) {
+pub(crate) fn serve_dispatcher(
+    listener: TcpListener,
+    dispatcher: Dispatcher<KvServer<KvService<GroupOfOne>>>,
+) {
     tokio::spawn(dispatch::serve(
-        Port::new(
+        Listener::new(
             listener,
             None,
             1000,
-            Toll::of_api(Arc::clone(&front.admission.tenants)),
+            ConnectionRate::of_api(Arc::clone(&dispatcher.admission.tenants)),
         ),
-        front,
+        dispatcher,
         pending(),
     ));
 }

@@ -19,15 +19,15 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::etcd::kv::KvService;
-use super::etcd::wait_queue::Line;
+use super::etcd::wait_queue::WaitQueue;
 use super::etcd::watch::WatchService;
-use super::testing::{connect, serve_front};
+use super::testing::{connect, serve_dispatcher};
 use crate::admission::Admission;
 use crate::config::ClientLimits;
 use crate::error::BackendError;
 use crate::groups::Gate;
 use crate::groups::testing::{GROUPS, GroupOfOne};
-use crate::net::dispatch::Front;
+use crate::net::dispatch::Dispatcher;
 
 /// Long beyond anything that works.
 const AT_LAST: Duration = Duration::from_secs(60);
@@ -54,7 +54,7 @@ async fn whoever_waits_is_sent_away_from_a_node_that_has_failed() {
 
     *backend.local.lock().unwrap() = Err(BackendError::Fenced);
     let mut news = backend.machine.news(GROUPS[0]);
-    let line = Line::new(gate, GROUPS[0], Credentials::None, b"lock");
+    let line = WaitQueue::new(gate, GROUPS[0], Credentials::None, b"lock");
     let both = async { tokio::join!(told.message(), line.next(&mut news, None)) };
     let (watched, waited) = tokio::time::timeout(AT_LAST, both).await.unwrap();
     for status in [watched.unwrap_err(), waited.unwrap_err()] {
@@ -68,7 +68,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     let failed = Gauge::default();
-    let front = Front {
+    let dispatcher = Dispatcher {
         keys: None,
         others: Router::new(),
         requests: Arc::default(),
@@ -78,7 +78,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
         forwarder: None,
         failed: failed.clone(),
     };
-    serve_front(listener, front);
+    serve_dispatcher(listener, dispatcher);
     let ask = async |agent: &'static str| {
         let endpoint = Channel::from_shared(address.clone()).unwrap();
         let channel = endpoint.user_agent(agent).unwrap().connect().await;
@@ -98,7 +98,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
     let address = format!("http://{}", listener.local_addr().unwrap());
     let backend = GroupOfOne::new();
     *backend.local.lock().unwrap() = Err(BackendError::Elsewhere(GROUPS[0]));
-    let front = Front {
+    let dispatcher = Dispatcher {
         keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
         others: Router::new(),
         requests: Arc::default(),
@@ -108,7 +108,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
         forwarder: None,
         failed: Gauge::default(),
     };
-    serve_front(listener, front);
+    serve_dispatcher(listener, dispatcher);
     for (agent, is_told) in [("another", true), ("grpc-go/1.77.0", false)] {
         let endpoint = Channel::from_shared(address.clone()).unwrap();
         let channel = endpoint.user_agent(agent).unwrap().connect().await;

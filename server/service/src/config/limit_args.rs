@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::Args;
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 
 use super::values::{parse_duration, parse_of_group};
 use crate::config::{ClientLimits, Quota, Quotas};
@@ -23,7 +23,7 @@ pub struct LimitArgs {
     pub group_quota: ByteSize,
     /// The same for single groups, as in orders=8GiB,7=0.
     #[arg(long, env = "MULTIRAFT_GROUP_QUOTA_OF", value_name = "GROUP=SIZE", value_delimiter = ',', value_parser = parse_of_group::<ByteSize>)]
-    pub group_quota_of: Vec<(Named, ByteSize)>,
+    pub group_quota_of: Vec<(GroupRef, ByteSize)>,
     /// Have a group's requests to this node wait beyond so many units a second; 0: no limit. A request costs one unit, one more
     /// for each KiB that it brings, and one for each 8 KiB of its answer.
     #[arg(
@@ -35,7 +35,7 @@ pub struct LimitArgs {
     pub group_rate: u32,
     /// The same for single groups, as in orders=500.
     #[arg(long, env = "MULTIRAFT_GROUP_RATE_OF", value_name = "GROUP=UNITS", value_delimiter = ',', value_parser = parse_of_group::<u32>)]
-    pub group_rate_of: Vec<(Named, u32)>,
+    pub group_rate_of: Vec<(GroupRef, u32)>,
     /// While busy groups raise the latency of quiet ones they are slowed, but never below so many units a second; 0: they are
     /// not slowed.
     #[arg(long, env = "MULTIRAFT_GROUP_GUARANTEED_RATE", value_name = "UNITS", default_value_t = Quotas::default().guaranteed_rate)]

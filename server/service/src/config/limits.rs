@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 
 /// The budgets that all clients share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Quota<T> {
     /// Of all groups but those below.
     pub all: T,
     /// Of single groups; the last one counts.
-    pub own: Vec<(Named, T)>,
+    pub own: Vec<(GroupRef, T)>,
 }
 
 impl<T: Copy> Quota<T> {
@@ -70,8 +70,8 @@ impl<T: Copy> Quota<T> {
     pub fn of(&self, group: GroupId, name: impl FnOnce() -> Option<String>) -> T {
         let name = std::cell::LazyCell::new(name);
         let own = self.own.iter().rfind(|(named, _)| match named {
-            Named::Id(id) => *id == group,
-            Named::Name(wanted) => name.as_ref() == Some(wanted),
+            GroupRef::Id(id) => *id == group,
+            GroupRef::Name(wanted) => name.as_ref() == Some(wanted),
         });
         own.map_or(self.all, |(_, quota)| *quota)
     }

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
 use tonic::Status;
 
@@ -68,13 +68,15 @@ pub(super) fn parse_election_timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// A group's name or id.
-pub fn parse_group(text: &str) -> Result<Named, String> {
+pub fn parse_group(text: &str) -> Result<GroupRef, String> {
     text.parse()
         .map_err(|error: Status| error.message().to_owned())
 }
 
 /// A value for one group, as in `orders=500`.
-pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(text: &str) -> Result<(Named, T), String> {
+pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(
+    text: &str,
+) -> Result<(GroupRef, T), String> {
     let (group, value) = text.split_once('=').ok_or("write GROUP=VALUE")?;
     Ok((
         parse_group(group.trim())?,

@@ -30,12 +30,12 @@ const FIRST_REVISION: i64 = 1;
 
 /// How far a group was, from the oldest look on that is still needed.
 #[derive(Debug, Default)]
-struct Known {
+struct RevisionSamples {
     looks: VecDeque<(Instant, i64)>,
     compacted: i64,
 }
 
-impl Known {
+impl RevisionSamples {
     /// Where history is to begin from now on, if anywhere else.
     fn look(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
         if revision < self.compacted || self.looks.back().is_some_and(|last| revision < last.1) {
@@ -69,7 +69,7 @@ pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
 }
 
 async fn compact_each<B: Backend>(gate: Gate<B>, retention: Retention, period: Duration) {
-    let mut groups: BTreeMap<GroupId, Known> = BTreeMap::new();
+    let mut groups: BTreeMap<GroupId, RevisionSamples> = BTreeMap::new();
     loop {
         tokio::time::sleep(period).await;
         let backend = gate.backend();
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn what_was_new_so_long_ago_is_where_history_begins() {
-        let mut known = Known::default();
+        let mut known = RevisionSamples::default();
         let start = Instant::now();
         let kept = Retention::Time(Duration::from_secs(10));
         let mut at = |seconds, revision| {

@@ -106,5 +106,5 @@ pub trait Backend: Send + Sync + 'static {
     fn routes(&self) -> &Routes;
 
     /// Who may do what with the node; `None`: no client is asked who it is.
-    fn access(&self) -> Option<&crate::access::Guarded>;
+    fn access(&self) -> Option<&crate::access::SharedAccess>;
 }

@@ -5,7 +5,7 @@
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 use tonic::{Request, Status};
 
 use super::backend::Backend;
@@ -48,7 +48,7 @@ impl<B: Backend> Binding<B> {
     }
 
     fn has_name(&self, name: &str) -> bool {
-        match self.gate.find(Named::Name(name.to_owned())) {
+        match self.gate.find(GroupRef::Name(name.to_owned())) {
             Ok(found) => found == self.group,
             Err(BackendError::Ambiguous { groups, .. }) => groups.contains(&self.group.0),
             Err(_) => false,

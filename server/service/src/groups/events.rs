@@ -35,16 +35,16 @@ const MOST_LEADERS: usize = 16;
 /// See the module's documentation.
 pub struct EventHub {
     node: NodeId,
-    present: Mutex<Present>,
+    present: Mutex<NodeState>,
     feed: Arc<Feed>,
-    /// Signals an addition to [`Present::newly_connected`].
+    /// Signals an addition to [`NodeState::newly_connected`].
     connecting: Notify,
 }
 
 /// What a new watcher is told first; each event as it was sent when it happened.
 #[derive(Default)]
-struct Present {
-    groups: BTreeMap<GroupId, PresentGroup>,
+struct NodeState {
+    groups: BTreeMap<GroupId, GroupState>,
     /// Groups that this node has left, and others have not, with their last known members.
     left: BTreeMap<GroupId, Arc<Membership>>,
     /// Those that are up; there may be several for snapshots to one node. None of them: no entry.
@@ -53,7 +53,7 @@ struct Present {
     newly_connected: BTreeMap<NodeId, PeerAddress>,
 }
 
-impl Present {
+impl NodeState {
     /// A connection that was up is so no more.
     fn end_connection(&mut self, node: NodeId, kind: ConnectionKind, address: &PeerAddress) {
         let Entry::Occupied(mut entry) = self.connections.entry((node, kind)) else {
@@ -70,7 +70,7 @@ impl Present {
 }
 
 #[derive(Default)]
-struct PresentGroup {
+struct GroupState {
     members: Vec<Event>,
     membership: Arc<Membership>,
     leader: Option<(Term, Option<NodeId>, Event)>,
@@ -78,7 +78,7 @@ struct PresentGroup {
     leaders: Vec<Leadership>,
 }
 
-impl PresentGroup {
+impl GroupState {
     fn is_ready(&self) -> bool {
         let is_ready = |event: &Event| matches!(event.event, Some(Kind::MemberReady(_)));
         self.members.iter().any(is_ready)

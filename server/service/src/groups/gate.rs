@@ -19,12 +19,12 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::backend::Backend;
-use super::outage::Lookout;
+use super::outage::OutageMonitor;
 use super::outcome::Answer;
 use super::status::{failed, refused};
-use crate::admission::concurrency::Turns;
-use crate::admission::responses::{Answers, Held};
-use crate::admission::{Admission, Cost, Lane, Tenant, Tenants, Ticket};
+use crate::admission::concurrency::ConcurrencyLimit;
+use crate::admission::responses::{ResponseBudget, ResponseReservation};
+use crate::admission::{Admission, Cost, Lane, Permit, Tenant, Tenants};
 use crate::config::ClientLimits;
 use crate::error::BackendError;
 use crate::telemetry::traces::Kind;
@@ -38,8 +38,8 @@ pub struct Gate<B> {
     backend: Arc<B>,
     pub(crate) admission: Arc<Admission>,
     /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
-    pub(crate) places: Arc<Turns<(GroupId, u64)>>,
-    lookout: Arc<Lookout>,
+    pub(crate) lock_queues: Arc<ConcurrencyLimit<(GroupId, u64)>>,
+    lookout: Arc<OutageMonitor>,
 }
 
 impl<B> Clone for Gate<B> {
@@ -47,7 +47,7 @@ impl<B> Clone for Gate<B> {
         Self {
             backend: Arc::clone(&self.backend),
             admission: Arc::clone(&self.admission),
-            places: Arc::clone(&self.places),
+            lock_queues: Arc::clone(&self.lock_queues),
             lookout: Arc::clone(&self.lookout),
         }
     }
@@ -64,7 +64,7 @@ impl<B: Backend> Gate<B> {
         Self {
             backend,
             admission: Admission::new(limits),
-            places: Arc::new(Turns::new(1)),
+            lock_queues: Arc::new(ConcurrencyLimit::new(1)),
             lookout: Arc::default(),
         }
     }
@@ -94,7 +94,7 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         kind: Kind,
         bytes: usize,
-    ) -> Result<Ticket<'_>, BackendError> {
+    ) -> Result<Permit<'_>, BackendError> {
         let tenant = self.tenant(group);
         let lane = match kind {
             _ if self.is_stranger(&tenant, group, from) => Lane::Strangers,
@@ -125,13 +125,13 @@ impl<B: Backend> Gate<B> {
     }
 
     /// The answers on their way to clients.
-    pub fn answers(&self) -> &Answers {
+    pub fn answers(&self) -> &ResponseBudget {
         &self.admission.responses
     }
 
     /// Wakes those who wait for news of a group, each second while it is out of service here.
     pub fn alarm(&self, group: GroupId) -> Arc<Notify> {
-        Lookout::alarm(&self.lookout, group, &self.backend)
+        OutageMonitor::alarm(&self.lookout, group, &self.backend)
     }
 
     /// The node behind it.
@@ -380,7 +380,7 @@ impl<B: Backend> Gate<B> {
         + Clone
         + Send
         + 'static,
-    ) -> Result<(T, Option<Held>), Status> {
+    ) -> Result<(T, Option<ResponseReservation>), Status> {
         let client = Arc::new(());
         let (answers, waiting) = (self.answers().clone(), Arc::downgrade(&client));
         let asked = self.ask_about(group, from, move |machine, from| {

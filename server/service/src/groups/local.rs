@@ -24,8 +24,8 @@ use self::addresses::Directory;
 use self::lease_times::Batches;
 use super::events::EventHub;
 use super::route::{Routes, host_of};
-use super::{About, Backend, HeaderInfo};
-use crate::access::Guarded;
+use super::{Backend, HeaderInfo, NodeInfo};
+use crate::access::SharedAccess;
 use crate::config::{Config, Quotas};
 use crate::error::BackendError;
 
@@ -40,9 +40,9 @@ const FIRST_ENTRY: Index = Index(1);
 pub struct HostBackend {
     host: Arc<Host<KvMachine>>,
     events: Arc<EventHub>,
-    about: About,
+    about: NodeInfo,
     routes: Routes,
-    access: Option<Guarded>,
+    access: Option<SharedAccess>,
     quotas: RwLock<Quotas>,
     patience: Duration,
     transport: Option<Arc<TcpTransport>>,
@@ -55,8 +55,8 @@ impl HostBackend {
     pub fn new(
         host: Arc<Host<KvMachine>>,
         events: Arc<EventHub>,
-        about: About,
-        access: Option<Guarded>,
+        about: NodeInfo,
+        access: Option<SharedAccess>,
         config: &Config,
     ) -> Self {
         let patience = PATIENCE_ELECTIONS * config.election_timeout.max(Duration::from_secs(1));
@@ -266,7 +266,7 @@ impl Backend for HostBackend {
         &self.routes
     }
 
-    fn access(&self) -> Option<&Guarded> {
+    fn access(&self) -> Option<&SharedAccess> {
         self.access.as_ref()
     }
 }

@@ -22,4 +22,4 @@ pub mod testing;
 
 pub use backend::{Backend, HeaderInfo};
 pub use gate::Gate;
-pub use parts::{About, NodeParts};
+pub use parts::{NodeInfo, NodeParts};

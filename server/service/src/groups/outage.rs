@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// One look for all who wait for a group: a Kubernetes cluster alone has some sixty watches, and a node thousands of such
 /// clusters, which sleep as long as nothing is wrong.
 #[derive(Debug, Default)]
-pub struct Lookout(Mutex<Watched>);
+pub struct OutageMonitor(Mutex<Watched>);
 
 #[derive(Debug, Default)]
 struct Watched {
@@ -52,7 +52,7 @@ impl Alarm {
     }
 }
 
-impl Lookout {
+impl OutageMonitor {
     /// Rings each [`LOOK_PERIOD`] while the group is out of service, and once when it is back or its name has changed.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
         let mut watched = this.0.lock();

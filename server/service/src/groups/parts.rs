@@ -16,7 +16,7 @@ use crate::access::tls::Certificates;
 
 /// What does not change while a node runs.
 #[derive(Debug, Clone)]
-pub struct About {
+pub struct NodeInfo {
     /// The node.
     pub node: NodeId,
     /// Its cluster.
@@ -37,7 +37,7 @@ pub struct About {
 #[derive(Clone)]
 pub struct NodeParts {
     /// Who it is.
-    pub about: About,
+    pub about: NodeInfo,
     /// Its groups.
     pub host: Arc<Host<KvMachine>>,
     /// Their log.

@@ -7,7 +7,7 @@
 //! ```
 
 use multiraft_engine::types::GroupId;
-pub use multiraft_server_client::{GROUP_METADATA, Named};
+use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use tonic::codegen::http;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Status};
@@ -39,7 +39,7 @@ impl Routes {
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
-    ) -> Result<Option<Named>, Status> {
+    ) -> Result<Option<GroupRef>, Status> {
         let mut named = metadata.get_all(GROUP_METADATA).iter();
         if let Some(value) = named.next() {
             return match (value.to_str(), named.next()) {
@@ -60,7 +60,7 @@ impl Routes {
     /// 7 on a node that was not told of the domain.
     fn check_stranger(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();
-        let is_group = Named::digits_of_label(label).is_some() && !domain.is_empty();
+        let is_group = GroupRef::digits_of_label(label).is_some() && !domain.is_empty();
         if !is_group || host.eq_ignore_ascii_case(&self.own) {
             return Ok(());
         }
@@ -72,14 +72,14 @@ impl Routes {
     }
 
     /// The group that a host name leads to, if it is one of a group.
-    pub fn in_host(&self, authority: &str) -> Result<Option<Named>, Status> {
+    pub fn in_host(&self, authority: &str) -> Result<Option<GroupRef>, Status> {
         let host = host_of(authority);
         let host = host.strip_suffix('.').unwrap_or(host); // a name that is complete may say so
         let mut domains = self.domains.iter();
         let Some(name) = domains.find_map(|domain| below(host, domain)) else {
             return self.check_stranger(host).map(|()| None);
         };
-        Named::from_label(name).map(Some)
+        GroupRef::from_label(name).map(Some)
     }
 }
 
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn metadata_comes_before_the_host_name() {
-        let name = |name: &str| Named::Name(name.to_owned());
-        let id = |id| Named::Id(GroupId(id));
+        let name = |name: &str| GroupRef::Name(name.to_owned());
+        let id = |id| GroupRef::Id(GroupId(id));
         for (metadata, authority, want) in [
             (&[][..], None, None),
             (&["7"], None, Some(id(7))),

@@ -19,7 +19,7 @@ use multiraft_kv::{ApplyOutcome, KvConfig, KvMachine};
 
 use super::route::Routes;
 use super::{Backend, HeaderInfo};
-use crate::access::Guarded;
+use crate::access::SharedAccess;
 use crate::admission::{Lane, Tenant};
 use crate::error::BackendError;
 
@@ -200,7 +200,7 @@ impl Backend for GroupOfOne {
         &self.routes
     }
 
-    fn access(&self) -> Option<&Guarded> {
+    fn access(&self) -> Option<&SharedAccess> {
         None
     }
 }

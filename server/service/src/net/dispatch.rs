@@ -1,8 +1,8 @@
 //! The API's port: connections of clients, and who answers a request.
 //!
 //! ```text
-//! connection ─ hyper ─▶ Front ─┬─ /etcdserverpb.KV/… ─▶ its service, at once
-//!                              └─ all else ──────────▶ the router: services by their names, and pages
+//! connection ─ hyper ─▶ Dispatcher ─┬─ /etcdserverpb.KV/… ─▶ its service, at once
+//!                                   └─ all else ──────────▶ the router: services by their names, and pages
 //! ```
 //! Keys are read and written so often that the layers of a router and of tonic's own server took a quarter of the
 //! processor time of a read.
@@ -35,19 +35,19 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
 use super::authority;
-use super::forward::{Credentials, Detour, Forwarder};
-use super::listener::Port;
-use crate::access::{Guarded, Visitor, audit_refusal};
+use super::forward::{Credentials, ForwardTarget, Forwarder};
+use super::listener::Listener;
+use crate::access::{Principal, SharedAccess, audit_refusal};
 use crate::admission::address::Outcome;
-use crate::admission::connection::{Account, OpenCall, Verdict};
+use crate::admission::connection::{CloseReason, ConnectionUsage, OpenCall};
 use crate::admission::pacing::{BATCH_FRAMES, Batches};
-use crate::admission::request_body::Upload;
-use crate::admission::{Admission, request_body as uploads};
+use crate::admission::request_body::RequestBody;
+use crate::admission::{Admission, request_body};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::convert;
 use crate::groups::route::{Routes, keep_authority};
 use crate::methods::{Kind, Method, Shape, is_grpc};
-use crate::telemetry::calls::{Call, Requests, code_in};
+use crate::telemetry::calls::{Call, CallMetrics, code_in};
 
 /// After so much silence a client is asked whether it is still there.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -57,33 +57,33 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 const HEAD_BYTES: usize = 16 << 10;
 
 /// Whoever answers requests.
-pub(crate) struct Front<K> {
+pub(crate) struct Dispatcher<K> {
     /// The service of keys; without it they are the router's as well.
     pub keys: Option<K>,
     pub others: Router,
     /// Told of each call.
-    pub requests: Arc<Requests>,
+    pub requests: Arc<CallMetrics>,
     pub admission: Arc<Admission>,
     /// Not zero: log or store have failed.
     pub failed: Gauge,
     /// `None`: no client is asked who it is.
-    pub access: Option<Guarded>,
+    pub access: Option<SharedAccess>,
     /// Chooses among the endpoints in a legacy authority.
     pub routes: Option<Routes>,
     /// `None`: no call is forwarded, and no tunnel accepted.
     pub forwarder: Option<Arc<Forwarder>>,
 }
 
-impl<K> Front<K>
+impl<K> Dispatcher<K>
 where
     K: Service<
-            Request<Upload>,
+            Request<RequestBody>,
             Response = Response<Body>,
             Error = Infallible,
             Future = BoxFuture<Response<Body>, Infallible>,
         > + Clone,
 {
-    fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> Answering {
+    fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> ResponseFuture {
         let open = client.account.open();
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
@@ -102,21 +102,21 @@ where
         let may_go_on = goes_on && method.kind != Kind::Recipe; // a place in line may have been taken
         let is_keys = is_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let keys = self.keys.as_ref();
-        let keys = keys.filter(|_| is_keys && !uploads::is_compressed(&request));
+        let keys = keys.filter(|_| is_keys && !request_body::is_compressed(&request));
         let admitted = known.and_then(|()| {
             let way = self.way(&mut request, method, client)?;
-            Ok((Upload::of(request, method, Arc::clone(&open))?, way))
+            Ok((RequestBody::of(request, method, Arc::clone(&open))?, way))
         });
-        let is_forwarded = matches!(admitted, Ok((_, Way::Forward(..))));
+        let is_forwarded = matches!(admitted, Ok((_, Target::Forward(..))));
         let is_refused = self.failed.get() != 0 && goes_on && !is_forwarded;
-        let for_router = |request| Upload::for_router(request, &client.batches);
+        let for_router = |request| RequestBody::for_router(request, &client.batches);
         let answer: BoxFuture<_, _> = match (admitted, keys) {
-            (Ok((request, Way::Local)), Some(keys)) => keys.clone().call(request),
-            (Ok((request, Way::Local)), None) => {
+            (Ok((request, Target::Local)), Some(keys)) => keys.clone().call(request),
+            (Ok((request, Target::Local)), None) => {
                 let answer = self.others.clone().call(for_router(request));
                 Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
             }
-            (Ok((request, Way::Forward(forwarder, detour))), _) => {
+            (Ok((request, Target::Forward(forwarder, detour))), _) => {
                 let (call, chain) = (
                     (for_router(request), Arc::clone(&open)),
                     Arc::clone(&client.chain),
@@ -134,8 +134,8 @@ where
                 })
             }
             // Frames for a stream that has ended count as errors of its connection, so the request is read first.
-            (Ok((request, Way::Refuse(status))), _) => Box::pin(async {
-                drop(uploads::read_message(axum::body::Body::new(request.into_body())).await);
+            (Ok((request, Target::Refuse(status))), _) => Box::pin(async {
+                drop(request_body::read_message(axum::body::Body::new(request.into_body())).await);
                 Ok(status.into_http())
             }),
             (Err(status), _) => {
@@ -147,7 +147,7 @@ where
             }
         };
         let time = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
-        Answering {
+        ResponseFuture {
             answer,
             call,
             open: Some(open),
@@ -166,7 +166,7 @@ where
         method: Method,
         client: &Client<K>,
     ) -> Result<(), Status> {
-        let known = client.visitor.identify(request);
+        let known = client.principal.identify(request);
         if known.is_err() || method.kind != Kind::Keys {
             request.extensions_mut().insert(client.from); // for the audit
         }
@@ -182,9 +182,9 @@ where
         request: &mut Request<Incoming>,
         method: Method,
         client: &Client<K>,
-    ) -> Result<Way, Status> {
+    ) -> Result<Target, Status> {
         let Some(forwarder) = &self.forwarder else {
-            return Ok(Way::Local);
+            return Ok(Target::Local);
         };
         let detour = if client.is_tunnel {
             forwarder.admit(request).map(|()| None)
@@ -199,17 +199,17 @@ where
             Ok(None)
         };
         Ok(match detour {
-            Ok(None) => Way::Local,
-            Ok(Some(detour)) => Way::Forward(Arc::clone(forwarder), detour),
-            Err(status) => Way::Refuse(status),
+            Ok(None) => Target::Local,
+            Ok(Some(detour)) => Target::Forward(Arc::clone(forwarder), detour),
+            Err(status) => Target::Refuse(status),
         })
     }
 }
 
 /// Where a request is served.
-enum Way {
+enum Target {
     Local,
-    Forward(Arc<Forwarder>, Detour),
+    Forward(Arc<Forwarder>, ForwardTarget),
     Refuse(Status),
 }
 
@@ -222,7 +222,7 @@ fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
 }
 
 /// A request on its way.
-struct Answering {
+struct ResponseFuture {
     answer: BoxFuture<Response<Body>, Infallible>,
     call: Option<Call>,
     open: Option<Arc<OpenCall>>,
@@ -238,7 +238,7 @@ struct Answering {
     may_go_on: bool,
 }
 
-impl Future for Answering {
+impl Future for ResponseFuture {
     type Output = Result<Response<Body>, h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -275,10 +275,10 @@ impl Future for Answering {
 
 /// One client's connection.
 struct Client<K> {
-    front: Arc<Front<K>>,
-    visitor: Arc<Visitor>,
+    dispatcher: Arc<Dispatcher<K>>,
+    principal: Arc<Principal>,
     from: SocketAddr,
-    account: Arc<Account>,
+    account: Arc<ConnectionUsage>,
     batches: Arc<Batches>,
     chain: Arc<[CertificateDer<'static>]>,
     /// Each request has a client of its own, whom the forwarder identifies.
@@ -288,7 +288,7 @@ struct Client<K> {
 impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
 where
     K: Service<
-            Request<Upload>,
+            Request<RequestBody>,
             Response = Response<Body>,
             Error = Infallible,
             Future = BoxFuture<Response<Body>, Infallible>,
@@ -296,18 +296,21 @@ where
 {
     type Response = Response<Body>;
     type Error = h2::Error;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        self.front.answer(request, self)
+        self.dispatcher.answer(request, self)
     }
 }
 
 /// Serves the connections that come `until` then, and returns when they have ended.
-pub(crate) async fn serve<K>(mut port: Port, front: Front<K>, until: impl Future<Output = ()>)
-where
+pub(crate) async fn serve<K>(
+    mut port: Listener,
+    dispatcher: Dispatcher<K>,
+    until: impl Future<Output = ()>,
+) where
     K: Service<
-            Request<Upload>,
+            Request<RequestBody>,
             Response = Response<Body>,
             Error = Infallible,
             Future = BoxFuture<Response<Body>, Infallible>,
@@ -316,7 +319,7 @@ where
         + Sync
         + 'static,
 {
-    let limits = front.admission.limits;
+    let limits = dispatcher.admission.limits;
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -335,8 +338,8 @@ where
         .http2()
         .max_concurrent_streams(u32::MAX)
         .max_local_error_reset_streams(None);
-    let mut tunnels = front.forwarder.as_deref().map(Forwarder::tunnels);
-    let front = Arc::new(front);
+    let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
+    let dispatcher = Arc::new(dispatcher);
     let (stop, stopping) = watch::channel(());
     let mut until = pin!(until);
     let mut clients = JoinSet::new(); // whoever ends this task ends them
@@ -348,14 +351,14 @@ where
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
         let lapse = port.lapse(&connection);
-        let access = front.access.clone().filter(|_| !connection.is_tunnel);
+        let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
         connection.pace(Arc::clone(&batches));
         let client = Client {
-            front: Arc::clone(&front),
-            visitor: Visitor::new(access, connection.certificate.clone()),
+            dispatcher: Arc::clone(&dispatcher),
+            principal: Principal::new(access, connection.certificate.clone()),
             from: connection.from,
-            account: front
+            account: dispatcher
                 .admission
                 .connections
                 .account(holder(connection.from.ip())),
@@ -365,9 +368,9 @@ where
         };
         connection.meter(
             Arc::clone(&client.account.balance),
-            Arc::clone(&front.admission.tenants),
+            Arc::clone(&dispatcher.admission.tenants),
         );
-        let unwelcome = Arc::clone(&client.visitor).lapse();
+        let unwelcome = Arc::clone(&client.principal).lapse();
         let judged =
             Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
         let builder = if client.is_tunnel {
@@ -385,7 +388,7 @@ where
                 () = lapse => Err("its certificate has expired, or is revoked".into()),
                 () = unwelcome => Err("it has no name, or has lost a right".into()),
                 verdict = judged => {
-                    if verdict == Verdict::Idle {
+                    if verdict == CloseReason::Idle {
                         served.as_mut().graceful_shutdown();
                         drop(tokio::time::timeout(limits.timeout, served).await);
                     }
@@ -417,7 +420,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_ends_when_its_caller_waits_no_longer() {
-        let answering = |answer, millis, is_own| Answering {
+        let answering = |answer, millis, is_own| ResponseFuture {
             answer,
             call: None,
             open: None,

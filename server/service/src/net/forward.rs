@@ -29,7 +29,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, StreamBody};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_server_client::{GROUP_METADATA, Named};
+use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use multiraft_transport::tunnel::Tunnel;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -39,10 +39,10 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Extensions, Status};
 
 use self::links::{Links, Unanswered};
-use crate::access::Visitor;
+use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
 use crate::admission::connection::OpenCall;
-use crate::admission::request_body as uploads;
+use crate::admission::request_body;
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::{Backend, NodeParts};
 use crate::methods::{Kind, Method};
@@ -71,9 +71,9 @@ pub(crate) struct Forwarder {
 }
 
 /// Where a call is to go.
-pub(crate) struct Detour {
+pub(crate) struct ForwardTarget {
     /// The group as the client has named it. A name may belong to another id by now.
-    group: Named,
+    group: GroupRef,
     members: Members,
 }
 
@@ -109,7 +109,7 @@ impl Forwarder {
     }
 
     /// Where a call of an identified client is to go, if not to this node. An error is this node's refusal of the call.
-    pub fn detour<B>(&self, request: &mut Request<B>) -> Result<Option<Detour>, Status> {
+    pub fn detour<B>(&self, request: &mut Request<B>) -> Result<Option<ForwardTarget>, Status> {
         with_metadata(request, |metadata, extensions| {
             let (mut members, id) = match self.node.gate.group_of(metadata, extensions) {
                 Ok(group) if self.serves(group) => return Ok(None),
@@ -119,7 +119,9 @@ impl Forwarder {
                 Err(status) => return Err(status),
             };
             // Without an id, nothing has checked that a request is for the group in its client's certificate.
-            let group = self.sole_name(metadata, extensions)?.or(id.map(Named::Id));
+            let group = self
+                .sole_name(metadata, extensions)?
+                .or(id.map(GroupRef::Id));
             let Some(group) = group.filter(|_| !members.is_empty()) else {
                 return Ok(None);
             };
@@ -127,7 +129,7 @@ impl Forwarder {
             members.sort_by_cached_key(|(node, _)| {
                 (self.links.state(*node), !connected.contains(node))
             });
-            Ok(Some(Detour { group, members }))
+            Ok(Some(ForwardTarget { group, members }))
         })
     }
 
@@ -160,7 +162,7 @@ impl Forwarder {
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
-    ) -> Result<Option<Named>, Status> {
+    ) -> Result<Option<GroupRef>, Status> {
         let routes = self.node.gate.backend().routes();
         let mut names = self.node.gate.in_certificate(extensions)?;
         names.extend(routes.named(metadata, extensions)?);
@@ -174,12 +176,12 @@ impl Forwarder {
     pub async fn forward(
         self: Arc<Self>,
         (request, call): (Request<Body>, Arc<OpenCall>),
-        detour: Detour,
+        detour: ForwardTarget,
         client: Credentials,
         mut local: Router,
     ) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let message = uploads::read_message(body).await?;
+        let message = request_body::read_message(body).await?;
         let headers = client.headers(&head, &detour.group)?;
         let is_secret = Method::of(head.uri.path()).kind == Kind::Auth
             || TOKENS.iter().any(|name| headers.contains_key(*name));
@@ -240,7 +242,7 @@ impl Forwarder {
             ));
         }
         let gate = &self.node.gate;
-        Visitor::new(gate.backend().access().cloned(), certificate).identify(request)?;
+        Principal::new(gate.backend().access().cloned(), certificate).identify(request)?;
         let group = with_metadata(request, |metadata, known| gate.group_of(metadata, known))?;
         if !self.serves(group) {
             return Err(BackendError::Elsewhere(group).into());
@@ -269,7 +271,7 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     /// The headers of a forwarded call. All others of the client are dropped.
-    fn headers(self, head: &Parts, group: &Named) -> Result<HeaderMap, Status> {
+    fn headers(self, head: &Parts, group: &GroupRef) -> Result<HeaderMap, Status> {
         let mut headers = HeaderMap::new();
         for name in [
             "content-type",

@@ -34,8 +34,8 @@ use super::authority::Escaper;
 use super::socket::Socket;
 use crate::access::certificate::ClientCertificate;
 use crate::access::tls::{Certificates, handshake_failure};
-use crate::admission::address::{Balance, Meter, Toll};
-use crate::admission::pacing::{Batches, Pace};
+use crate::admission::address::{ConnectionRate, FrameCredit, FrameLimiter};
+use crate::admission::pacing::{Batches, Pacer};
 use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 
 /// What a process may open where the system does not say.
@@ -56,10 +56,10 @@ pub(crate) fn files_for_clients() -> usize {
 }
 
 /// See the module's documentation.
-pub(crate) struct Port {
+pub(crate) struct Listener {
     incoming: TcpIncoming,
     certificates: Option<Certificates>,
-    toll: Toll,
+    toll: ConnectionRate,
     greetings: JoinSet<io::Result<Connection>>,
     greeting_time: Duration,
     slots: ConnectionSlots,
@@ -82,8 +82,8 @@ pub(crate) struct Connection {
     /// Bytes that were read from the stream and not passed on yet.
     head: Bytes,
     stream: Box<dyn Io>,
-    meter: Option<Meter>,
-    pace: Option<Pace>,
+    meter: Option<FrameLimiter>,
+    pace: Option<Pacer>,
     escaper: Option<Escaper>,
     /// Its address opens connections faster than its rate allows.
     is_throttled: bool,
@@ -118,12 +118,12 @@ impl Connection {
     }
 
     /// Makes the reads wait while the connection's address owes for them. Nothing may have been read yet.
-    pub fn meter(&mut self, balance: Arc<Balance>, tenants: Arc<Tenants>) {
+    pub fn meter(&mut self, balance: Arc<FrameCredit>, tenants: Arc<Tenants>) {
         if self.is_throttled {
             balance.on_throttled();
         }
         let preface = self.is_http2.then_some(PREFACE.len());
-        self.meter = Some(Meter::new(
+        self.meter = Some(FrameLimiter::new(
             balance,
             preface,
             holder(self.from.ip()),
@@ -134,7 +134,7 @@ impl Connection {
     /// Passes frames of HTTP/2 on in batches, and escapes legacy authorities. Nothing may have been read yet.
     pub fn pace(&mut self, batches: Arc<Batches>) {
         if self.is_http2 {
-            self.pace = Some(Pace::new(batches, PREFACE.len(), self.is_tunnel));
+            self.pace = Some(Pacer::new(batches, PREFACE.len(), self.is_tunnel));
             self.escaper = Some(Escaper::new(PREFACE.len()));
             let head = std::mem::take(&mut self.head);
             self.escape(&head);
@@ -166,13 +166,13 @@ impl Connection {
     }
 }
 
-impl Port {
+impl Listener {
     /// A port whose connections take so many files at most.
     pub fn new(
         listener: TcpListener,
         certificates: Option<Certificates>,
         files: usize,
-        toll: Toll,
+        toll: ConnectionRate,
     ) -> Self {
         Self {
             // Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
@@ -381,7 +381,7 @@ mod tests {
     async fn a_client_that_does_not_finish_its_greeting_is_let_go() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut port = Port::new(listener, None, 64, Toll::of_api(Arc::default()));
+        let mut port = Listener::new(listener, None, 64, ConnectionRate::of_api(Arc::default()));
         port.greeting_time = Duration::from_millis(50);
         for said in [0, 1, PREFACE.len() - 1] {
             let mut client = TcpStream::connect(address).await.unwrap();
@@ -400,7 +400,7 @@ mod tests {
         let tenants = Arc::<Tenants>::default();
         let bucket = tenants.of_address(holder(address.ip()));
         bucket.set_quota(1);
-        let mut port = Port::new(listener, None, 64, Toll::of_api(tenants));
+        let mut port = Listener::new(listener, None, 64, ConnectionRate::of_api(tenants));
         port.greeting_time = Duration::from_secs(60);
         let mut clients = Vec::new();
         for _ in 0..15 {
@@ -429,10 +429,11 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         let pings = b"\0\0\x08\x06\0\0\0\0\0opaque!!".repeat(60_000);
         tokio::spawn(async move { client.write_all(&[PREFACE, &pings].concat()).await });
-        let mut connection = Port::new(listener, None, 64, Toll::of_api(Arc::default()))
-            .next()
-            .await
-            .0;
+        let mut connection =
+            Listener::new(listener, None, 64, ConnectionRate::of_api(Arc::default()))
+                .next()
+                .await
+                .0;
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(holder(address.ip())).set_quota(1);
         connection.meter(Arc::default(), tenants);

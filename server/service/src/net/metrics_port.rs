@@ -14,9 +14,9 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::listener::Port;
+use super::listener::Listener;
 use crate::admission::Tenants;
-use crate::admission::address::Toll;
+use crate::admission::address::ConnectionRate;
 
 /// Files that the port for metrics may take, and how long one of its connections may live.
 const PORT_FILES: usize = 32;
@@ -28,7 +28,12 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     tenants: Arc<Tenants>,
     handler: impl Fn(Uri) -> F + Clone + Send + 'static,
 ) {
-    let mut port = Port::new(listener, None, PORT_FILES, Toll::of_metrics(tenants));
+    let mut port = Listener::new(
+        listener,
+        None,
+        PORT_FILES,
+        ConnectionRate::of_metrics(tenants),
+    );
     let mut connections = JoinSet::new();
     loop {
         let (connection, slot) = port.next().await;

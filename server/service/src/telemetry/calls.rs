@@ -35,7 +35,7 @@ struct Labels {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 #[expect(clippy::struct_field_names, reason = "the labels' names")]
-struct Ending {
+struct HandledLabels {
     grpc_service: String,
     grpc_method: String,
     grpc_type: &'static str,
@@ -46,13 +46,13 @@ struct Ending {
 #[derive(Debug, Clone)]
 struct Families {
     started: Family<Labels, Counter>,
-    handled: Family<Ending, Counter>,
+    handled: Family<HandledLabels, Counter>,
     seconds: Family<Labels, Histogram, fn() -> Histogram>,
 }
 
 /// Those of one method, for calls that end well.
 #[derive(Debug)]
-struct Usual {
+struct SuccessSeries {
     started: Counter,
     handled: Counter,
     seconds: Histogram,
@@ -63,12 +63,12 @@ struct Method {
     labels: Labels,
     is_stream: bool,
     families: Families,
-    usual: OnceLock<Usual>,
+    usual: OnceLock<SuccessSeries>,
 }
 
 impl Method {
-    fn usual(&self) -> &Usual {
-        self.usual.get_or_init(|| Usual {
+    fn usual(&self) -> &SuccessSeries {
+        self.usual.get_or_init(|| SuccessSeries {
             started: self.families.started.get_or_create_owned(&self.labels),
             handled: self.handled(Code::Ok),
             seconds: self.families.seconds.get_or_create_owned(&self.labels),
@@ -81,7 +81,7 @@ impl Method {
             grpc_method,
             grpc_type,
         } = self.labels.clone();
-        let ending = Ending {
+        let ending = HandledLabels {
             grpc_service,
             grpc_method,
             grpc_type,
@@ -97,13 +97,13 @@ impl Method {
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub struct Requests {
+pub struct CallMetrics {
     /// By path.
     methods: HashMap<String, Arc<Method>>,
     families: Families,
 }
 
-impl Default for Requests {
+impl Default for CallMetrics {
     fn default() -> Self {
         let families = Families {
             started: Family::default(),
@@ -141,7 +141,7 @@ impl Default for Requests {
     }
 }
 
-impl Requests {
+impl CallMetrics {
     /// Names the counters in a registry, as they are named elsewhere.
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("grpc_server");
@@ -218,19 +218,19 @@ pub(crate) fn code_in(headers: &HeaderMap) -> Option<Code> {
 
 /// The same answers. `end` is told their status, or dropped if the client goes before.
 pub(crate) fn on_end(body: Body, end: impl FnOnce(Code) + Send + 'static) -> Body {
-    Body::new(Followed {
+    Body::new(ObservedBody {
         body,
         end: Some(Box::new(end)),
     })
 }
 
 /// The answers of a stream, the last of which tells how it ends.
-struct Followed {
+struct ObservedBody {
     body: Body,
     end: Option<Box<dyn FnOnce(Code) + Send>>,
 }
 
-impl hyper::body::Body for Followed {
+impl hyper::body::Body for ObservedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -265,7 +265,7 @@ mod tests {
 
     use super::*;
 
-    fn lines(requests: &Requests) -> Vec<String> {
+    fn lines(requests: &CallMetrics) -> Vec<String> {
         let mut registry = Registry::default();
         requests.register(&mut registry);
         let mut text = String::new();
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn calls_are_counted_by_how_they_end() {
-        let requests = Requests::default();
+        let requests = CallMetrics::default();
         assert!(requests.begin("/health").is_none());
         assert_eq!(lines(&requests), [""; 0], "nobody has called");
         let begin = || requests.begin("/etcdserverpb.KV/Put").unwrap();
@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_stream_ends_with_its_last_answer_or_with_its_client() {
-        let requests = Requests::default();
+        let requests = CallMetrics::default();
         let begin = || requests.begin("/etcdserverpb.Watch/Watch").unwrap();
         let answers = tokio_stream::pending::<Result<Bytes, Status>>();
         let answers = Body::new(axum::body::Body::from_stream(answers));

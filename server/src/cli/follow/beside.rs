@@ -10,7 +10,7 @@ use multiraft_proto::etcdserverpb::{
 };
 use tonic::Code;
 
-use super::{Client, Follower, Named, RETRY_PERIOD, passes, warn};
+use super::{Client, Follower, GroupRef, RETRY_PERIOD, passes, warn};
 use crate::cli::Failure;
 
 /// The time of a lease that has ended in the etcd, but whose keys the group still gets: their end comes as well.
@@ -36,7 +36,7 @@ impl Follower {
             return Ok(());
         };
         if self.keys_of_lease(id).await?.is_empty() {
-            self.ask(async |client: &Client, group: &Named| {
+            self.ask(async |client: &Client, group: &GroupRef| {
                 let request = client.group_request(group, LeaseRevokeRequest { id });
                 match client.lease().lease_revoke(request).await {
                     Err(status) if !status.message().contains("lease not found") => Err(status),
@@ -51,7 +51,7 @@ impl Follower {
 
     /// The keys of a lease in the group.
     pub(super) async fn keys_of_lease(&mut self, id: i64) -> Result<Vec<Bytes>, Failure> {
-        let lease = self.ask(async |client: &Client, group: &Named| {
+        let lease = self.ask(async |client: &Client, group: &GroupRef| {
             let request = LeaseTimeToLiveRequest { id, keys: true };
             let request = client.group_request(group, request);
             client.lease().lease_time_to_live(request).await

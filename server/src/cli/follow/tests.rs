@@ -132,7 +132,7 @@ fn target(nodes: &[&Served]) -> Target {
         json: false,
     };
     Target {
-        group: Named::Id(GROUP),
+        group: GroupRef::Id(GROUP),
         connection,
         user: None,
     }
@@ -143,7 +143,7 @@ async fn follower(etcd: &Served, nodes: &[&Served]) -> (Follower, Watch) {
     let (target, source) = (target(nodes), source(&[etcd]));
     let leases = Leases::keep(target.clone());
     let watch = Watch::start(source.clone(), 2);
-    let follower = Follower::new(target, Named::Id(GROUP), source, leases);
+    let follower = Follower::new(target, GroupRef::Id(GROUP), source, leases);
     let mut follower = follower.await.unwrap();
     follower.at = 1;
     (follower, watch)

@@ -18,7 +18,7 @@ use hyper::body::{Body, Frame};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::Upload;
+use super::RequestBody;
 use crate::admission::connection::OpenCall;
 use crate::admission::pacing::Batches;
 
@@ -26,7 +26,7 @@ use crate::admission::pacing::Batches;
 const PIECE_BYTES: usize = 16 << 10;
 
 /// The body that the service reads.
-pub(super) struct Ahead {
+pub(super) struct ReadAhead {
     buffer: Arc<Mutex<Buffer>>,
     reading: AbortHandle,
     /// The buffer can outlive a call that is reset, and stays counted.
@@ -54,9 +54,9 @@ impl Drop for Filling {
     }
 }
 
-impl Ahead {
+impl ReadAhead {
     /// The connection's task reads `upload` after each batch of frames.
-    pub fn new(mut upload: Upload, batches: &Batches) -> Self {
+    pub fn new(mut upload: RequestBody, batches: &Batches) -> Self {
         let (buffer, call) = (Arc::<Mutex<Buffer>>::default(), Arc::clone(&upload.call));
         let filled = Filling(Arc::clone(&buffer));
         let (reader, reading) = abortable(poll_fn(move |cx| {
@@ -93,7 +93,7 @@ impl Buffer {
     }
 }
 
-impl Body for Ahead {
+impl Body for ReadAhead {
     type Data = Bytes;
     type Error = Status;
 
@@ -117,7 +117,7 @@ impl Body for Ahead {
     }
 }
 
-impl Drop for Ahead {
+impl Drop for ReadAhead {
     fn drop(&mut self) {
         self.reading.abort();
     }

@@ -47,7 +47,7 @@ const LEAST_RATE: u64 = 128 << 10;
 type Parts = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
 /// A copy's place among all, and among those of its group.
-type Place = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+type BackupPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// Whether a copy of which so much has come or gone takes too long.
 fn is_too_slow(taken: Duration, bytes: u64) -> bool {
@@ -91,7 +91,7 @@ impl AdminService {
         Ok(ReceiverStream::new(receiver))
     }
 
-    fn place(&self, group: GroupId) -> Result<Place, Status> {
+    fn place(&self, group: GroupId) -> Result<BackupPermit, Status> {
         let taken = |count, whose| {
             Status::resource_exhausted(format!(
                 "{count} copies {whose} are on their way from or to this node: try again when one is done"

@@ -7,7 +7,7 @@ use multiraft_engine::traits::Log;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
 use multiraft_proto::admin::{LogStatus, PeerStatus, StatusResponse};
-use multiraft_server_client::{GROUP_METADATA, Named};
+use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use tonic::Status;
 
 use super::AdminService;
@@ -19,7 +19,7 @@ impl AdminService {
     /// The group of this name. If it is not here any more, the refusal tells its id.
     pub(super) fn group_named(&self, name: String) -> Result<GroupId, Status> {
         let once = self.node.host.machine().group_once_named(&name);
-        let found = self.node.gate.find(Named::Name(name));
+        let found = self.node.gate.find(GroupRef::Name(name));
         found.map_err(|error| {
             let is_unknown = matches!(error, BackendError::UnknownName(_));
             let refusal = Status::from(error);

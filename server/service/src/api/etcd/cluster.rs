@@ -36,7 +36,7 @@ pub struct ClusterService<B> {
 }
 
 /// How the client that asks for members has reached this node.
-struct Asked {
+struct RequestOrigin {
     authority: Option<String>,
     choice: Choice,
 }
@@ -47,11 +47,11 @@ impl<B: Backend> ClusterService<B> {
         Self { gate, admin }
     }
 
-    fn asked<T>(&self, request: &Request<T>) -> Result<Asked, Status> {
+    fn asked<T>(&self, request: &Request<T>) -> Result<RequestOrigin, Status> {
         let authority = request.extensions().get::<Authority>();
         let authority = authority.map(|Authority(name)| name.clone());
         let choice = self.choice(request, authority.as_deref())?;
-        Ok(Asked { authority, choice })
+        Ok(RequestOrigin { authority, choice })
     }
 
     fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
@@ -76,7 +76,7 @@ impl<B: Backend> ClusterService<B> {
     }
 
     /// The members as etcd shows them. A witness serves no client, so it has no client URL.
-    fn members(&self, membership: &Membership, asked: &Asked) -> Vec<Member> {
+    fn members(&self, membership: &Membership, asked: &RequestOrigin) -> Vec<Member> {
         let own = self.admin.node.about.node;
         let peers = self.admin.node.gate.backend().peer_entries();
         let url = |node: NodeId, role: MemberRole| {
@@ -107,7 +107,7 @@ impl<B: Backend> ClusterService<B> {
 
     /// The address that the client has used, which may lead through a proxy. But etcd's 3.5 clients send their first endpoint
     /// to every node: if it is a peer's, this node gives the address that it advertises.
-    fn own_address(&self, asked: &Asked, peers: &BTreeMap<u32, Entry>) -> String {
+    fn own_address(&self, asked: &RequestOrigin, peers: &BTreeMap<u32, Entry>) -> String {
         let Some(authority) = &asked.authority else {
             return self.admin.node.about.api_address.clone();
         };

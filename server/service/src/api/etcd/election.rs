@@ -9,8 +9,8 @@ use prost::Message;
 use tonic::{Request, Response as Reply, Status};
 
 use super::lease::grant_if_none;
-use super::streamed::{Messages, Sink, Source, produce};
-use super::wait_queue::{Line, Place};
+use super::streamed::{MessageStream, Messages, Sink, produce};
+use super::wait_queue::{QueueEntry, WaitQueue};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
@@ -32,12 +32,12 @@ impl<B: Backend> ElectionService<B> {
     pub(super) async fn leaders(
         &self,
         request: Request<LeaderRequest>,
-    ) -> Result<Source<LeaderResponse>, Status> {
+    ) -> Result<MessageStream<LeaderResponse>, Status> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         self.gate.barrier(group, true).await?;
         let name = request.into_inner().name;
-        let line = Line::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
         let gate = self.gate.clone();
         // The line keeps the name, and so do both ends of its range.
         let room = gate.tenants().room_for_watch(group, 3 * name.len());
@@ -61,7 +61,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let group = binding.group;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
-        let line = Line::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
         let (place, header) = binding.guard(line.join(lease, value).await?.wait()).await?;
         let leader = LeaderKey {
             name,
@@ -80,7 +80,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let (group, from) = self.gate.sender(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let (name, place) = place_of(leader)?;
-        let line = Line::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
         let header = line.change(&place, value).await?;
         // As etcd says it: somebody else leads, or nobody.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
@@ -93,7 +93,7 @@ impl<B: Backend> Election for ElectionService<B> {
     ) -> Result<Reply<LeaderResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let name = request.into_inner().name;
-        let line = Line::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
         let (header, first) = line.first().await?;
         let kv = Some(first.ok_or_else(|| Status::unknown("election: no leader"))?);
         let header = Some(header);
@@ -106,7 +106,7 @@ impl<B: Backend> Election for ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Reply<Self::ObserveStream>, Status> {
-        self.leaders(request).await.map(Source::into_reply)
+        self.leaders(request).await.map(MessageStream::into_reply)
     }
 
     async fn resign(
@@ -115,7 +115,7 @@ impl<B: Backend> Election for ElectionService<B> {
     ) -> Result<Reply<ResignResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let (name, place) = place_of(request.into_inner().leader)?;
-        let header = Line::new(self.gate.clone(), group, from, &name)
+        let header = WaitQueue::new(self.gate.clone(), group, from, &name)
             .resign(&place)
             .await?;
         Ok(Reply::new(ResignResponse { header }))
@@ -126,7 +126,7 @@ impl<B: Backend> Election for ElectionService<B> {
 async fn observe<B: Backend>(
     gate: Gate<B>,
     binding: &Binding<B>,
-    line: Line<B>,
+    line: WaitQueue<B>,
     sink: Sink<LeaderResponse>,
 ) -> Result<(), Status> {
     let group = binding.group;
@@ -154,10 +154,10 @@ async fn observe<B: Backend>(
     }
 }
 
-fn place_of(leader: Option<LeaderKey>) -> Result<(bytes::Bytes, Place), Status> {
+fn place_of(leader: Option<LeaderKey>) -> Result<(bytes::Bytes, QueueEntry), Status> {
     let missing = || Status::unknown("\"leader\" field must be provided"); // etcd has no code for it
     let leader = leader.ok_or_else(missing)?;
-    let place = Place {
+    let place = QueueEntry {
         key: leader.key,
         revision: leader.rev,
     };

@@ -16,9 +16,9 @@ use multiraft_proto::etcdserverpb::{
 use prost::Message;
 use tonic::{Code, Request, Response as Reply, Status};
 
-use super::streamed::{Messages, Sink, Source, produce};
-use crate::admission::Ticket;
-use crate::admission::responses::{Held, counted};
+use super::streamed::{MessageStream, Messages, Sink, produce};
+use crate::admission::Permit;
+use crate::admission::responses::{ResponseReservation, counted};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::{Gate, txn_bytes, unanswered};
@@ -47,7 +47,7 @@ impl<B: Backend> KvService<B> {
     pub(super) async fn in_parts(
         &self,
         request: Request<RangeRequest>,
-    ) -> Result<Source<RangeStreamResponse>, Status> {
+    ) -> Result<MessageStream<RangeStreamResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let request = request.into_inner();
         if is_in_key_order(&request) {
@@ -74,7 +74,7 @@ impl<B: Backend> KvService<B> {
         group: GroupId,
         from: Credentials,
         request: RangeRequest,
-    ) -> Result<(RangeResponse, Option<Held>), Status> {
+    ) -> Result<(RangeResponse, Option<ResponseReservation>), Status> {
         check_range(&request).map_err(refused)?;
         let ask = |is_serializable| self.read_after(group, &from, &request, is_serializable);
         with_room(|| here_or_newest(request.serializable, ask)).await
@@ -138,7 +138,7 @@ impl<B: Backend> KvService<B> {
         from: &Credentials,
         request: &RangeRequest,
         is_serializable: bool,
-    ) -> Result<(RangeResponse, Option<Held>), Status> {
+    ) -> Result<(RangeResponse, Option<ResponseReservation>), Status> {
         let kind = if request.range_end.is_empty() {
             Kind::Get
         } else {
@@ -179,7 +179,7 @@ impl<B: Backend> KvService<B> {
     /// A read waits for its peers, and then for the store: the stages before each take no time.
     async fn barrier(
         &self,
-        ticket: &mut Ticket<'_>,
+        ticket: &mut Permit<'_>,
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
@@ -308,7 +308,7 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Reply<Self::RangeStreamStream>, Status> {
-        self.in_parts(request).await.map(Source::into_reply)
+        self.in_parts(request).await.map(MessageStream::into_reply)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Reply<PutResponse>, Status> {

@@ -8,7 +8,7 @@ use multiraft_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlock
 use tonic::{Request, Response as Reply, Status};
 
 use super::lease::grant_if_none;
-use super::wait_queue::Line;
+use super::wait_queue::WaitQueue;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
@@ -32,7 +32,7 @@ impl<B: Backend> Lock for LockService<B> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
-        let line = Line::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
         let (place, header) = binding
             .guard(line.join(lease, Bytes::new()).await?.wait())
             .await?;

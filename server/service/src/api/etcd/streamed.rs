@@ -24,7 +24,7 @@ use tonic::{Request, Response as Reply, Status, Streaming};
 use super::election::ElectionService;
 use super::kv::KvService;
 use crate::admission::budget::keeping;
-use crate::admission::responses::Held;
+use crate::admission::responses::ResponseReservation;
 use crate::groups::{Backend, Gate};
 use crate::methods::PREFIX_BYTES;
 
@@ -34,12 +34,12 @@ const OBSERVE: &str = "/v3electionpb.Election/Observe";
 pub(super) type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The messages of a stream, each with its count.
-pub(super) struct Source<T> {
-    messages: mpsc::Receiver<Result<(T, Option<Held>), Status>>,
+pub(super) struct MessageStream<T> {
+    messages: mpsc::Receiver<Result<(T, Option<ResponseReservation>), Status>>,
     has_ended: bool,
 }
 
-impl<T: Send + 'static> Source<T> {
+impl<T: Send + 'static> MessageStream<T> {
     /// For a generated server.
     pub fn into_reply(self) -> Reply<Messages<T>> {
         Reply::new(Box::pin(
@@ -49,18 +49,18 @@ impl<T: Send + 'static> Source<T> {
 }
 
 /// Takes the messages of a stream.
-pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<Held>), Status>>);
+pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<ResponseReservation>), Status>>);
 
 impl<T> Sink<T> {
     /// Returns when the next message is wanted.
-    pub async fn send(&self, message: T, held: Option<Held>) {
+    pub async fn send(&self, message: T, held: Option<ResponseReservation>) {
         drop(self.0.send(Ok((message, held))).await); // without a client the producer is dropped
         drop(self.0.reserve().await);
     }
 }
 
 /// The messages of a producer, which runs until it returns or the client has gone.
-pub(super) fn produce<T, F>(producer: impl FnOnce(Sink<T>) -> F) -> Source<T>
+pub(super) fn produce<T, F>(producer: impl FnOnce(Sink<T>) -> F) -> MessageStream<T>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -76,7 +76,7 @@ where
             },
         }
     });
-    Source {
+    MessageStream {
         messages,
         has_ended: false,
     }
@@ -109,7 +109,7 @@ async fn serve<Q, T, F>(
 where
     Q: prost::Name + Default + 'static,
     T: Message + 'static,
-    F: Future<Output = Result<Source<T>, Status>>,
+    F: Future<Output = Result<MessageStream<T>, Status>>,
 {
     let (metadata, extensions, body) = Request::from_http(request).into_parts();
     let decoder = MessageCodec::<(), Q>::default().decoder();
@@ -123,7 +123,7 @@ where
     Ok(([(header::CONTENT_TYPE, GRPC_CONTENT_TYPE)], body).into_response())
 }
 
-impl<T: Message> hyper::body::Body for Source<T> {
+impl<T: Message> hyper::body::Body for MessageStream<T> {
     type Data = Bytes;
     type Error = Status;
 

@@ -23,8 +23,8 @@ use multiraft_proto::mvccpb::KeyValue;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tonic::Status;
 
-use crate::admission::budget::{Share, keeping};
-use crate::admission::{Cost, Unpaid};
+use crate::admission::budget::{Reservation, keeping};
+use crate::admission::{Cost, PendingCost};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
@@ -42,21 +42,21 @@ const SHORT_KEY_BYTES: usize = 1 << 10;
 
 /// A place in the line.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct QueueEntry {
     pub key: Bytes,
     /// When it was taken.
     pub revision: i64,
 }
 
 /// The line for one name of a group.
-pub(crate) struct Line<B: Backend> {
+pub(crate) struct WaitQueue<B: Backend> {
     gate: Gate<B>,
     group: GroupId,
     from: Credentials,
     prefix: Vec<u8>,
 }
 
-impl<B: Backend> Line<B> {
+impl<B: Backend> WaitQueue<B> {
     pub fn new(gate: Gate<B>, group: GroupId, from: Credentials, name: &[u8]) -> Self {
         let prefix = [name, b"/"].concat();
         Self {
@@ -83,14 +83,14 @@ impl<B: Backend> Line<B> {
             lease,
             ..PutRequest::default()
         };
-        let mut place = Place { key, revision: 0 };
+        let mut place = QueueEntry { key, revision: 0 };
         let txn = command::Request::Txn(TxnRequest {
             compare: vec![created(&place)],
             success: only(Request::RequestPut(put)),
             failure: only(Request::RequestRange(get(&place.key))),
         });
         // A cancelled call leaves first. Else it would delete the key that its repetition has found.
-        let turn = self.gate.places.take(self.id_of(&place)).await;
+        let turn = self.gate.lock_queues.take(self.id_of(&place)).await;
         // A proposal cannot be taken back. So a task waits for it, and drops the waiter if the client has gone meanwhile.
         let (mut call, _is_open) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
@@ -123,7 +123,7 @@ impl<B: Backend> Line<B> {
         Ok(waiter)
     }
 
-    fn id_of(&self, place: &Place) -> (GroupId, u64) {
+    fn id_of(&self, place: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
         // A stranger is refused only in its turn, so it takes no user's.
         let is_stranger = matches!(self.from, Credentials::None);
@@ -191,7 +191,7 @@ impl<B: Backend> Line<B> {
         let gone = |_| Status::from(BackendError::Elsewhere(self.group));
         let backend = self.gate.backend();
         let mut outage = Outage::default();
-        let (tenant, mut unpaid) = (self.gate.tenant(self.group), Unpaid::default());
+        let (tenant, mut unpaid) = (self.gate.tenant(self.group), PendingCost::default());
         loop {
             unpaid.add(&tenant, Cost::of_waking(1)).await;
             match is_so(backend.machine()) {
@@ -220,7 +220,7 @@ impl<B: Backend> Line<B> {
     /// Changes the value of a place. `None`: it is not there any more.
     pub async fn change(
         &self,
-        place: &Place,
+        place: &QueueEntry,
         value: Bytes,
     ) -> Result<Option<ResponseHeader>, Status> {
         let put = PutRequest {
@@ -234,13 +234,13 @@ impl<B: Backend> Line<B> {
     }
 
     /// Gives a place up.
-    pub async fn resign(&self, place: &Place) -> Result<Option<ResponseHeader>, Status> {
+    pub async fn resign(&self, place: &QueueEntry) -> Result<Option<ResponseHeader>, Status> {
         Ok(self.txn(created(place), delete(place)).await?.header)
     }
 
     /// Gives a place up, but only while another is before it. Else: 1. a client gives up; 2. it asks again with the same lease,
     /// and gets the lock; 3. the first call leaves, and another client gets the lock too.
-    async fn leave(&self, place: &Place) -> Result<(), Status> {
+    async fn leave(&self, place: &QueueEntry) -> Result<(), Status> {
         while let Some(before) = self.before(place).await? {
             let own = Request::RequestTxn(TxnRequest {
                 compare: vec![created(place)],
@@ -255,7 +255,7 @@ impl<B: Backend> Line<B> {
     }
 
     /// The place right before this one.
-    async fn before(&self, place: &Place) -> Result<Option<Place>, Status> {
+    async fn before(&self, place: &QueueEntry) -> Result<Option<QueueEntry>, Status> {
         let before = RangeRequest {
             max_create_revision: place.revision - 1,
             keys_only: true,
@@ -264,7 +264,7 @@ impl<B: Backend> Line<B> {
         let Some(found) = self.read(before).await?.kvs.pop() else {
             return Ok(None);
         };
-        Ok(Some(Place {
+        Ok(Some(QueueEntry {
             key: self.keep(&found.key)?,
             revision: found.create_revision,
         }))
@@ -323,7 +323,7 @@ fn only(request: Request) -> Vec<RequestOp> {
     }]
 }
 
-fn delete(place: &Place) -> Request {
+fn delete(place: &QueueEntry) -> Request {
     Request::RequestDeleteRange(DeleteRangeRequest {
         key: place.key.clone(),
         ..DeleteRangeRequest::default()
@@ -331,7 +331,7 @@ fn delete(place: &Place) -> Request {
 }
 
 /// Whether the place is still there; with revision 0, whether its key is absent.
-fn created(place: &Place) -> Compare {
+fn created(place: &QueueEntry) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
@@ -343,10 +343,10 @@ fn created(place: &Place) -> Compare {
 
 /// One call in the line. A call that is dropped gives its place up: the others would wait until its lease ends.
 pub(crate) struct Waiter<B: Backend> {
-    line: Arc<Line<B>>,
-    place: Place,
+    line: Arc<WaitQueue<B>>,
+    place: QueueEntry,
     is_granted: bool,
-    room: Arc<Share<GroupId>>,
+    room: Arc<Reservation<GroupId>>,
     /// A call that is cancelled while it joins leaves in the same turn.
     turn: Option<OwnedSemaphorePermit>,
 }
@@ -356,7 +356,7 @@ impl<B: Backend> Waiter<B> {
     ///
     /// A waiter looks only at the place right before, and only in the index, as long as that is taken: others may
     /// change the group all the time, and hundreds may wait.
-    pub async fn wait(mut self) -> Result<(Place, Option<ResponseHeader>), Status> {
+    pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
         let (line, place) = (&self.line, &self.place);
         let mut news = line.gate.backend().machine().news(line.group);
         loop {
@@ -391,12 +391,15 @@ impl<B: Backend> Drop for Waiter<B> {
         let (line, room) = (Arc::clone(&self.line), Arc::clone(&self.room));
         let place = self.place.clone();
         let id = line.id_of(&place);
-        let turn = self.turn.take().or_else(|| line.gate.places.try_take(id));
+        let turn = self
+            .turn
+            .take()
+            .or_else(|| line.gate.lock_queues.try_take(id));
         tokio::spawn(async move {
             let _room = room;
             let _turn = match turn {
                 Some(turn) => turn,
-                None => line.gate.places.take(id).await,
+                None => line.gate.lock_queues.take(id).await,
             };
             for _ in 0..LEAVE_ATTEMPTS {
                 match line.leave(&place).await {

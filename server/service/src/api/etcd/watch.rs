@@ -26,7 +26,7 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::NamedService;
 use tonic::{Request, Status, Streaming};
 
-use self::encoding::ToldBody;
+use self::encoding::EncodedBody;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::{Gate, needs_leader};
@@ -62,7 +62,7 @@ impl<B: Backend> WatchService<B> {
         self.gate.barrier(group, true).await?;
         let needs_leader = needs_leader(request.metadata());
         let (answers, stream) = mpsc::channel(MOST_WAITING);
-        let body = ToldBody::new(stream, self.gate.answers().clone(), group);
+        let body = EncodedBody::new(stream, self.gate.answers().clone(), group);
         let session = Session::new(self.gate, binding, from, needs_leader, answers);
         tokio::spawn(session.run(request.into_inner()));
         let mut response = http::Response::new(Body::new(body));

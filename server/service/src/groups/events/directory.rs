@@ -8,7 +8,7 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_proto::console::Leadership;
 
-use super::{EventHub, PresentGroup};
+use super::{EventHub, GroupState};
 
 impl EventHub {
     /// The newest term seen of a group; `None` if it has no replica here.
@@ -43,7 +43,7 @@ impl EventHub {
     /// The groups that this node leads.
     pub fn led(&self) -> Vec<GroupId> {
         let present = self.present.lock();
-        let leader = |group: &PresentGroup| group.leader.as_ref()?.1;
+        let leader = |group: &GroupState| group.leader.as_ref()?.1;
         let groups = present.groups.iter();
         let led = groups.filter(|(_, group)| leader(group) == Some(self.node));
         led.map(|(group, _)| *group).collect()
@@ -67,10 +67,7 @@ impl EventHub {
     /// Whether a replica of the group is here and has its state.
     pub fn is_ready(&self, group: GroupId) -> bool {
         let present = self.present.lock();
-        present
-            .groups
-            .get(&group)
-            .is_some_and(PresentGroup::is_ready)
+        present.groups.get(&group).is_some_and(GroupState::is_ready)
     }
 
     /// The other members that store a group's data, the leader first. For a group that this node has left, the last known ones.
@@ -102,7 +99,7 @@ impl EventHub {
         groups.any(|group| self.is_stateless(group))
     }
 
-    fn is_stateless(&self, group: &PresentGroup) -> bool {
+    fn is_stateless(&self, group: &GroupState) -> bool {
         let own = group.membership.members.get(&self.node);
         !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
     }

@@ -64,12 +64,12 @@ pub struct Watcher {
     /// The number of the first event not taken.
     next: u64,
     taken: std::vec::IntoIter<Event>,
-    place: Option<Place>,
+    place: Option<WaiterSlot>,
     has_lost: bool,
 }
 
 /// A watcher's place among those that wait.
-struct Place {
+struct WaiterSlot {
     ticket: u64,
     woken: oneshot::Receiver<()>,
 }
@@ -77,7 +77,7 @@ struct Place {
 enum Taken {
     Events(Vec<Event>),
     Lost(Lost),
-    Nothing(Place),
+    Nothing(WaiterSlot),
 }
 
 impl Feed {
@@ -162,12 +162,12 @@ impl Ring {
         Taken::Events(events)
     }
 
-    fn wait(&mut self) -> Place {
+    fn wait(&mut self) -> WaiterSlot {
         let (wake, woken) = oneshot::channel();
         let (ticket, seen) = (self.next_ticket, self.end);
         self.next_ticket += 1;
         self.waiting.insert(ticket, Waiting { seen, wake });
-        Place { ticket, woken }
+        WaiterSlot { ticket, woken }
     }
 }
 

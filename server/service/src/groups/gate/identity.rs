@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
-use multiraft_server_client::Named;
+use multiraft_server_client::GroupRef;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
@@ -75,13 +75,13 @@ impl<B: Backend> Gate<B> {
         let routes = self.backend.routes();
         choices.extend(routes.named(request.metadata(), request.extensions())?);
         Ok(choices.into_iter().find_map(|named| match named {
-            Named::Name(name) => Some(name),
-            Named::Id(_) => None,
+            GroupRef::Name(name) => Some(name),
+            GroupRef::Id(_) => None,
         }))
     }
 
     /// The groups that the host names of a client's certificate stand for.
-    pub(crate) fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<Named>, Status> {
+    pub(crate) fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
         let groups = hosts.map(|host| self.backend.routes().in_host(host));
@@ -148,10 +148,10 @@ impl<B: Backend> Gate<B> {
     }
 
     /// The group that is named so.
-    pub fn find(&self, named: Named) -> Result<GroupId, BackendError> {
+    pub fn find(&self, named: GroupRef) -> Result<GroupId, BackendError> {
         let name = match named {
-            Named::Id(group) => return Ok(group),
-            Named::Name(name) => name,
+            GroupRef::Id(group) => return Ok(group),
+            GroupRef::Name(name) => name,
         };
         match self.backend.machine().groups_named(&name)[..] {
             [group] => Ok(group),

@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::Gate;
-use crate::admission::{Cost, Ticket};
+use crate::admission::{Cost, Permit};
 use crate::groups::backend::Backend;
 
 /// A count goes by a state that is at most so much older than its request.
@@ -74,7 +74,7 @@ impl<B: Backend> Gate<B> {
     pub(super) async fn pay_for(
         &self,
         group: GroupId,
-        ticket: &Ticket<'_>,
+        ticket: &Permit<'_>,
         reach: &Reach,
     ) -> Result<Heavy, Status> {
         let (mut paid, mut heavy) = (Cost::default(), None);
@@ -100,7 +100,7 @@ impl<B: Backend> Gate<B> {
         &self,
         group: GroupId,
         command: Bytes,
-        ticket: &Ticket<'_>,
+        ticket: &Permit<'_>,
         heavy: &Heavy,
     ) -> Result<ApplyOutcome, Status> {
         let Some(turn) = heavy.clone() else {

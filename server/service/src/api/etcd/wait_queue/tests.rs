@@ -25,8 +25,8 @@ async fn with_lease() -> Gate<GroupOfOne> {
     gate
 }
 
-fn line(gate: &Gate<GroupOfOne>) -> Line<GroupOfOne> {
-    Line::new(gate.clone(), GROUPS[0], Credentials::None, b"lock")
+fn line(gate: &Gate<GroupOfOne>) -> WaitQueue<GroupOfOne> {
+    WaitQueue::new(gate.clone(), GROUPS[0], Credentials::None, b"lock")
 }
 
 async fn join(gate: &Gate<GroupOfOne>) -> Waiter<GroupOfOne> {
@@ -115,7 +115,7 @@ async fn a_call_that_is_repeated_at_once_keeps_its_place() {
     repeated.wait().await.unwrap();
 }
 
-async fn put(gate: &Gate<GroupOfOne>, name: &str) -> Place {
+async fn put(gate: &Gate<GroupOfOne>, name: &str) -> QueueEntry {
     let key = Bytes::from(format!("lock/{name}"));
     let put = command::Request::Put(PutRequest {
         key: key.clone(),
@@ -126,7 +126,7 @@ async fn put(gate: &Gate<GroupOfOne>, name: &str) -> Place {
         .await
         .unwrap();
     let revision = done.header.unwrap().revision;
-    Place { key, revision }
+    QueueEntry { key, revision }
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::admission::responses::Answers;
+use crate::admission::responses::ResponseBudget;
 
 /// Bytes of events in one answer, about.
 const PART_BYTES: usize = 1 << 20;
@@ -44,13 +44,13 @@ pub struct Part {
 
 /// An answer to a client: one of the messages of the API, whose events may be bytes already.
 #[derive(Debug)]
-pub struct Told {
+pub struct EncodedResponse {
     /// A channel keeps room for dozens.
     answer: Box<WatchResponse>,
     events: Bytes,
 }
 
-impl From<WatchResponse> for Told {
+impl From<WatchResponse> for EncodedResponse {
     fn from(answer: WatchResponse) -> Self {
         let events = Bytes::new();
         Self {
@@ -93,8 +93,8 @@ impl Part {
     }
 
     /// What one watcher is told of it.
-    pub fn answer(&self, answer: WatchResponse) -> Told {
-        Told {
+    pub fn answer(&self, answer: WatchResponse) -> EncodedResponse {
+        EncodedResponse {
             answer: Box::new(WatchResponse {
                 fragment: self.is_fragment,
                 ..answer
@@ -125,19 +125,19 @@ fn put_event(buffer: &mut BytesMut, change: &Change, before: Option<&Change>) {
 }
 
 /// The answers of a stream. An encoder of tonic would copy large events for each stream, and keep that room for good.
-pub struct ToldBody {
-    told: mpsc::Receiver<Result<Told, Status>>,
-    answers: Answers,
+pub struct EncodedBody {
+    told: mpsc::Receiver<Result<EncodedResponse, Status>>,
+    answers: ResponseBudget,
     group: GroupId,
     /// What follows the last batch: large events, or the trailers.
     next: Option<Frame<Bytes>>,
     has_ended: bool,
 }
 
-impl ToldBody {
+impl EncodedBody {
     pub fn new(
-        told: mpsc::Receiver<Result<Told, Status>>,
-        answers: Answers,
+        told: mpsc::Receiver<Result<EncodedResponse, Status>>,
+        answers: ResponseBudget,
         group: GroupId,
     ) -> Self {
         Self {
@@ -150,7 +150,11 @@ impl ToldBody {
     }
 
     /// A message's fields may come in any order, so its events follow the others.
-    fn add(&mut self, batch: &mut BytesMut, Told { answer, events }: Told) -> Result<(), Status> {
+    fn add(
+        &mut self,
+        batch: &mut BytesMut,
+        EncodedResponse { answer, events }: EncodedResponse,
+    ) -> Result<(), Status> {
         let length = u32::try_from(answer.encoded_len() + events.len());
         let length = length.map_err(|_| {
             Status::resource_exhausted("multiraft: the revision is too large for one message")
@@ -168,7 +172,7 @@ impl ToldBody {
     }
 }
 
-impl Body for ToldBody {
+impl Body for EncodedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -214,7 +218,7 @@ mod tests {
     use crate::groups::testing::{GROUPS, GroupOfOne};
     use crate::groups::{Backend, Gate};
 
-    impl Told {
+    impl EncodedResponse {
         /// As a client reads it.
         pub fn read(&self) -> WatchResponse {
             let mut bytes = self.answer.encode_to_vec();

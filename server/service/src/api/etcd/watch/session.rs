@@ -21,9 +21,9 @@ use tokio::time::Instant;
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
-use super::encoding::Told;
-use crate::admission::budget::Share;
-use crate::admission::{Cost, Tenant, Unpaid, WatchCount};
+use super::encoding::EncodedResponse;
+use crate::admission::budget::Reservation;
+use crate::admission::{Cost, PendingCost, Tenant, WatchCount};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
@@ -51,7 +51,7 @@ struct Ended;
     clippy::struct_excessive_bools,
     reason = "a client asks for each of these on its own"
 )]
-struct Wish {
+struct WatchFilter {
     key: Vec<u8>,
     /// As in a range; empty: one key.
     range_end: Vec<u8>,
@@ -61,7 +61,7 @@ struct Wish {
     fragments: bool,
 }
 
-impl Wish {
+impl WatchFilter {
     fn of(request: &WatchCreateRequest) -> Self {
         let has = |filter: FilterType| request.filters.contains(&(filter as i32));
         Self {
@@ -100,7 +100,7 @@ impl Wish {
 }
 
 struct Watcher {
-    wish: Arc<Wish>,
+    wish: Arc<WatchFilter>,
     /// All changes before this revision are told.
     next: i64,
     wants_progress: bool,
@@ -108,14 +108,14 @@ struct Watcher {
     /// Nothing was told yet from the revision that the client wants: one that is compacted is refused.
     is_new: bool,
     /// Its events and its memory, once it is created.
-    counted: Option<(Arc<WatchCount>, Share<GroupId>)>,
+    counted: Option<(Arc<WatchCount>, Reservation<GroupId>)>,
 }
 
 impl Watcher {
     /// From the revision that a client wants, or from what comes after `newest`.
     fn new(request: &WatchCreateRequest, newest: i64) -> Self {
         Self {
-            wish: Arc::new(Wish::of(request)),
+            wish: Arc::new(WatchFilter::of(request)),
             next: match request.start_revision {
                 0 => newest + 1,
                 first => first,
@@ -145,7 +145,7 @@ pub(super) struct Session<B> {
     binding: Arc<Binding<B>>,
     from: Credentials,
     needs_leader: bool,
-    answers: mpsc::Sender<Result<Told, Status>>,
+    answers: mpsc::Sender<Result<EncodedResponse, Status>>,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
     /// The newest revision known.
@@ -156,7 +156,7 @@ pub(super) struct Session<B> {
     is_starved: bool,
     outage: Outage,
     tenant: Arc<Tenant>,
-    unpaid: Unpaid,
+    unpaid: PendingCost,
 }
 
 impl<B: Backend> Session<B> {
@@ -165,13 +165,13 @@ impl<B: Backend> Session<B> {
         binding: Binding<B>,
         from: Credentials,
         needs_leader: bool,
-        answers: mpsc::Sender<Result<Told, Status>>,
+        answers: mpsc::Sender<Result<EncodedResponse, Status>>,
     ) -> Self {
         let group = binding.group;
         Self {
             binding: Arc::new(binding),
             tenant: gate.tenant(group),
-            unpaid: Unpaid::default(),
+            unpaid: PendingCost::default(),
             gate,
             group,
             from,
@@ -499,7 +499,7 @@ impl<B: Backend> Session<B> {
     }
 
     /// Waits until the client has read enough of what came before.
-    async fn answer(&self, told: impl Into<Told>) -> Result<(), Ended> {
+    async fn answer(&self, told: impl Into<EncodedResponse>) -> Result<(), Ended> {
         self.answers.send(Ok(told.into())).await.map_err(|_| Ended)
     }
 

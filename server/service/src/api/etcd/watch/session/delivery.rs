@@ -12,8 +12,8 @@ use multiraft_kv::machine::Changes;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{CHUNK_BYTES, ENDED, Ended, Session, Wish};
-use crate::admission::responses::Growing;
+use super::{CHUNK_BYTES, ENDED, Ended, Session, WatchFilter};
+use crate::admission::responses::PartialResponse;
 use crate::admission::{Cost, Lane};
 use crate::api::etcd::watch::encoding::{Event, Part};
 use crate::groups::backend::Backend;
@@ -26,7 +26,7 @@ struct Slice {
     events: Vec<Event>,
     bytes: usize,
     /// For the previous values.
-    room: Growing,
+    room: PartialResponse,
     rest: VecDeque<Arc<Change>>,
 }
 
@@ -62,7 +62,7 @@ impl<B: Backend> Session<B> {
         Changes { mut changes, next }: Changes,
     ) -> Result<bool, Ended> {
         self.newest = self.newest.max(next - 1); // it may be newer than the last news
-        let mut wishes = BTreeMap::<Arc<Wish>, Vec<i64>>::new();
+        let mut wishes = BTreeMap::<Arc<WatchFilter>, Vec<i64>>::new();
         for (&id, watcher) in self
             .watchers
             .iter()
@@ -138,7 +138,7 @@ impl<B: Backend> Session<B> {
     /// Returns the changes that are left; `None`: there is no room.
     async fn tell_slice(
         &mut self,
-        wish: &Wish,
+        wish: &WatchFilter,
         ids: &[i64],
         changes: VecDeque<Arc<Change>>,
         revision: i64,
@@ -195,7 +195,7 @@ impl<B: Backend> Session<B> {
 
     async fn slice(
         &self,
-        wish: &Wish,
+        wish: &WatchFilter,
         rest: VecDeque<Arc<Change>>,
     ) -> Result<Option<Slice>, Status> {
         let (group, machine) = (self.group, self.gate.backend().machine());

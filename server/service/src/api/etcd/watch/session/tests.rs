@@ -29,7 +29,7 @@ async fn put_bytes(gate: &Gate<GroupOfOne>, bytes: usize) {
 
 fn session(
     gate: &Gate<GroupOfOne>,
-    answers: mpsc::Sender<Result<Told, Status>>,
+    answers: mpsc::Sender<Result<EncodedResponse, Status>>,
 ) -> Session<GroupOfOne> {
     let (binding, from) = Binding::of(gate, &tonic::Request::new(())).unwrap();
     Session::new(gate.clone(), binding, from, false, answers)

@@ -9,21 +9,21 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::certificate::ClientCertificate;
-use super::{Access, Guarded, hash, unknown};
+use super::{Access, SharedAccess, hash, unknown};
 use crate::methods::is_grpc;
 
 /// How long a connection lives without a name, where each call needs one.
 const STRANGER_TIME: Duration = Duration::from_secs(10);
 
-pub(crate) struct Visitor {
-    access: Option<Guarded>,
+pub(crate) struct Principal {
+    access: Option<SharedAccess>,
     certificate: Option<ClientCertificate>,
     /// The hashes of the valid tokens that it has shown.
     tokens: Mutex<BTreeSet<[u8; 32]>>,
 }
 
-impl Visitor {
-    pub fn new(access: Option<Guarded>, certificate: Option<ClientCertificate>) -> Arc<Self> {
+impl Principal {
+    pub fn new(access: Option<SharedAccess>, certificate: Option<ClientCertificate>) -> Arc<Self> {
         Arc::new(Self {
             access,
             certificate,
@@ -34,7 +34,7 @@ impl Visitor {
     /// Gives a request the name of its token, or else that of the certificate. An unknown token may be one of a group's `Auth`.
     /// A stranger's call is refused before its message is read.
     pub fn identify<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
-        let Some(access) = self.access.as_ref().map(Guarded::borrow) else {
+        let Some(access) = self.access.as_ref().map(SharedAccess::borrow) else {
             return Ok(());
         };
         let token = request.headers().get(header::AUTHORIZATION);
