@@ -5,6 +5,7 @@
     reason = "a test fails by panicking"
 )]
 
+use std::path::Path;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -117,26 +118,67 @@ fn a_seed_is_a_run() {
     }
 }
 
-/// What this build does, and what one with optimizations and without checks of overflow does.
+/// A seed that fails in a release build must replay in this one, so no debug assertion may have an effect.
 #[test]
-fn debug_and_release_builds_do_the_same() {
+fn a_build_without_debug_assertions_does_the_same() {
+    let built = Path::new(env!("CARGO_BIN_EXE_simulate")).parent().unwrap();
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("without-assertions");
+    let mut cargo = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../cargo-apart"));
+    cargo.args([built, &target]);
+    cargo.args([
+        "build",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--bin",
+        "simulate",
+    ]);
+    for name in ["engine", "judges", "logdb", "transport"] {
+        let settings = ["debug-assertions=false", "opt-level=0", "debug=false"];
+        cargo.args(
+            settings
+                .map(|setting| format!("--config=profile.dev.package.multiraft-{name}.{setting}")),
+        );
+    }
+    assert!(
+        cargo
+            .env("CARGO_INCREMENTAL", "0")
+            .status()
+            .unwrap()
+            .success()
+    );
+    gives_the_hashes_of_this_build(&mut Command::new(target.join("debug/simulate")));
+}
+
+#[test]
+#[ignore = "its build takes minutes"]
+fn a_release_build_does_the_same() {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args([
+        "run",
+        "--quiet",
+        "--locked",
+        "--release",
+        "--bin",
+        "simulate",
+    ]);
+    gives_the_hashes_of_this_build(cargo.args(["-p", "multiraft-judges", "--"]));
+}
+
+fn gives_the_hashes_of_this_build(simulate: &mut Command) {
     let options = Options {
         ticks: 600,
         ..Options::default()
     };
-    let output = Command::new(env!("CARGO"))
-        .args([
-            "run",
-            "--quiet",
-            "--locked",
-            "--release",
-            "-p",
-            "multiraft-judges",
-        ])
-        .args(["--bin", "simulate", "--", "--print-hash", "--seeds", "20"])
-        .args(["--ticks", "600"])
+    let output = simulate
+        .args(["--print-hash", "--seeds", "20", "--ticks", "600"])
         .output()
         .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let text = String::from_utf8(output.stdout).unwrap();
     for seed in 0..20 {
         let line = format!("seed {seed} hash {:016x}", run(seed, &options).hash);
