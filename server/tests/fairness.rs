@@ -1,7 +1,7 @@
 //! A hundred groups, one of which takes all it can.
 //!
 //! Any build shows that this one is throttled and the others are served. A release build also holds their p99 against twice
-//! its usual value: `cargo test --release --test fairness -- --nocapture`. The results are in
+//! its usual value: `cargo test --release --test quiet fairness:: -- --nocapture`. The results are in
 //! `docs/benchmarks/service.md`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -3,7 +3,7 @@
 //! The judge is `tests/kubernetes`, a program in Go with two API servers in it, which takes many minutes to build:
 //!
 //! ```sh
-//! MULTIRAFT_TEST_KUBERNETES=1 cargo test -p multiraft-server --test kubernetes -- --nocapture
+//! MULTIRAFT_TEST_KUBERNETES=1 cargo test --workspace --test server kubernetes:: -- --nocapture
 //! ```
 
 use std::fs::File;
