@@ -26,7 +26,7 @@ def answers(node):
 
     found = {}
     for group in GROUPS:
-        revision, keys = until(f"group {group} serves", lambda: read(group, "key"))
+        revision, keys = until(f"group {group} serves", lambda group=group: read(group, "key"))
         bulk = [read(group, f"bulk/{number}", at)[1] for number in range(4) for at in (0, revision // 2)]
         older = json.dumps([read(group, "key", at)[1] for at in [*range(1, 8), *range(revision - 8, revision)]] + bulk)
         found[group] = {"revision": revision, "keys": keys, "history": read(group, "key", 3)[1]}
@@ -43,7 +43,7 @@ def start(*flags):
 
 def write_stage(node, stage):
     for group in GROUPS:
-        until("the group serves", lambda: call(node, group, "KV/Range", (1, "any")))
+        until("the group serves", lambda group=group: call(node, group, "KV/Range", (1, "any")))
         call(node, group, "KV/Put", (1, "key/changed"), (2, stage + group))
         call(node, group, "KV/Put", (1, "key/deleted"), (2, b"\0\xff" + stage.encode()))
         call(node, group, "KV/Put", (1, f"key/{stage}"), (2, stage))
