@@ -150,7 +150,7 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
     }
     for watcher in &watchers[..3] {
         watcher.first("LogDBCompacted", logdb_compacted).await;
-        assert_eq!(watcher.all(created), []);
+        assert_eq!(watcher.all(created), [0; 0]);
         let cut = watcher.all(log_compacted);
         assert!(is_rising(&cut) && cut.len() >= 3, "{cut:?}");
         // Space comes back after the log has let go of it, and never more than that.
