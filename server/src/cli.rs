@@ -12,6 +12,7 @@ mod certs_args;
 mod client_args;
 mod create_verb;
 mod dev_args;
+mod documentation;
 mod event_line;
 mod failure;
 mod follow;
@@ -85,74 +86,84 @@ pub use watch_verb::WatchArgs;
 #[command(
     name = "multiraft",
     version,
-    about,
     mut_subcommands = with_usual_spellings,
     long_about = "A storage node for thousands of Raft groups over one shared log. Each group is a \
         replicated key-value store that every etcd v3 client can use.",
     after_help = "Examples:\n  \
-        multiraft dev                        starts three nodes in this process, to try things out\n  \
-        multiraft group create orders        starts a group: an etcd of its own\n  \
-        multiraft kv put --group orders a 1  stores a value in it\n  \
-        multiraft kv get --group orders a    reads it\n  \
-        multiraft node status                shows a node"
+        multiraft dev                        runs a local cluster of three nodes\n  \
+        multiraft group create orders        creates a group, which acts as a separate etcd\n  \
+        multiraft kv put --group orders a 1  stores a value in the group\n  \
+        multiraft kv get --group orders a    reads the value\n  \
+        multiraft node status                shows the status of a node"
 )]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What there is to do.
+/// The subcommands of the program.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Runs one storage node until it is told to stop.
+    /// Run one storage node until it receives SIGTERM or SIGINT.
     Serve(Given),
-    /// Shows the settings of `serve`.
+    /// Show the settings of `serve`.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Runs a whole cluster in this process, to try things out.
+    /// Run a local cluster in one process, for development.
     Dev(Box<DevArgs>),
-    /// What is done with running nodes.
+    /// The client subcommands.
     #[command(flatten)]
     Client(ClientCommand),
-    /// Looks into the log of a stopped node.
+    /// Inspect, verify and repair the log of a stopped node.
     Log(LogArgs),
-    /// Makes certificates for nodes and clients, for a start.
+    /// Issue and revoke certificates for nodes and clients.
+    ///
+    /// These subcommands are a minimal CA to get started. An existing CA can sign the certificates instead. A
+    /// node's peer certificate needs the URI `multiraft://CLUSTER/node/NODE` as a subject alternative name. It must
+    /// be valid for both server and client authentication.
     Certs(CertsArgs),
-    /// Measures what this program does on a disk.
+    /// Benchmark the engine and the log on a disk.
     Bench(BenchArgs),
 }
 
-/// The verbs that talk to running nodes.
+/// The subcommands that call running nodes.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Reads, writes and watches the keys of a group.
+    /// Read, write and watch the keys of a group.
     #[command(subcommand)]
     Kv(KvCommand),
-    /// Creates groups, shows them, and changes who belongs to them.
+    /// Create and show groups, and change their members.
     #[command(subcommand)]
     Group(GroupCommand),
-    /// Shows nodes, watches them, and prepares them for maintenance.
+    /// Show, watch, drain and decommission nodes.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Shows the cluster as a whole.
+    /// Show the state of the whole cluster.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Shows whether the cluster is well, and if not, where: the console's first screen, until Ctrl-C.
+    /// Show the cluster's health until Ctrl-C.
+    ///
+    /// The screen is the console's overview. It shows where the problems are.
     Top(TopArgs),
 }
 
-/// The verbs about all nodes.
+/// The subcommands of `multiraft cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Shows the versions of these nodes and their peers, and whether an upgrade is complete.
+    /// Show the versions of the endpoints and their peers.
+    ///
+    /// The output also says whether an upgrade is complete.
     Version(ConnectionArgs),
 }
 
-/// The verbs about settings.
+/// The subcommands of `multiraft config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Checks the settings that `serve` would have with these flags, and prints them as a file, each with its source.
+    /// Validate and print the effective settings of `serve`.
+    ///
+    /// The output is a configuration file with the settings that `serve` would use with the same flags. A comment
+    /// gives the source of each setting.
     Print(Given),
 }
 

@@ -15,10 +15,15 @@ HEAD = f"""# Settings
 
 Each setting of `multiraft serve` is a flag, a field of the configuration file, and an environment variable: `--api-port`,
 `api-port` and `MULTIRAFT_API_PORT`. [Configuration](configuration.md) describes the sources and reloading.
+"""
+TABLE = """
+## {heading}
 
 | Setting | Default | Reloaded by SIGHUP | Description |
 |---|---|---|---|
 """
+# A heading of the help, and the indented lines below it.
+SECTION = re.compile(r"^(\w[\w ]*):\n((?:(?:  .*)?\n)*)", re.MULTILINE)
 # A flag's line in the help, and the indented paragraphs below it.
 FLAG = re.compile(r"^ {2,6}(?:-\w, )?--([\w-]+)(.*)\n((?: {10}.*\n|\n)*)", re.MULTILINE)
 
@@ -46,10 +51,14 @@ def render(program: Path) -> str:
     printed = output(program, "config", "print", "--node", "1").splitlines()[1:]
     settings = {line.removeprefix("# ").split()[0]: line for line in printed}
     reloaded = {name for name, line in settings.items() if line.endswith("*")}
-    flags = [flag for flag in FLAG.findall(output(program, "serve", "--help")) if flag[0] != "help"]
-    if missing := settings.keys() - {name for name, _, _ in flags}:
+    page, listed = HEAD, set()
+    for heading, section in SECTION.findall(output(program, "serve", "--help")):
+        if flags := [flag for flag in FLAG.findall(section) if flag[0] != "help"]:
+            page += TABLE.format(heading=heading) + "".join(row(*flag, reloaded) for flag in flags)
+            listed |= {name for name, _, _ in flags}
+    if missing := settings.keys() - listed:
         raise ValueError(f"`serve --help` lacks these settings: {sorted(missing)}")
-    return HEAD + "".join(row(name, value, text, reloaded) for name, value, text in flags)
+    return page
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ pub(crate) enum Alias {
     Leave(Group),
     /// Replaced by `group transfer`.
     Transfer {
-        /// The node that is to lead the group.
+        /// The id of the new leader.
         #[arg(long, value_name = "NODE", value_parser = value_parser!(u32).range(1..))]
         to: u32,
         #[command(flatten)]
@@ -47,7 +47,7 @@ pub(crate) enum Alias {
     },
     /// Replaced by `group add`.
     Add {
-        /// The API address of the node that is to be a member.
+        /// The API address of the node to add.
         #[arg(long, value_name = "HOST:PORT")]
         new: String,
         /// The role of the new member.
@@ -83,7 +83,9 @@ pub(crate) enum Alias {
     Watch(WatchArgs),
     /// Replaced by `node status` and `group status`.
     Status {
-        /// A group to show. The flag can be repeated. Without it, all groups are shown.
+        /// The id of a group to show.
+        ///
+        /// The flag can be repeated. The default is all groups.
         #[arg(long = "group", value_name = "GROUP")]
         groups: Vec<u32>,
         #[command(flatten)]
@@ -100,13 +102,15 @@ pub(crate) enum Alias {
     },
     /// Replaced by `kv del`.
     Del(DelArgs),
-    /// Replaced by `kv get`. Without END or --prefix, it lists all keys from KEY on.
+    /// Replaced by `kv get`.
+    ///
+    /// Without END or --prefix, it lists all keys from KEY on.
     Range(GetArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Group {
-    /// The group's id.
+    /// The id of the group.
     #[arg(long = "group", value_name = "GROUP", value_parser = value_parser!(u32).range(1..))]
     id: u32,
     #[command(flatten)]
@@ -115,7 +119,9 @@ pub(crate) struct Group {
 
 #[derive(Debug, Args)]
 pub(crate) struct Members {
-    /// A member: its node id, its Raft address and its role. Give the flag once for each member.
+    /// A member: its node id, Raft address and role.
+    ///
+    /// Repeat the flag for each member.
     #[arg(long = "member", value_name = "ID=HOST:PORT[:ROLE]", required = true, value_parser = parse_member)]
     members: Vec<MemberConfig>,
     #[command(flatten)]
@@ -124,7 +130,7 @@ pub(crate) struct Members {
 
 #[derive(Debug, Args)]
 pub(crate) struct Member {
-    /// The member's node.
+    /// The node id of the member.
     #[arg(long, value_name = "NODE", value_parser = value_parser!(u32).range(1..))]
     node: u32,
     #[command(flatten)]

@@ -170,8 +170,10 @@ async fn export_from(client: &Client, group_id: u32, args: &ExportArgs) -> Resul
 /// The flags of `group import` that [`ImportArgs`] cannot gain without breaking its users.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct BumpArgs {
-    /// Add this to the snapshot's revision, so that clients never see a revision twice. Choose more than the number of
-    /// writes since the snapshot. Needs --mark-compacted.
+    /// The amount to add to the snapshot's revision.
+    ///
+    /// The increase keeps clients from seeing a revision twice. Choose more than the number of writes since the
+    /// snapshot. The flag requires --mark-compacted.
     #[arg(
         long,
         value_name = "COUNT",
@@ -179,7 +181,9 @@ pub(crate) struct BumpArgs {
         conflicts_with = "follow"
     )]
     bump_revision: u64,
-    /// Mark the new revision as compacted, so that watchers list again. Needs --bump-revision.
+    /// A compaction mark on the new revision, which makes watchers list again.
+    ///
+    /// The flag requires --bump-revision.
     #[arg(long, conflicts_with = "follow")]
     mark_compacted: bool,
 }

@@ -16,33 +16,33 @@ const MAX_WRITERS: i64 = 4096;
 /// The arguments of `multiraft bench`.
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
-    /// What to measure.
+    /// The benchmark.
     #[command(subcommand)]
     pub command: BenchCommand,
 }
 
-/// What can be measured.
+/// The subcommands of `multiraft bench`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum BenchCommand {
-    /// Measures the log that all groups share, beside a bare file on the same disk.
+    /// Compare the shared log with a raw file on the same disk.
     Log(BenchLogArgs),
-    /// Measures groups.
+    /// The benchmarks of groups.
     #[command(flatten)]
     Groups(GroupsCommand),
 }
 
-/// What can be measured of groups, on three nodes in this process.
+/// The benchmarks of groups, which run three nodes in this process.
 #[derive(Debug, Clone, Subcommand)]
 pub enum GroupsCommand {
-    /// Clients propose, and each waits until its entry is applied.
+    /// Measure proposals, with clients that wait until each entry is applied.
     Replicate(GroupsBenchArgs),
-    /// Clients read what is newest: linearizable, at the leader.
+    /// Measure linearizable reads at the leader.
     Read(GroupsBenchArgs),
-    /// Groups that nobody uses: what do they cost?
+    /// Measure the cost of idle groups.
     Idle(GroupsBenchArgs),
-    /// A node dies under load: how long until its groups go on?
+    /// Measure how long groups take to recover when a node fails under load.
     Failover(GroupsBenchArgs),
-    /// Writes, stops all nodes and opens them again: how long until all groups go on?
+    /// Write entries, restart all nodes, and measure how long all groups take to recover.
     Restart(GroupsBenchArgs),
 }
 
@@ -83,69 +83,83 @@ impl GroupsCommand {
     }
 }
 
-/// How groups are measured.
+/// The arguments of the benchmarks of groups.
 #[derive(Debug, Clone, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "flags")]
 pub struct GroupsBenchArgs {
-    /// An existing directory on the disk to be measured. The benchmark makes a new directory in it, multiraft-bench-…, and
-    /// touches nothing else.
+    /// An existing directory on the disk to measure.
+    ///
+    /// The benchmark creates a subdirectory, multiraft-bench-…, and touches nothing else. The default is the
+    /// system's temporary directory.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     pub dir: PathBuf,
-    /// Leave the data there afterwards, and say where.
+    /// A switch that keeps the data afterwards and prints its location.
     #[arg(long)]
     pub keep: bool,
-    /// Take a directory in memory too.
+    /// Permission to use a directory on an in-memory file system.
     #[arg(long)]
     pub allow_tmpfs: bool,
-    /// The number of groups, each with three replicas. With several, as in 1,10,100, each is measured in a process of its own,
-    /// and a table is printed.
+    /// The number of groups, each with three replicas.
+    ///
+    /// A list, such as 1,10,100, measures each number in a separate process and prints a table.
     #[arg(long, default_value = "48", value_delimiter = ',',
         value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub groups: Vec<u32>,
-    /// The bytes of a proposal.
+    /// The size of a proposal, in bytes.
     #[arg(long, default_value_t = 128,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_PAYLOAD_BYTES)))]
     pub payload: u32,
-    /// Operations in flight, over all groups; a failover has at least one for each group. With several numbers, as in
-    /// 1,64,4096, each is measured: latency over load.
+    /// The number of operations in flight across all groups.
+    ///
+    /// `failover` uses at least one for each group. A list, such as 1,64,4096, measures the latency at each load.
     #[arg(long, default_value = "512", value_delimiter = ',',
         value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub inflight: Vec<u32>,
-    /// Measure latency over load: the same as --inflight 1,8,64,512,4096,32768. For `replicate` and `read`.
+    /// A shorthand for --inflight 1,8,64,512,4096,32768.
+    ///
+    /// It measures latency against load, for `replicate` and `read`.
     #[arg(long, conflicts_with = "inflight")]
     pub latency_curve: bool,
-    /// The most operations that one client has in flight.
+    /// The maximum number of operations in flight for one client.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..))]
     pub chunk: u32,
-    /// How long to measure, in seconds; the default is 10, and 30 for groups that nobody uses, whose leaders speak every
-    /// 22 seconds. A failover and a restart end by themselves.
+    /// The duration of the measurement, in seconds.
+    ///
+    /// The default is 10. For `idle` it is 30, because quiesced leaders send a message every 22 seconds. `failover`
+    /// and `restart` end when the groups have recovered.
     #[arg(long, value_parser = seconds)]
     pub seconds: Option<Duration>,
-    /// How long to run before that, in seconds.
+    /// The duration of the warm-up before the measurement, in seconds.
     #[arg(long, visible_alias = "settle", default_value = "3", value_parser = seconds)]
     pub warmup: Duration,
-    /// End a run with an error after this many seconds.
+    /// The time after which a run fails, in seconds.
     #[arg(long, value_parser = seconds)]
     pub limit: Option<Duration>,
-    /// The node that `failover` stops: 0, 1 or 2. The default is the leader of the first group.
+    /// The node that `failover` stops: 0, 1 or 2.
+    ///
+    /// The default is the leader of the first group.
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=2))]
     pub victim: Option<u8>,
-    /// Entries that `restart` writes first, in all groups together.
+    /// The total number of entries that `restart` writes first.
     #[arg(long, default_value_t = 100_000)]
     pub entries: u64,
-    /// Threads of each node that run groups. The default is the number of cores.
+    /// The number of threads that run groups on each node.
+    ///
+    /// The default is the number of cores.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub shards: Option<u32>,
-    /// Have the nodes talk within TLS, with certificates of this run.
+    /// TLS between the nodes, with certificates generated for this run.
     #[arg(long)]
     pub tls: bool,
-    /// Write a page with curves to this new file, which needs several numbers of groups or of operations in flight.
+    /// A new file for an HTML report with charts.
+    ///
+    /// The report requires a list in --groups or --inflight.
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Print all figures as JSON, one object on a line.
+    /// Output of all results as JSON, one object per line.
     #[arg(long)]
     pub json: bool,
-    /// Print all figures as indented JSON.
+    /// Output of all results as indented JSON.
     #[arg(long)]
     pub json_pretty: bool,
 }
@@ -153,10 +167,10 @@ pub struct GroupsBenchArgs {
 /// The arguments of `multiraft bench log`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Each prints a line, or with --json an object with all figures; a sweep prints a table \
-    and curves, or an object for each cell. It works in a new directory below --dir and removes that, \
-    also after Ctrl-C. Run it on an idle machine: on a busy one the time of a sync varies by a factor of \
-    three.\n\n\
+    after_long_help = "Each workload prints one line, or with --json one object with all results. A sweep prints a table \
+    and charts, or one object for each cell. The benchmark works in a new directory below --dir and \
+    removes it afterwards, even after Ctrl-C. Run it on an idle host, because the sync latency of a \
+    busy one varies by a factor of three.\n\n\
     Examples:\n  \
     multiraft bench log append --dir /data --writers 64 --groups 256 --seconds 10\n  \
     multiraft bench log append --dir /data --shards 2 --groups 10000 --depth 1000\n  \
@@ -167,56 +181,59 @@ pub struct BenchLogArgs {
     /// The workload.
     #[command(subcommand)]
     pub workload: LogWorkload,
-    /// Print all figures as JSON, one object on each line.
+    /// Output of all results as JSON, one object per line.
     #[arg(long, global = true)]
     pub json: bool,
 }
 
-/// The workloads.
+/// The workloads of `multiraft bench log`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum LogWorkload {
-    /// Threads append to their groups in turn, and each waits until its append is durable.
+    /// Measure durable appends.
+    ///
+    /// Each thread appends to its groups in turn, and waits until each append is durable.
     Append(Box<AppendBenchArgs>),
-    /// Loads entries, stops, and measures how long the log takes to open again.
+    /// Load entries, stop, and measure how long the log takes to reopen.
     Recover(RecoverBenchArgs),
-    /// Loads entries, and reads random groups from their first to their last entry.
+    /// Load entries, and read random groups from their first to their last entry.
     Read(ReadBenchArgs),
-    /// Loads entries, compacts each group to its last tenth, and waits for the space.
+    /// Load entries, compact each group to its last tenth, and wait until the space is free.
     Compact(CompactBenchArgs),
-    /// Loads entries and leaves the data there. Prints the seconds that it took.
+    /// Load entries, keep the data, and print the elapsed seconds.
     Load(LoadBenchArgs),
 }
 
-/// Where to work.
+/// The location of a benchmark's data.
 #[derive(Debug, Clone, Args)]
 pub struct BenchPlaceArgs {
-    /// An existing directory on the disk to be measured. The benchmark makes a new directory in it,
-    /// multiraft-bench-…, and touches nothing else.
+    /// An existing directory on the disk to measure.
+    ///
+    /// The benchmark creates a subdirectory, multiraft-bench-…, and touches nothing else.
     #[arg(long)]
     pub dir: PathBuf,
-    /// Leave the data there afterwards, and say where.
+    /// A switch that keeps the data afterwards and prints its location.
     #[arg(long)]
     pub keep: bool,
-    /// The store to be measured; for scripts that measure several.
+    /// The log store to measure, for scripts that compare several.
     #[arg(long, default_value = "multiraft", value_parser = PossibleValuesParser::new(["multiraft"]))]
     pub backend: String,
 }
 
-/// How groups live.
+/// The compaction behaviour of groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Variant {
-    /// The log grows for as long as is measured.
+    /// The log grows throughout the measurement.
     Default,
-    /// Groups compact their logs behind them, so that segments are used again as in a running node.
+    /// Groups compact their logs, so segments are reused as in a running node.
     Steady,
 }
 
-/// How a log writes its batches.
+/// The I/O mode of the log's writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum WritesArg {
-    /// Past the page cache, durable by themselves (`O_DIRECT`, `O_DSYNC`), where the file system can.
+    /// Direct, synchronous writes (`O_DIRECT`, `O_DSYNC`), if the file system supports them.
     Direct,
-    /// Through the page cache, then `fdatasync`.
+    /// Writes through the page cache, followed by `fdatasync`.
     Buffered,
 }
 
@@ -232,82 +249,91 @@ impl From<WritesArg> for Writes {
 /// The arguments of `multiraft bench log append`.
 #[derive(Debug, Clone, Args)]
 pub struct AppendBenchArgs {
-    /// Where to work.
+    /// The location of the data.
     #[command(flatten)]
     pub place: BenchPlaceArgs,
-    /// The number of groups, dealt out to the threads.
+    /// The number of groups, divided among the threads.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..))]
     pub groups: u32,
     /// The number of threads that append.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=MAX_WRITERS))]
     pub writers: u32,
-    /// Append as a node does, from this many shards instead of --writers: each hands the log's thread one batch of --depth
-    /// groups, and takes its next turn when the log reports the batch as durable.
+    /// The number of shards that append as in a node, instead of --writers.
+    ///
+    /// Each shard submits one batch of --depth groups to the log's thread. It continues when the log reports the
+    /// batch as durable.
     #[arg(long, conflicts_with_all = ["writers", "sweep"], value_parser = clap::value_parser!(u32).range(1..=MAX_WRITERS))]
     pub shards: Option<u32>,
-    /// The entries of one append.
+    /// The number of entries in one append.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub batch: u64,
-    /// The bytes of an entry.
+    /// The size of an entry, in bytes.
     #[arg(long, default_value_t = 256,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_PAYLOAD_BYTES)))]
     pub payload: u32,
-    /// The groups that a thread appends to in one round, waiting for all of them.
+    /// The number of groups to which a thread appends before it waits for all of them.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub depth: u32,
-    /// How long to measure, in seconds. The default is 5, with --sweep 1 for each cell.
+    /// The duration of the measurement, in seconds.
+    ///
+    /// The default is 5, or 1 for each cell with --sweep.
     #[arg(long, value_parser = seconds)]
     pub seconds: Option<Duration>,
-    /// How long to run before that, in seconds. The default is 1, with --sweep 0.2.
+    /// The duration of the warm-up before the measurement, in seconds.
+    ///
+    /// The default is 1, or 0.2 with --sweep.
     #[arg(long, value_parser = seconds)]
     pub warmup: Option<Duration>,
-    /// How groups live.
+    /// The compaction behaviour of groups.
     #[arg(long, default_value = "default")]
     pub variant: Variant,
-    /// How the log writes: the default, or through the page cache.
+    /// The I/O mode of the log's writes.
     #[arg(long, default_value = "direct")]
     pub writes: WritesArg,
-    /// The size of the bare file, in MiB.
+    /// The size of the raw file, in MiB.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(64..=65_536))]
     pub raw_file_mib: u64,
-    /// Do not measure the bare file.
+    /// A switch that skips the measurement of the raw file.
     #[arg(long)]
     pub no_raw: bool,
-    /// Measure many numbers of writers and groups, --seconds each, and print a table and curves.
+    /// A sweep over several numbers of writers and groups.
+    ///
+    /// Each combination runs for --seconds. The output is a table and charts.
     #[arg(long, conflicts_with_all = ["writers", "groups"])]
     pub sweep: bool,
-    /// With --sweep: the numbers of writers, separated by commas.
+    /// The numbers of writers for --sweep, separated by commas.
     #[arg(long, requires = "sweep", value_delimiter = ',', value_name = "NUMBERS",
         default_value = "1,4,16,64,256,1024",
         value_parser = clap::value_parser!(u32).range(1..=MAX_WRITERS))]
     pub sweep_writers: Vec<u32>,
-    /// With --sweep: the numbers of groups. Where there are more writers than groups, nothing is
-    /// measured.
+    /// The numbers of groups for --sweep, separated by commas.
+    ///
+    /// Combinations with more writers than groups are skipped.
     #[arg(long, requires = "sweep", value_delimiter = ',', value_name = "NUMBERS",
         default_value = "1,10,100,1000,10000", value_parser = clap::value_parser!(u32).range(1..))]
     pub sweep_groups: Vec<u32>,
-    /// With --sweep: write a page with the curves, the percentiles and the data to this new file.
+    /// A new file for an HTML report of --sweep, with charts, percentiles and data.
     #[arg(long, requires = "sweep", value_name = "FILE")]
     pub html: Option<PathBuf>,
 }
 
-/// What is loaded.
+/// The entries to load.
 #[derive(Debug, Clone, Args)]
 pub struct LoadArgs {
     /// The number of groups.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..))]
     pub groups: u32,
-    /// The number of entries of all groups together.
+    /// The total number of entries in all groups.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub entries: u64,
-    /// The bytes of an entry.
+    /// The size of an entry, in bytes.
     #[arg(long, default_value_t = 256,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_PAYLOAD_BYTES)))]
     pub payload: u32,
-    /// The entries of a group that are written together.
+    /// The number of a group's entries that are written together.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub batch: u64,
-    /// The groups that are written together.
+    /// The number of groups that are written together.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub load_groups: u16,
 }
@@ -315,19 +341,19 @@ pub struct LoadArgs {
 /// The arguments of `multiraft bench log load`.
 #[derive(Debug, Clone, Args)]
 pub struct LoadBenchArgs {
-    /// Where to work.
+    /// The location of the data.
     #[command(flatten)]
     pub place: BenchPlaceArgs,
-    /// What is loaded.
+    /// The entries to load.
     #[command(flatten)]
     pub load: LoadArgs,
-    /// End without closing the log.
+    /// A simulated crash: the process exits without closing the log.
     #[arg(long)]
     pub crash: bool,
-    /// The directory of the benchmark that this process loads for.
+    /// The directory of the parent benchmark, for which this process loads.
     #[arg(long, hide = true)]
     pub into: Option<PathBuf>,
-    /// Load a bare file too.
+    /// A switch that also loads a raw file.
     #[arg(long, hide = true)]
     pub with_raw: bool,
 }
@@ -335,19 +361,19 @@ pub struct LoadBenchArgs {
 /// The arguments of `multiraft bench log recover`.
 #[derive(Debug, Clone, Args)]
 pub struct RecoverBenchArgs {
-    /// Where to work.
+    /// The location of the data.
     #[command(flatten)]
     pub place: BenchPlaceArgs,
-    /// What is loaded.
+    /// The entries to load.
     #[command(flatten)]
     pub load: LoadArgs,
-    /// The process that loads ends without closing the log.
+    /// A simulated crash: the loading process exits without closing the log.
     #[arg(long)]
     pub crash: bool,
-    /// Forget what the page cache holds of the files before they are opened.
+    /// A cold start: the files are evicted from the page cache before they are opened.
     #[arg(long)]
     pub cold: bool,
-    /// Do not measure the bare file.
+    /// A switch that skips the measurement of the raw file.
     #[arg(long)]
     pub no_raw: bool,
 }
@@ -355,22 +381,22 @@ pub struct RecoverBenchArgs {
 /// The arguments of `multiraft bench log read`.
 #[derive(Debug, Clone, Args)]
 pub struct ReadBenchArgs {
-    /// Where to work.
+    /// The location of the data.
     #[command(flatten)]
     pub place: BenchPlaceArgs,
-    /// What is loaded.
+    /// The entries to load.
     #[command(flatten)]
     pub load: LoadArgs,
-    /// How long to read, in seconds.
+    /// The duration of the measurement, in seconds.
     #[arg(long, default_value = "3", value_parser = seconds)]
     pub seconds: Duration,
     /// The number of threads that read.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub readers: u32,
-    /// The MiB that one call reads, about.
+    /// The approximate size of one read, in MiB.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1024))]
     pub read_mib: u64,
-    /// Forget what the page cache holds of the files before they are opened.
+    /// A cold start: the files are evicted from the page cache before they are opened.
     #[arg(long)]
     pub cold: bool,
 }
@@ -378,10 +404,10 @@ pub struct ReadBenchArgs {
 /// The arguments of `multiraft bench log compact`.
 #[derive(Debug, Clone, Args)]
 pub struct CompactBenchArgs {
-    /// Where to work.
+    /// The location of the data.
     #[command(flatten)]
     pub place: BenchPlaceArgs,
-    /// What is loaded.
+    /// The entries to load.
     #[command(flatten)]
     pub load: LoadArgs,
 }

@@ -9,53 +9,54 @@ use super::parsers::{parse_file_name, parse_host_name};
 
 /// The arguments of `multiraft certs`.
 #[derive(Debug, Clone, Args)]
-#[command(
-    long_about = "Makes certificates for nodes and clients, for a start. Whoever has an authority of his own signs them with \
-        that: a node's certificate for the others has the URI multiraft://CLUSTER/node/NODE among its alternative names, and \
-        is for servers and for clients.",
-    after_help = "Examples:\n  \
-    multiraft certs init                                       the authorities of a new cluster\n  \
-    multiraft certs node --node 1 --host one.example           for each node; it prints the flags of `serve`\n  \
-    multiraft certs client --name multiraft-operator           for whoever commands the nodes\n  \
-    multiraft certs client --name shop --host orders.localhost for a program that may use one group\n\n\
-    The files ca.key and peer-ca.key can let anybody in: keep them where no node is."
-)]
+#[command(after_long_help = "Examples:\n  \
+    multiraft certs init                                       creates the CAs of a new cluster\n  \
+    multiraft certs node --node 1 --host one.example           for each node; prints its `serve` flags\n  \
+    multiraft certs client --name multiraft-operator           for an operator\n  \
+    multiraft certs client --name shop --host orders.localhost for a client of one group\n\n\
+    Anyone with ca.key or peer-ca.key can issue any certificate. Do not store these files on a node.")]
 pub struct CertsArgs {
-    /// What to make.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: CertsCommand,
 }
 
-/// What `multiraft certs` makes.
+/// The subcommands of `multiraft certs`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum CertsCommand {
-    /// Makes a cluster's authorities: one for its clients, one for its nodes among each other.
+    /// Create a cluster's two CAs, one for clients and one for peers.
     Init(InitCertsArgs),
-    /// Makes a node's certificates: one for its clients, one for the other nodes.
+    /// Issue a node's two certificates, one for the API and one for peers.
     Node(NodeCertArgs),
-    /// Makes a client's certificate.
+    /// Issue a client certificate.
     Client(ClientCertArgs),
-    /// Adds certificates to the revocation lists of their authorities. Without any it makes empty lists, for a start.
+    /// Add certificates to the CRLs of their CAs.
+    ///
+    /// Without certificates, the subcommand creates the initial, empty CRLs.
     Revoke(RevokeArgs),
 }
 
 /// The arguments of `multiraft certs revoke`.
 #[derive(Debug, Clone, Args)]
 pub struct RevokeArgs {
-    /// The directory of `certs init`. Lists of other authorities stay for as long as those are in its ca.pem or peer-ca.pem.
+    /// The directory that `certs init` created.
+    ///
+    /// The CRL of another CA is kept while that CA is in the directory's ca.pem or peer-ca.pem.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
-    /// Files of certificates, such as certs/client-shop.pem.
+    /// The certificate files to revoke, such as certs/client-shop.pem.
     pub certificates: Vec<PathBuf>,
 }
 
 /// The arguments of `multiraft certs init`.
 #[derive(Debug, Clone, Args)]
 pub struct InitCertsArgs {
-    /// The directory of the new files.
+    /// The directory for the new files.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
-    /// The cluster's id, as in `serve --cluster-id`. Its nodes' certificates are worth nothing in another one.
+    /// The id of the cluster, as in `serve --cluster-id`.
+    ///
+    /// The nodes' certificates are valid only in this cluster.
     #[arg(long, value_name = "ID", default_value_t = CLUSTER_ID)]
     pub cluster: u64,
 }
@@ -63,17 +64,20 @@ pub struct InitCertsArgs {
 /// The arguments of `multiraft certs node`.
 #[derive(Debug, Clone, Args)]
 pub struct NodeCertArgs {
-    /// The directory of `certs init`.
+    /// The directory that `certs init` created.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
-    /// The node's id.
+    /// The id of the node.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     pub node: u32,
-    /// A name or an address by which clients reach the node. Several may be given; localhost, 127.0.0.1 and the names below
-    /// localhost are always among them.
+    /// The host names or addresses that clients use to reach the node, separated by commas.
+    ///
+    /// The certificate always includes localhost, 127.0.0.1 and the names below localhost.
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = parse_host_name)]
     pub host: Vec<String>,
-    /// How long the certificates are good. A node takes new ones without a restart.
+    /// The validity period of the certificates.
+    ///
+    /// A node loads new certificates without a restart.
     #[arg(long, value_name = "DAYS", default_value_t = 365,
         value_parser = clap::value_parser!(u16).range(1..))]
     pub days: u16,
@@ -82,16 +86,20 @@ pub struct NodeCertArgs {
 /// The arguments of `multiraft certs client`.
 #[derive(Debug, Clone, Args)]
 pub struct ClientCertArgs {
-    /// The directory of `certs init`.
+    /// The directory that `certs init` created.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
-    /// Who the client is: its user in the groups, or an operator of the nodes (`serve --operator`).
+    /// The name of the client.
+    ///
+    /// The name is a user in the groups, or an operator of the nodes (`serve --operator`).
     #[arg(long, value_name = "NAME", value_parser = parse_file_name)]
     pub name: String,
-    /// The host name of a group, such as orders.localhost: the certificate opens this group and nothing else.
+    /// The host name of a group, such as orders.localhost.
+    ///
+    /// The certificate grants access to this group only.
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = parse_host_name)]
     pub host: Vec<String>,
-    /// How long the certificate is good.
+    /// The validity period of the certificate.
     #[arg(long, value_name = "DAYS", default_value_t = 365,
         value_parser = clap::value_parser!(u16).range(1..))]
     pub days: u16,

@@ -10,59 +10,77 @@ use multiraft_server_service::config::values::parse_duration;
 
 use super::failure::report_warning;
 
-/// How to reach a node, and how to print what it says.
+/// The heading of the connection flags in the help.
+const CONNECTION: &str = "Connection";
+
+/// The connection and output flags of client subcommands.
 #[derive(Debug, Clone, Args)]
 pub struct ConnectionArgs {
-    /// The API address of a node. Several may be given, separated by commas: `group create`, `rename` and `list`,
-    /// `node decommission` and both `status` talk to each of them, verbs about one node need --node to choose
-    /// among them, and all other verbs talk to the first that can serve them.
+    /// The API addresses of nodes, separated by commas.
+    ///
+    /// `group create`, `group import`, `group list`, `group recover-quorum`, `group rename`, `group status`, `node
+    /// status`, `node decommission` and `cluster version` use all endpoints. Subcommands for one node need --node
+    /// to choose among several. Other subcommands use the first endpoint that can serve them.
     #[arg(
         long,
         env = "MULTIRAFT_ENDPOINT",
         value_name = "HOST:PORT",
         value_delimiter = ',',
-        default_value = "127.0.0.1:8080"
+        default_value = "127.0.0.1:8080",
+        help_heading = CONNECTION
     )]
     pub endpoint: Vec<String>,
-    /// How long to wait for a connection and for an answer, as in 500ms, 5s or 2m. The default is 5s;
-    /// for the answer of verbs that change a group or drain a node it is 70s, because a node works on
-    /// that for up to a minute.
+    /// The timeout for a connection and for a response, as in 500ms, 5s or 2m.
+    ///
+    /// The default is 5s. Subcommands that change a group or drain a node wait 70s for the response, because the
+    /// node can work on it for up to a minute.
     #[arg(
         long,
         env = "MULTIRAFT_TIMEOUT",
         value_name = "TIME",
-        value_parser = parse_duration
+        value_parser = parse_duration,
+        help_heading = CONNECTION
     )]
     pub timeout: Option<Duration>,
-    /// Believe nodes whose certificate is of this authority (PEM). Endpoints are https:// then.
-    #[arg(long, env = "MULTIRAFT_CACERT", value_name = "FILE")]
+    /// The CA that verifies the nodes' certificates (PEM).
+    ///
+    /// With this flag, endpoints use HTTPS.
+    #[arg(long, env = "MULTIRAFT_CACERT", value_name = "FILE",
+        help_heading = CONNECTION)]
     pub cacert: Option<PathBuf>,
-    /// Show the nodes this certificate (PEM).
+    /// The client certificate to present to the nodes (PEM).
     #[arg(
         long,
         env = "MULTIRAFT_CERT",
         value_name = "FILE",
-        requires = "cert_key"
+        requires = "cert_key",
+        help_heading = CONNECTION
     )]
     pub cert: Option<PathBuf>,
-    /// The key of --cert.
+    /// The private key for --cert.
     #[arg(
         long = "key",
         env = "MULTIRAFT_KEY",
         value_name = "FILE",
-        requires = "cert"
+        requires = "cert",
+        help_heading = CONNECTION
     )]
     pub cert_key: Option<PathBuf>,
-    /// A token of the nodes' --token-file, in place of a certificate. It is sent only to the nodes of --endpoint.
-    /// Other users of this machine can see a flag: prefer the variable.
+    /// A bearer token from the nodes' --token-file, instead of a certificate.
+    ///
+    /// The token is sent only to the nodes in --endpoint. Prefer the environment variable, because other users of
+    /// this host can see flags.
     #[arg(
         long,
         env = "MULTIRAFT_TOKEN",
         value_name = "TOKEN",
-        hide_env_values = true
+        hide_env_values = true,
+        help_heading = CONNECTION
     )]
     pub token: Option<String>,
-    /// Print answers as proto3 JSON, one object on each line (keys and values in base64).
+    /// Output as proto3 JSON, one object per line.
+    ///
+    /// Keys and values are in base64.
     #[arg(long)]
     pub json: bool,
 }
@@ -81,11 +99,12 @@ impl ConnectionArgs {
     }
 }
 
-/// How to reach the one node that a verb is about.
+/// The flags that select the node of a subcommand for one node.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
-    /// The id of the node that is meant. Needed if --endpoint names several: each of them is asked who
-    /// it is.
+    /// The id of the target node.
+    ///
+    /// The flag is required if --endpoint lists several nodes. Each endpoint is then asked for its id.
     #[arg(long = "node", value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub id: Option<u32>,
     /// How to reach the node.

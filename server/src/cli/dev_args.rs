@@ -12,8 +12,8 @@ pub const RAFT_PORT_OFFSET: u16 = 100;
 /// The arguments of `multiraft dev`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Ports, all on 127.0.0.1: node i serves its API on BASE + i and Raft on \
-    BASE + 100 + i; with the default, node 1 has API 7401 and Raft 7501.\n\n\
+    after_long_help = "All nodes listen on 127.0.0.1. Node i serves its API on port BASE + i and Raft on port BASE + 100 \
+    + i. By default, node 1 uses 7401 for the API and 7501 for Raft.\n\n\
     Examples:\n  \
     multiraft dev\n  \
     multiraft dev --nodes 5 --groups 1000 --fresh\n  \
@@ -27,8 +27,9 @@ pub struct DevArgs {
     /// The number of groups, each with a replica on every node.
     #[arg(long, env = "MULTIRAFT_GROUPS", default_value_t = 16)]
     pub groups: u32,
-    /// The directory of all that the nodes store, one directory in it for each node. The data directory
-    /// of a server, `MULTIRAFT_DATA_DIR`, is never meant.
+    /// The directory for all data, with one subdirectory for each node.
+    ///
+    /// `MULTIRAFT_DATA_DIR`, which names a server's data directory, is ignored.
     #[arg(
         long,
         env = "MULTIRAFT_DEV_DATA_DIR",
@@ -36,14 +37,16 @@ pub struct DevArgs {
         default_value = "multiraft-data"
     )]
     pub data_dir: PathBuf,
-    /// The port below the first: node i serves its API on BASE + i and Raft on BASE + 100 + i.
+    /// The base of the nodes' port numbers.
+    ///
+    /// Node i serves its API on port BASE + i and Raft on port BASE + 100 + i.
     #[arg(long, env = "MULTIRAFT_BASE_PORT", value_name = "BASE", default_value_t = 7400,
         value_parser = clap::value_parser!(u16).range(1..=65_336))]
     pub base_port: u16,
-    /// Delete what an earlier run left in the data directory, and start anew.
+    /// A fresh start that deletes the data of earlier runs from the data directory.
     #[arg(long)]
     pub fresh: bool,
-    /// What is logged.
+    /// Log messages.
     #[command(flatten)]
     pub logging: LoggingArgs,
 }

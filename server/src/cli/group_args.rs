@@ -11,68 +11,70 @@ use super::{
     ReplicaArgs, TransferArgs,
 };
 
-/// The verbs about one group.
+/// The subcommands of `multiraft group`.
 #[derive(Debug, Subcommand)]
 pub enum GroupCommand {
-    /// Starts a new group.
+    /// Create a group.
     Create(CreateArgs),
-    /// Lists groups: names, members, leaders.
+    /// List groups with their names, members and leaders.
     List(GroupListArgs),
-    /// Shows each replica of groups.
+    /// Show the status of each replica of groups.
     Status(GroupStatusArgs),
-    /// Gives a group a name, or another one.
+    /// Set or change the name of a group.
     Rename(RenameArgs),
-    /// Deletes a group and all its data, on all its nodes.
+    /// Delete a group and all its data on all its nodes.
     Delete(DeleteArgs),
-    /// Has a node join a group, without naming all its members.
+    /// Add a node to a group.
     Add(AddArgs),
-    /// Makes a node a member of a running group whose members are named.
+    /// Join a node to a running group, given a list of its members.
     Join(JoinArgs),
-    /// Makes a node leave a group and delete its replica.
+    /// Make a node leave a group and delete its replica.
     Leave(LeaveArgs),
-    /// Gives an observer of a group a vote, when it has caught up.
+    /// Promote a learner to a voter once it has caught up.
     Promote(MemberArgs),
-    /// Takes a member's vote: it is an observer then.
+    /// Demote a voter to a learner.
     Demote(MemberArgs),
-    /// Takes a member out of a group, whether its node runs or not.
+    /// Remove a member from a group, even if its node is down.
     Remove(MemberArgs),
-    /// Hands leadership of a group to one of its voters.
+    /// Transfer the leadership of a group to one of its voters.
     Transfer(TransferArgs),
-    /// Saves a group as a snapshot of an etcd.
+    /// Export a group as an etcd snapshot file.
     Export(ExportArgs),
-    /// Starts a new group with the state of an etcd or of another group.
+    /// Create a group from the state of an etcd or of another group.
     Import(ImportArgs),
-    /// Makes a snapshot of a group on a node now, and compacts its log.
+    /// Take a snapshot of a group on one node, and compact its log.
     Snapshot(ReplicaArgs),
-    /// Forgets the whole log of a group on a node before its newest snapshot.
+    /// Discard a group's log on one node up to its latest snapshot.
     CompactLog(ReplicaArgs),
-    /// Goes on with what is left of a group that has lost its quorum for good. Can lose data.
+    /// Recover a group that has permanently lost its quorum (can lose data).
     RecoverQuorum(RecoverArgs),
 }
 
 /// The arguments of `multiraft group create`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Without --member the group is on the nodes at all endpoints, and on those that they are \
-    connected with; --nodes chooses among them. It takes all of them, and may be repeated: a new group with a \
-    name that one of them refuses is taken back from the others.\n\n\
-    A name has lowercase letters, digits and hyphens, so that it can be part of a host name: with the name \
-    orders, clients find the group at orders.localhost, or below a --group-domain of the nodes.\n\n\
+    after_long_help = "Without --member, the group is placed on the endpoints and on their connected peers. --nodes \
+    selects among these nodes. All selected nodes must take part, and the subcommand is safe to \
+    repeat. If one node rejects a new named group, the group is removed from the others.\n\n\
+    A name consists of lowercase letters, digits and hyphens, so that it can be part of a host name. \
+    Clients find a group named orders at orders.localhost, or below a --group-domain of the nodes.\n\n\
     Examples:\n  \
     multiraft group create orders --endpoint a:8080,b:8080,c:8080\n  \
     multiraft group create 7 --endpoint a:8080,b:8080,c:8080 \\\n    \
     --member 1=a:5000 --member 2=b:5000 --member 3=c:5000:witness"
 )]
 pub struct CreateArgs {
-    /// The new group: its name, or an id from 1.
+    /// The name of the new group, or an id from 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// The nodes that are to have it, by id.
+    /// The ids of the nodes that host the group, separated by commas.
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "members",
         value_parser = clap::value_parser!(u32).range(1..))]
     pub nodes: Vec<u32>,
-    /// A member: its node id, its Raft address, and its role (member, observer or witness; member
-    /// if left out). Give it once for each member; the endpoints must be those of all of them.
+    /// An initial member: its node id, Raft address and role.
+    ///
+    /// The role is member (a voter, the default), observer (a learner) or witness. Repeat the flag for each member.
+    /// --endpoint must list all members.
     #[arg(long = "member", value_name = "ID=HOST:PORT[:ROLE]", value_parser = parse_member)]
     pub members: Vec<MemberConfig>,
     /// How to reach the nodes.
@@ -82,7 +84,7 @@ pub struct CreateArgs {
 
 /// The arguments of `multiraft group list`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "Example:\n  multiraft group list --endpoint a:8080,b:8080,c:8080")]
+#[command(after_long_help = "Example:\n  multiraft group list --endpoint a:8080,b:8080,c:8080")]
 pub struct GroupListArgs {
     /// How to reach the nodes whose groups are listed.
     #[command(flatten)]
@@ -91,10 +93,12 @@ pub struct GroupListArgs {
 
 /// The arguments of `multiraft group status`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "Examples:\n  multiraft group status\n  \
+#[command(after_long_help = "Examples:\n  multiraft group status\n  \
     multiraft group status orders 7 --endpoint a:8080,b:8080,c:8080")]
 pub struct GroupStatusArgs {
-    /// The groups to show, by name or id. Without them, all groups are shown.
+    /// The names or ids of the groups to show.
+    ///
+    /// The default is all groups.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub groups: Vec<GroupRef>,
     /// How to reach the nodes.
@@ -105,14 +109,14 @@ pub struct GroupStatusArgs {
 /// The arguments of `multiraft group rename`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Clients find the group by the new name alone from then on, and always by its id.\n\n\
+    after_long_help = "The old name stops selecting the group. The group's id always selects it.\n\n\
     Examples:\n  multiraft group rename 7 orders\n  multiraft group rename orders bills"
 )]
 pub struct RenameArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// Its new name.
+    /// The new name.
     pub name: String,
     /// How to reach a node of the group.
     #[command(flatten)]
@@ -122,15 +126,15 @@ pub struct RenameArgs {
 /// The arguments of `multiraft group delete`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Any node of the group takes the call, a witness by the group's id alone. One of the voters has to be \
-    reached from here too.\n\n\
+    after_long_help = "Any node of the group accepts the request, but a witness needs the group's id instead of its name. \
+    At least one voter must also be reachable from this host.\n\n\
     Example:\n  multiraft group delete orders --confirm orders"
 )]
 pub struct DeleteArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// The same again: its data will be gone.
+    /// The group's name or id again, to confirm the deletion of its data.
     #[arg(long, value_name = "GROUP", value_parser = parse_group)]
     pub confirm: Option<GroupRef>,
     /// How to reach a node of the group.
@@ -141,16 +145,20 @@ pub struct DeleteArgs {
 /// The arguments of `multiraft group join`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "It goes to the node that is to join, which must be among the members. `group add` does the \
-    same with less to write.\n\nExample:\n  \
+    after_long_help = "The request goes to the joining node, which must be in the list of members. `group add` does the \
+    same without that list.\n\n\
+    Example:\n  \
     multiraft group join 1 --endpoint d:8080 --member 1=a:5000 --member 4=d:5000:observer"
 )]
 pub struct JoinArgs {
-    /// The group's id: the new node does not know its name yet.
+    /// The id of the group.
+    ///
+    /// The joining node does not know the group's name yet.
     #[arg(value_name = "GROUP", value_parser = clap::value_parser!(u32).range(1..))]
     pub group: u32,
-    /// A member: its node id, its Raft address, and its role (member, observer or witness; member
-    /// if left out). Give it once for each member.
+    /// A member: its node id, Raft address and role.
+    ///
+    /// The role is member (a voter, the default), observer (a learner) or witness. Repeat the flag for each member.
     #[arg(
         long = "member",
         value_name = "ID=HOST:PORT[:ROLE]",
@@ -165,12 +173,12 @@ pub struct JoinArgs {
 
 /// The arguments of `multiraft group leave`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "Example:\n  multiraft group leave orders --endpoint d:8080")]
+#[command(after_long_help = "Example:\n  multiraft group leave orders --endpoint d:8080")]
 pub struct LeaveArgs {
-    /// The group to leave, by name or id.
+    /// The name or id of the group to leave.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// Leave also as the group's last member: the group and all its data are deleted.
+    /// Permission to leave as the last member, which deletes the group and all its data.
     #[arg(long)]
     pub delete_group: bool,
     /// The node that leaves.

@@ -5,6 +5,7 @@ use multiraft_server_service::config::spelling::with_usual_spellings;
 
 use super::aliases::Alias;
 use super::backup_verbs::{BumpArgs, announce, import_with};
+use super::documentation::Documentation;
 use super::{Cli, ClientCommand, Command, Failure, GroupCommand, ImportArgs};
 
 /// A parsed command line.
@@ -21,6 +22,7 @@ pub(crate) enum Invocation {
 pub(crate) enum Extended {
     Import(ImportArgs, BumpArgs),
     Alias(Alias),
+    Documentation(Documentation),
 }
 
 impl Extended {
@@ -28,7 +30,25 @@ impl Extended {
         match self {
             Self::Import(args, bump) => import_with(args, bump, announce).await,
             Self::Alias(alias) => alias.run().await,
+            Self::Documentation(command) => command.run(Invocation::visible_command()),
         }
+    }
+}
+
+impl Invocation {
+    /// The command line without the aliases. Completion scripts would offer hidden subcommands.
+    fn visible_command() -> clap::Command {
+        // A derived `augment_*` replaces the description of the command that it extends.
+        let with_bump = |import: clap::Command| {
+            let flags = BumpArgs::augment_args(clap::Command::new("flags"));
+            let flags = flags.get_arguments().cloned();
+            import.args(flags.map(|flag| flag.display_order(None)))
+        };
+        let documentation = Documentation::augment_subcommands(clap::Command::new("documentation"));
+        let documentation = documentation.get_subcommands().cloned();
+        Cli::command()
+            .mut_subcommand("group", |group| group.mut_subcommand("import", with_bump))
+            .subcommands(documentation.map(|command| command.display_order(None)))
     }
 }
 
@@ -36,18 +56,10 @@ impl Parser for Invocation {}
 
 impl CommandFactory for Invocation {
     fn command() -> clap::Command {
-        // A derived `augment_*` replaces the description of the command that it extends.
-        let with_bump = |import: clap::Command| {
-            let flags = BumpArgs::augment_args(clap::Command::new("flags"));
-            let flags = flags.get_arguments().cloned();
-            import.args(flags.map(|flag| flag.display_order(None)))
-        };
         let aliases = Alias::augment_subcommands(clap::Command::new("aliases"));
         let aliases = aliases.get_subcommands().cloned();
-        let command = Cli::command()
-            .mut_subcommand("group", |group| group.mut_subcommand("import", with_bump))
-            .subcommands(aliases.map(|alias| alias.hide(true).after_help(None)));
-        with_usual_spellings(command)
+        let aliases = aliases.map(|alias| alias.hide(true).after_long_help(None));
+        with_usual_spellings(Self::visible_command().subcommands(aliases))
     }
 
     fn command_for_update() -> clap::Command {
@@ -60,6 +72,14 @@ impl FromArgMatches for Invocation {
         let extended = |command| Ok(Self::Extended(Box::new(command)));
         if matches.subcommand_name().is_some_and(Alias::has_subcommand) {
             return extended(Extended::Alias(Alias::from_arg_matches(matches)?));
+        }
+        if matches
+            .subcommand_name()
+            .is_some_and(Documentation::has_subcommand)
+        {
+            return extended(Extended::Documentation(Documentation::from_arg_matches(
+                matches,
+            )?));
         }
         let group = matches.subcommand_matches("group");
         let import = group.and_then(|group| group.subcommand_matches("import"));

@@ -10,32 +10,34 @@ use multiraft_server_service::config::values::parse_group;
 use super::ConnectionArgs;
 use super::parsers::parse_user;
 
-/// The verbs about a group's keys.
+/// The subcommands of `multiraft kv`.
 #[derive(Debug, Subcommand)]
 pub enum KvCommand {
-    /// Sets a key.
+    /// Set the value of a key.
     Put(PutArgs),
-    /// Prints the value of a key, or lists keys with their values.
+    /// Print the value of a key, or list keys with their values.
     Get(GetArgs),
-    /// Deletes a key, or a range of keys.
+    /// Delete a key or a range of keys.
     Del(DelArgs),
-    /// Compares, then changes several keys at once or none.
+    /// Run an atomic transaction with comparisons.
     Txn(TxnArgs),
-    /// Prints each change of a key or a range, until Ctrl-C.
+    /// Print each change of a key or a range until Ctrl-C.
     Watch(KeyWatchArgs),
-    /// Forgets the history of all keys before a revision.
+    /// Discard the history of all keys before a revision.
     Compact(KeyCompactArgs),
 }
 
-/// What all these verbs share.
+/// The flags that all `kv` subcommands share.
 #[derive(Debug, Clone, Args)]
 pub struct KeyArgs {
-    /// The group whose keys are meant: its name or its id. Without it the node chooses as for any client: by the
-    /// client certificate, by the endpoint's host name as in orders.localhost, or else its default group.
+    /// The name or id of the group.
+    ///
+    /// Without this flag, the node selects the group as for any client. It uses the client certificate, the
+    /// endpoint's host name (such as orders.localhost), or else its default group.
     #[arg(long, env = "MULTIRAFT_GROUP", value_name = "GROUP", default_value = NO_GROUP,
         hide_default_value = true, value_parser = parse_optional_group)]
     pub group: GroupRef,
-    /// The user who asks, if the group has authentication enabled.
+    /// The user and password, if the group has authentication enabled.
     #[arg(
         long,
         value_name = "NAME:PASSWORD",
@@ -62,15 +64,18 @@ fn parse_optional_group(text: &str) -> Result<GroupRef, String> {
 /// The arguments of `multiraft kv put`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Without VALUE, the value is all that standard input gives, byte for byte: the line \
-    end of `echo` belongs to it.\n\nExamples:\n  \
+    after_long_help = "Without VALUE, the value is all of standard input, byte for byte. This includes the newline that \
+    `echo` appends.\n\n\
+    Examples:\n  \
     multiraft kv put greeting hello --group orders\n  \
     multiraft kv put logo < logo.png"
 )]
 pub struct PutArgs {
     /// The key.
     pub key: OsString,
-    /// Its new value; without it, the value is read from standard input.
+    /// The new value.
+    ///
+    /// The default is standard input.
     pub value: Option<OsString>,
     /// Group and node.
     #[command(flatten)]
@@ -80,11 +85,12 @@ pub struct PutArgs {
 /// The arguments of `multiraft kv get`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "One key: its value. The exit code is 1 if there is no such key. Into a file or a pipe go \
-    exactly the value's bytes, without a line end behind them. On a terminal a line end follows, and a value \
-    that is not plain UTF-8 text is shown with escapes such as \\xff.\n\n\
-    Several keys: a line for each, of the key, a tab, and its value, with control characters, backslashes and \
-    bytes that are not UTF-8 escaped.\n\nExamples:\n  \
+    after_long_help = "For one key, the output is its value. The exit code is 1 if the key does not exist. A file or a \
+    pipe receives exactly the value's bytes, without a trailing newline. A terminal receives a \
+    trailing newline, and escapes such as \\xff if the value is not plain UTF-8 text.\n\n\
+    For several keys, each line has a key, a tab and the value. Control characters, backslashes and \
+    invalid UTF-8 are escaped.\n\n\
+    Examples:\n  \
     multiraft kv get greeting\n  \
     multiraft kv get logo > logo.png\n  \
     multiraft kv get                      lists all keys\n  \
@@ -96,29 +102,31 @@ pub struct PutArgs {
     reason = "each is a flag of the command line"
 )]
 pub struct GetArgs {
-    /// The key, or the first one of a range; without it, all keys are listed.
+    /// The key, or the first key of a range.
+    ///
+    /// Without a key, all keys are listed.
     pub key: Option<OsString>,
-    /// List a range that ends before this key.
+    /// The end of the range to list (exclusive).
     #[arg(conflicts_with = "prefix")]
     pub end: Option<OsString>,
-    /// List the keys that start with KEY.
+    /// A prefix match: all keys that start with KEY.
     #[arg(long, requires = "key")]
     pub prefix: bool,
-    /// The most keys to list; 0 is no limit.
+    /// The maximum number of keys to list, or 0 for no limit.
     #[arg(long, value_name = "COUNT", default_value_t = 0,
         value_parser = clap::value_parser!(i64).range(0..))]
     pub limit: i64,
-    /// Read at this revision; 0 is the newest.
+    /// The revision to read, or 0 for the latest.
     #[arg(long, value_name = "REVISION", default_value_t = 0,
         value_parser = clap::value_parser!(i64).range(0..))]
     pub rev: i64,
-    /// List keys without values.
+    /// Output of keys without their values.
     #[arg(long, conflicts_with = "count_only")]
     pub keys_only: bool,
-    /// Print only the number of keys.
+    /// Output of only the number of keys.
     #[arg(long)]
     pub count_only: bool,
-    /// Read what the node itself has: faster, but perhaps not the newest.
+    /// A read of the node's local state, which is faster but may be stale.
     #[arg(long)]
     pub serializable: bool,
     /// Group and node.
@@ -128,17 +136,17 @@ pub struct GetArgs {
 
 /// The arguments of `multiraft kv del`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "Examples:\n  \
+#[command(after_long_help = "Examples:\n  \
     multiraft kv del greeting            deletes one key\n  \
     multiraft kv del a c                 deletes the keys from a up to, not including, c\n  \
     multiraft kv del user/ --prefix      deletes the keys that start with user/")]
 pub struct DelArgs {
-    /// The key, or the first key of the range.
+    /// The key, or the first key of a range.
     pub key: OsString,
-    /// Delete a range that ends before this key.
+    /// The end of the range to delete (exclusive).
     #[arg(conflicts_with = "prefix")]
     pub end: Option<OsString>,
-    /// Delete all keys that start with KEY.
+    /// A prefix match: all keys that start with KEY.
     #[arg(long)]
     pub prefix: bool,
     /// Group and node.
@@ -149,21 +157,22 @@ pub struct DelArgs {
 /// The arguments of `multiraft kv txn`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "If all comparisons hold, what --then says is done, else what --else says: at one revision, \
-    with nothing of others in between. Each flag can be given more than once.\n\n\
-    A comparison is value(KEY), version(KEY), create(KEY), mod(KEY) or lease(KEY), then =, !=, < or >, then \
-    what to compare with. A key that is not there has version 0. What is done is put KEY VALUE, get KEY or \
-    del KEY; VALUE is all that follows.\n\nExample:\n  \
+    after_long_help = "The --then requests run if all comparisons hold. Otherwise the --else requests run. The \
+    transaction is atomic and runs at one revision. Each flag can be repeated.\n\n\
+    A comparison has a target, an operator and an operand. The target is value(KEY), version(KEY), \
+    create(KEY), mod(KEY) or lease(KEY). The operator is =, !=, < or >. A missing key has version 0.\n\n\
+    A request is put KEY VALUE, get KEY or del KEY. VALUE is the rest of the argument.\n\n\
+    Example:\n  \
     multiraft kv txn --if 'version(owner) = 0' --then 'put owner me' --else 'get owner'"
 )]
 pub struct TxnArgs {
     /// A comparison.
     #[arg(long = "if", value_name = "COMPARISON", value_parser = super::txn_verb::parse_compare)]
     pub compares: Vec<Compare>,
-    /// What to do if all comparisons hold.
+    /// A request to run if all comparisons hold.
     #[arg(long = "then", value_name = "REQUEST", value_parser = super::txn_verb::parse_request)]
     pub success: Vec<RequestOp>,
-    /// What to do otherwise.
+    /// A request to run if any comparison fails.
     #[arg(long = "else", value_name = "REQUEST", value_parser = super::txn_verb::parse_request)]
     pub failure: Vec<RequestOp>,
     /// Group and node.
@@ -174,21 +183,23 @@ pub struct TxnArgs {
 /// The arguments of `multiraft kv watch`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "A line for each change: its revision, put or del, the key, and after a tab the value.\n\n\
+    after_long_help = "Each change is one line with the revision, put or del, the key, a tab and the value.\n\n\
     Examples:\n  \
     multiraft kv watch greeting\n  \
-    multiraft kv watch user/ --prefix --rev 1    begins with what has happened before"
+    multiraft kv watch user/ --prefix --rev 1    starts with past changes"
 )]
 pub struct KeyWatchArgs {
-    /// The key, or the first one of a range; without it, all keys are watched.
+    /// The key, or the first key of a range.
+    ///
+    /// Without a key, all keys are watched.
     pub key: Option<OsString>,
-    /// Watch a range that ends before this key.
+    /// The end of the range to watch (exclusive).
     #[arg(conflicts_with = "prefix")]
     pub end: Option<OsString>,
-    /// Watch the keys that start with KEY.
+    /// A prefix match: all keys that start with KEY.
     #[arg(long, requires = "key")]
     pub prefix: bool,
-    /// Begin with this revision; 0: with the next change.
+    /// The revision to start from, or 0 for the next change.
     #[arg(long, value_name = "REVISION", default_value_t = 0,
         value_parser = clap::value_parser!(i64).range(0..))]
     pub rev: i64,
@@ -200,11 +211,14 @@ pub struct KeyWatchArgs {
 /// The arguments of `multiraft kv compact`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "What the keys were at REVISION and later can still be read, and watched from there on. The space \
-    of the rest comes back a little later.\n\nExample:\n  multiraft kv compact 1000"
+    after_long_help = "Reads and watches at REVISION and later keep working. The space of the older history is freed \
+    shortly afterwards.\n\n\
+    Example:\n  multiraft kv compact 1000"
 )]
 pub struct KeyCompactArgs {
-    /// The first revision that is kept; without it, the newest.
+    /// The first revision to keep.
+    ///
+    /// The default is the latest revision.
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     pub revision: Option<i64>,
     /// Group and node.

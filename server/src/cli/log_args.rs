@@ -8,35 +8,38 @@ use clap::{Args, Subcommand};
 /// The arguments of `multiraft log`.
 #[derive(Debug, Clone, Args)]
 pub struct LogArgs {
-    /// What to do with the log.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: LogCommand,
 }
 
-/// What can be done with the log of a stopped node.
+/// The subcommands of `multiraft log`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum LogCommand {
-    /// Lists the segments of a log and the groups in it.
-    #[command(after_help = "Example:\n  multiraft log inspect data/node-1")]
+    /// List the segments and groups of a log.
+    #[command(after_long_help = "Example:\n  multiraft log inspect data/node-1")]
     Inspect(LogDirArgs),
-    /// Checks every checksum of a log. The exit code is 1 if anything is damaged.
-    #[command(after_help = "Example:\n  multiraft log verify data/node-1")]
+    /// Verify every checksum of a log.
+    ///
+    /// The exit code is 1 if the log is damaged.
+    #[command(after_long_help = "Example:\n  multiraft log verify data/node-1")]
     Verify(LogDirArgs),
-    /// Gives up the groups that a damaged log has lost something of, so that the node starts with the
-    /// others.
+    /// Quarantine the groups that lost data in a damaged log.
+    ///
+    /// The node can then start with its other groups.
     #[command(
-        after_help = "Without --quarantine nothing is changed: it shows what is damaged and which \
-        groups are hurt. With it the damaged segments are copied to a directory beside the log, nothing is \
-        deleted, and the node takes no part in these groups from then on. When it runs again it asks their \
-        other members to go on without it, and joins them anew, as an observer until it has caught up. They \
-        must be a majority without it: look at `multiraft group status` of the others first.\n\n\
+        after_long_help = "Without --quarantine, the subcommand changes nothing. It lists the damage and the affected groups.\n\n\
+        With --quarantine, it copies the damaged segments to a directory beside the log and deletes \
+        nothing. The node stops taking part in the quarantined groups. After its next start, it asks their \
+        other members to remove it. It then rejoins each group, as a learner until it has caught up. The \
+        other members must form a quorum without it, so first check them with `multiraft group status`.\n\n\
         Examples:\n  \
         multiraft log repair data/node-3\n  \
         multiraft log repair data/node-3 --quarantine 7,12"
     )]
     Repair(RepairArgs),
-    /// Prints entries, one on each line.
-    #[command(after_help = "Examples:\n  \
+    /// Print log entries, one per line.
+    #[command(after_long_help = "Examples:\n  \
         multiraft log dump data/node-1\n  \
         multiraft log dump data/node-1 --group 7 --from 100 --to 120 --json")]
     Dump(LogDumpArgs),
@@ -45,11 +48,13 @@ pub enum LogCommand {
 /// The arguments of `multiraft log repair`.
 #[derive(Debug, Clone, Args)]
 pub struct RepairArgs {
-    /// The log and the form of the output.
+    /// The log and the output format.
     #[command(flatten)]
     pub log: LogDirArgs,
-    /// The ids of the groups to quarantine: all affected groups, or `none`. Also groups that the log
-    /// does not know any more, if it says that it may hide some.
+    /// The ids of the groups to quarantine, or `none`.
+    ///
+    /// The list must include all affected groups. If the report says that the damage may hide groups, the list can
+    /// also include groups that the log no longer knows.
     #[arg(long, value_name = "GROUP[,GROUP]", value_parser = parse_quarantine)]
     pub quarantine: Option<Quarantine>,
 }
@@ -72,29 +77,35 @@ fn parse_quarantine(text: &str) -> Result<Quarantine, String> {
     groups.map(Quarantine)
 }
 
-/// The entries to print.
+/// The arguments of `multiraft log dump`.
 #[derive(Debug, Clone, Args)]
 pub struct LogDumpArgs {
-    /// Where they are.
+    /// The log and the output format.
     #[command(flatten)]
     pub log: LogDirArgs,
-    /// The group whose entries are printed. Without it: all groups.
+    /// The group whose entries are printed.
+    ///
+    /// The default is all groups.
     #[arg(long)]
     pub group: Option<u32>,
-    /// The first entry to print. The default is the group's first.
+    /// The index of the first entry to print.
+    ///
+    /// The default is the group's first entry.
     #[arg(long, value_name = "INDEX", requires = "group")]
     pub from: Option<u64>,
-    /// The last entry to print. The default is the group's last.
+    /// The index of the last entry to print.
+    ///
+    /// The default is the group's last entry.
     #[arg(long, value_name = "INDEX", requires = "group")]
     pub to: Option<u64>,
 }
 
-/// The log to look into.
+/// The log and the output format.
 #[derive(Debug, Clone, Args)]
 pub struct LogDirArgs {
-    /// The data directory of a node that is not running, or the log in it.
+    /// The data directory of a stopped node, or the log directory in it.
     pub dir: PathBuf,
-    /// Print JSON, one object on each line.
+    /// Output as JSON, one object per line.
     #[arg(long)]
     pub json: bool,
 }

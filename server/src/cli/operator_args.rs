@@ -11,12 +11,12 @@ use super::{ConnectionArgs, NodeArgs, SourceArgs, WatchArgs};
 
 /// The arguments of `multiraft group transfer`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "Example:\n  multiraft group transfer 7 --to 2 --endpoint a:8080")]
+#[command(after_long_help = "Example:\n  multiraft group transfer 7 --to 2 --endpoint a:8080")]
 pub struct TransferArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// The node that is to lead it: one of its voters.
+    /// The id of the new leader, which must be a voter of the group.
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub to: u32,
     /// How to reach a node of the group.
@@ -27,36 +27,36 @@ pub struct TransferArgs {
 /// The arguments of `multiraft group snapshot` and `multiraft group compact-log`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "A snapshot compacts the log behind it, but for the entries that \
-    --compaction-retain-entries keeps for members that are a little behind; `compact-log` keeps none of \
-    them.\n\nExamples:\n  multiraft group snapshot 7 --endpoint a:8080\n  \
+    after_long_help = "`snapshot` compacts the log up to the new snapshot, but keeps --compaction-retain-entries entries \
+    for lagging members. `compact-log` keeps none of these entries.\n\n\
+    Examples:\n  multiraft group snapshot 7 --endpoint a:8080\n  \
     multiraft group compact-log 7 --endpoint a:8080"
 )]
 pub struct ReplicaArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// The node whose replica is meant.
+    /// The node that hosts the replica.
     #[command(flatten)]
     pub node: NodeArgs,
 }
 
-/// The verbs about one node.
+/// The subcommands of `multiraft node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Shows nodes: whether they serve, what they hold, whom they reach.
+    /// Show the state, contents and peer connections of nodes.
     Status(NodeStatusArgs),
-    /// Prints what happens on a node, one line for each event.
+    /// Print a node's events, one per line.
     Watch(WatchArgs),
-    /// Hands over leadership of all groups that a node leads, for maintenance.
+    /// Transfer the leadership of all groups away from a node, for maintenance.
     Drain(DrainArgs),
-    /// Takes a node out of all its groups.
+    /// Remove a node from all its groups.
     Decommission(DecommissionArgs),
 }
 
 /// The arguments of `multiraft node status`.
 #[derive(Debug, Clone, Args)]
-#[command(after_help = "Example:\n  multiraft node status --endpoint a:8080,b:8080,c:8080")]
+#[command(after_long_help = "Example:\n  multiraft node status --endpoint a:8080,b:8080,c:8080")]
 pub struct NodeStatusArgs {
     /// How to reach the nodes.
     #[command(flatten)]
@@ -66,13 +66,14 @@ pub struct NodeStatusArgs {
 /// The arguments of `multiraft node drain`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "The node goes on serving, and may be elected again when another leader fails. A \
-    rolling restart drains a node, restarts it, waits until it has caught up, and goes to the next. \
-    Some seconds after its restart the node takes back the groups that it is to lead.\n\n\
+    after_long_help = "A drained node keeps serving, and can be elected again when another leader fails. For a rolling \
+    restart, drain a node, restart it, and wait until it has caught up. Then continue with the next \
+    node. A few seconds after its restart, a node takes back the leadership of the groups that it \
+    should lead.\n\n\
     Example:\n  multiraft node drain --endpoint a:8080"
 )]
 pub struct DrainArgs {
-    /// The node that is to lead nothing.
+    /// The node to drain.
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -80,17 +81,18 @@ pub struct DrainArgs {
 /// The arguments of `multiraft group promote`, `multiraft group demote` and `multiraft group remove`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Any node of the group takes the call, and repeating it is safe. A node that \
-    leads is made to hand over first. A node that is removed deletes what it has of the group when it \
-    learns of it; it need not run.\n\nExamples:\n  \
+    after_long_help = "Any node of the group accepts the request, and the subcommand is safe to repeat. A leader \
+    transfers its leadership first. A node need not be running to be removed. It deletes its replica \
+    when it learns of the removal.\n\n\
+    Examples:\n  \
     multiraft group promote 7 --node 4 --endpoint a:8080\n  \
     multiraft group remove 7 --node 3 --endpoint a:8080,b:8080"
 )]
 pub struct MemberArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// The member's node.
+    /// The node id of the member.
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub node: u32,
     /// How to reach a node of the group.
@@ -98,14 +100,14 @@ pub struct MemberArgs {
     pub connection: ConnectionArgs,
 }
 
-/// What a node is to be in a group.
+/// The role of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleName {
-    /// Has data and a vote.
+    /// A voter, which stores data and votes.
     Member,
-    /// Has data and no vote.
+    /// A learner, which stores data and does not vote.
     Observer,
-    /// Has a vote and no data.
+    /// A witness, which votes and stores no data.
     Witness,
 }
 
@@ -122,21 +124,24 @@ impl From<RoleName> for Role {
 /// The arguments of `multiraft group add`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "The same as `join`, but who the members are is asked of a node of the group, and who \
-    the new node is, of that node. Returns when it has its role: raise --timeout if the group is large. \
-    Repeating it is safe.\n\nExample:\n  multiraft group add 7 --new d:8080 --endpoint a:8080"
+    after_long_help = "This subcommand works like `group join`, but gets the member list from a node of the group, and \
+    the new node's identity from the new node. It returns when the new node has its role, so raise \
+    --timeout for a large group. It is safe to repeat.\n\n\
+    Example:\n  multiraft group add 7 --new d:8080 --endpoint a:8080"
 )]
 pub struct AddArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// The API address of the node that is to be a member.
+    /// The API address of the node to add.
     #[arg(long, value_name = "HOST:PORT")]
     pub new: String,
-    /// What it is to be.
+    /// The role of the new member.
     #[arg(long, value_enum, default_value_t = RoleName::Member)]
     pub role: RoleName,
-    /// The Raft address under which the others reach it; without it, what the node says.
+    /// The Raft address that the other members use to reach the new node.
+    ///
+    /// The default is the address that the node advertises.
     #[arg(long, value_name = "HOST:PORT")]
     pub raft_address: Option<String>,
     /// How to reach a node of the group.
@@ -147,15 +152,18 @@ pub struct AddArgs {
 /// The arguments of `multiraft node decommission`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Takes a node out of every group, whether the node runs or not. The command asks the endpoints, their \
-    peers, and the peers of those. What cannot be done without losing data is left, named, and makes the exit code 1: \
-    add other members to those groups, then repeat it. An endpoint or a peer that does not answer makes it 1 too, for \
-    groups may have been left out: if the node itself is down, do not name its endpoint. A --token is sent to the \
-    endpoints only, so list all running nodes then.\n\nExample:\n  \
+    after_long_help = "The node need not be running. The subcommand queries the endpoints, their peers, and the peers of \
+    those.\n\n\
+    A group that would lose data is left unchanged and reported, and the exit code is 1. Add other \
+    members to such groups, then repeat the subcommand.\n\n\
+    The exit code is also 1 if an endpoint or a peer does not respond, because groups may have been \
+    missed. If the node itself is down, omit it from --endpoint. A --token is sent only to the \
+    endpoints, so list all running nodes when you use one.\n\n\
+    Example:\n  \
     multiraft node decommission 3 --endpoint a:8080,b:8080,c:8080"
 )]
 pub struct DecommissionArgs {
-    /// The node.
+    /// The id of the node to decommission.
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub node: u32,
     /// How to reach nodes of the cluster.
@@ -166,24 +174,27 @@ pub struct DecommissionArgs {
 /// The arguments of `multiraft group recover-quorum`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "The last resort, when most voters of a group are lost for good. THIS CAN LOSE \
-    ACKNOWLEDGED WRITES: what only the lost nodes had is gone. And a lost node that comes back with its \
-    old data could form a second group: destroy its data, or be sure that it never starts again.\n\n\
-    Without --confirm nothing is changed: the plan is shown, and the code that confirms it. The code holds \
-    as long as the survivors stay as they are.\n\nExample:\n  \
+    after_long_help = "This subcommand is the last resort when a majority of a group's voters is permanently lost. IT CAN \
+    LOSE ACKNOWLEDGED WRITES: any write that only the lost nodes stored is gone. A lost node that \
+    returns with its old data could form a second group. Destroy its data, or make sure that it never \
+    starts again.\n\n\
+    Without --confirm, the subcommand changes nothing. It prints the plan and a confirmation code. The \
+    code is valid while the state of the survivors is unchanged.\n\n\
+    Example:\n  \
     multiraft group recover-quorum 7 --survivors 2,5 --endpoint b:8080,e:8080\n  \
     multiraft group recover-quorum 7 --survivors 2,5 --endpoint b:8080,e:8080 --confirm 1f0c52aa"
 )]
 pub struct RecoverArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// All nodes of the group that are left, by id, but for those that a refusal says to leave out. All others are removed
-    /// from it.
+    /// The ids of all surviving nodes of the group, separated by commas.
+    ///
+    /// Omit a node only if an error message says so. All other members are removed from the group.
     #[arg(long, value_name = "NODE", value_delimiter = ',', required = true,
         value_parser = clap::value_parser!(u32).range(1..))]
     pub survivors: Vec<u32>,
-    /// The code that the plan has shown.
+    /// The confirmation code that was printed with the plan.
     #[arg(long, value_name = "CODE")]
     pub confirm: Option<String>,
     /// How to reach the survivors: the endpoints of all of them.
@@ -194,19 +205,21 @@ pub struct RecoverArgs {
 /// The arguments of `multiraft group export`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "The file is what `etcdctl snapshot save` writes: `multiraft group import` starts a group from it, \
-    and `etcdutl snapshot restore` an etcd. It has all that was acknowledged before the call. It is written \
-    under another name first: under this one it is whole. Only its owner may read it. A file that is there already \
-    is kept, unless --force is given.\n\nExample:\n  \
+    after_long_help = "The file has the format of `etcdctl snapshot save`. `multiraft group import` creates a group from \
+    it, and `etcdutl snapshot restore` an etcd. It contains every write that was acknowledged before \
+    the call.\n\n\
+    The file is written under a temporary name and renamed when it is complete. Only its owner can \
+    read it. An existing file is replaced only with --force.\n\n\
+    Example:\n  \
     multiraft group export orders orders.db --endpoint a:8080"
 )]
 pub struct ExportArgs {
-    /// The group, by name or id.
+    /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
     /// The file to write.
     pub file: PathBuf,
-    /// Replace the file if it is there already.
+    /// Permission to replace an existing file.
     #[arg(long)]
     pub force: bool,
     /// How to reach a node with the group's data.
@@ -217,32 +230,36 @@ pub struct ExportArgs {
 /// The arguments of `multiraft group import`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Starts a new group on the first endpoint, with the keys, revisions, history and leases that it \
-    finds; the nodes at the other endpoints then join it, and get the state from there, however long that takes. A file from an etcd's own \
-    directory (member/snap/db) can lack what was written just before the etcd stopped, if it did not stop in good \
-    order.\n\n\
-    With --follow the group then gets each later change of the etcd, at the same revision. To move its clients: stop \
-    them, then end this command (Ctrl-C). It goes on until both agree, and says at which revision; start the clients \
-    with the group as their etcd. A second Ctrl-C gives up, and the group is no whole copy then.\n\nExamples:\n  \
+    after_long_help = "The new group starts on the first endpoint, with the keys, revisions, history and leases of the \
+    source. The other endpoints then join it and receive its state, without a time limit. A file from \
+    an etcd's data directory (member/snap/db) can lack the latest writes if that etcd did not shut \
+    down cleanly.\n\n\
+    With --follow, the group then receives each later change of the etcd at the same revision. To \
+    migrate the clients, stop them and then press Ctrl-C. The subcommand continues until the group and \
+    the etcd agree, and prints that revision. Then start the clients with the group as their etcd. A \
+    second Ctrl-C aborts and leaves the group incomplete.\n\n\
+    Examples:\n  \
     multiraft group import orders orders.db --endpoint a:8080,b:8080,c:8080\n  \
     multiraft group import orders orders.db.gz --bump-revision 1000000000 --mark-compacted --endpoint a:8080\n  \
     multiraft group import orders --from http://old:2379 --follow --endpoint a:8080,b:8080,c:8080"
 )]
 pub struct ImportArgs {
-    /// The group to start: its name, or an id from 1.
+    /// The name of the new group, or an id from 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
-    /// A snapshot: what `export`, `etcdctl snapshot save` or an etcd has written. It may be compressed with gzip.
-    /// With - it is read from standard input.
+    /// A snapshot file, or - for standard input.
+    ///
+    /// The file comes from `group export`, `etcdctl snapshot save` or an etcd's data directory. It can be
+    /// compressed with gzip.
     #[arg(required_unless_present = "from", conflicts_with = "from")]
     pub file: Option<PathBuf>,
-    /// Where there is no file.
+    /// The live etcd to import instead of a file.
     #[command(flatten)]
     pub source: SourceArgs,
-    /// Go on until this command is ended, with all that is written to the etcd.
+    /// Continuous replication of the etcd's writes until Ctrl-C.
     #[arg(long, requires = "from")]
     pub follow: bool,
-    /// How to reach the nodes that are to have it.
+    /// How to reach the nodes that host the new group.
     #[command(flatten)]
     pub connection: ConnectionArgs,
 }

@@ -41,19 +41,23 @@ const ALL: &[u8] = b"\0";
 /// How to reach a live etcd.
 #[derive(Debug, Clone, Args)]
 pub struct SourceArgs {
-    /// In place of a file: a live etcd, by the client URLs of its members.
+    /// The client URLs of a live etcd to import instead of a file, separated by commas.
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     pub from: Vec<String>,
-    /// Believe an etcd whose certificate is of this authority (PEM), and not those that this machine believes.
+    /// The CA that verifies the etcd's certificate (PEM).
+    ///
+    /// It replaces the CAs that this host trusts.
     #[arg(long, value_name = "FILE", requires = "from")]
     pub from_cacert: Option<PathBuf>,
-    /// The certificate to show to the etcd (PEM).
+    /// The client certificate to present to the etcd (PEM).
     #[arg(long, value_name = "FILE", requires = "from_key")]
     pub from_cert: Option<PathBuf>,
-    /// The key of that certificate (PEM).
+    /// The private key for --from-cert (PEM).
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     pub from_key: Option<PathBuf>,
-    /// The etcd's user `root`, or one who may read all keys, if it has authentication enabled.
+    /// The user and password, if the etcd has authentication enabled.
+    ///
+    /// The user must be `root`, or have permission to read all keys.
     #[arg(
         long,
         value_name = "NAME:PASSWORD",

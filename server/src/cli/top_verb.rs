@@ -33,7 +33,9 @@ const LOOKS: [(&str, AnsiColors, &str); 6] = [
 /// The arguments of `multiraft top`.
 #[derive(Debug, Clone, Args)]
 pub struct TopArgs {
-    /// Print one screen and end, as into a pipe or with --json.
+    /// A single screen instead of continuous updates.
+    ///
+    /// This is the default with --json, or if the output is not a terminal.
     #[arg(long)]
     pub once: bool,
     /// How to reach a node.

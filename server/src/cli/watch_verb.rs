@@ -19,23 +19,25 @@ use super::output::{json_line, print_line};
 /// The arguments of `multiraft node watch`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "First come the present groups and connections, each with the time when it became \
-    so, then what happens. Events of connections belong to no group: with --group they are left out \
-    unless --kind names them.\n\n\
+    after_long_help = "The output starts with the current state of groups and connections, each with the time of its last \
+    change. New events follow. Connection events belong to no group, so --group omits them unless \
+    --kind selects them.\n\n\
     Examples:\n  multiraft node watch\n  multiraft node watch --group 7 --kind LeaderUpdated,MembershipChanged\n  \
     multiraft node watch --since 10m\n  multiraft node watch --json | jq .leaderUpdated"
 )]
 pub struct WatchArgs {
-    /// Only events of these groups.
+    /// The ids of the groups whose events are shown, separated by commas.
     #[arg(long = "group", value_name = "GROUP", value_delimiter = ',',
         value_parser = clap::value_parser!(u32).range(1..))]
     pub groups: Vec<u32>,
-    /// Only events of these kinds.
+    /// The kinds of events to show, separated by commas.
     #[arg(long = "kind", value_name = "KIND", value_delimiter = ',', ignore_case = true,
         value_parser = PossibleValuesParser::new(KINDS))]
     pub kinds: Vec<String>,
-    /// Only what happened since then: a time as in 2026-01-31T08:00:00Z, or a span before now such as
-    /// 10m. The node keeps no history: what was earlier is told only if it is still so.
+    /// The time of the earliest event to show.
+    ///
+    /// The value is a timestamp, such as 2026-01-31T08:00:00Z, or a duration before now, such as 10m. The node
+    /// keeps no event history. It reports a past event only if that event describes the current state.
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub since: Option<Timestamp>,
     /// How to reach the node.

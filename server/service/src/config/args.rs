@@ -16,141 +16,209 @@ use super::values::{
 };
 use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
 
-/// Runs one storage node until it is told to stop.
+/// The headings of the help. Each flag names its own, because the order of the fields is that of `config print`.
+pub(super) mod heading {
+    pub(in crate::config) const NODE: &str = "Node";
+    pub(in crate::config) const NETWORK: &str = "Network";
+    pub(in crate::config) const MONITORING: &str = "Monitoring";
+    pub(in crate::config) const ROUTING: &str = "Group selection";
+    pub(in crate::config) const LIMITS: &str = "Client limits";
+    pub(in crate::config) const REPLICATION: &str = "Replication";
+    pub(in crate::config) const HISTORY: &str = "History";
+    pub(in crate::config) const QUOTAS: &str = "Group quotas and rate limits";
+    pub(in crate::config) const CLIENT_TLS: &str = "Client TLS";
+    pub(in crate::config) const ACCESS: &str = "Access control";
+    pub(in crate::config) const PEERS: &str = "Peer security";
+    pub(in crate::config) const SNAPSHOTS: &str = "Snapshots";
+    pub(in crate::config) const WAL: &str = "Log storage";
+    pub(in crate::config) const LOGGING: &str = "Logging";
+}
+
+/// The arguments of `multiraft serve`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Each setting is taken from the first place that has it: flag, environment \
-    variable, configuration file, default.\n\n\
+    after_long_help = "Each setting comes from the first source that has it: flag, environment variable, configuration \
+    file, default.\n\n\
     Examples:\n  \
     multiraft serve --node 1\n  \
     multiraft serve --node 2 --api-host 0.0.0.0 --insecure-clients\n  \
     multiraft serve --node 3 --config multiraft.json"
 )]
 pub struct ServeArgs {
-    /// This node's id, from 1. No two nodes of a cluster share one.
-    #[arg(long, env = "MULTIRAFT_NODE", value_name = "ID")]
+    /// The id of this node, from 1.
+    ///
+    /// Each node of a cluster needs a unique id.
+    #[arg(long, env = "MULTIRAFT_NODE", value_name = "ID",
+        help_heading = heading::NODE)]
     pub node: u32,
-    /// A configuration file with a field for any of these flags: TOML or JSON.
-    /// `multiraft config print` writes one, and marks what SIGHUP reloads.
-    #[arg(long, env = "MULTIRAFT_CONFIG", value_name = "FILE")]
+    /// A configuration file in TOML or JSON.
+    ///
+    /// The file can have a field for each of the other flags. `multiraft config print` writes such a file and marks
+    /// the settings that SIGHUP reloads.
+    #[arg(long, env = "MULTIRAFT_CONFIG", value_name = "FILE",
+        help_heading = heading::NODE)]
     pub config: Option<PathBuf>,
-    /// The address that the API listens on. The default lets only this machine in. Any other, such as 0.0.0.0 for all
-    /// addresses of this machine, needs --trusted-ca-file or --insecure-clients.
+    /// The address on which the API listens.
+    ///
+    /// The default accepts only local connections. A non-loopback address, such as 0.0.0.0 for all interfaces,
+    /// requires --trusted-ca-file or --insecure-clients.
     #[arg(long, env = "MULTIRAFT_API_HOST", value_name = "HOST", default_value = HOST,
-        value_parser = parse_listen_host)]
+        value_parser = parse_listen_host,
+        help_heading = heading::NETWORK)]
     pub api_host: String,
-    /// The port that the API listens on.
-    #[arg(long, env = "MULTIRAFT_API_PORT", value_name = "PORT", default_value_t = API_PORT)]
+    /// The port on which the API listens.
+    #[arg(long, env = "MULTIRAFT_API_PORT", value_name = "PORT", default_value_t = API_PORT,
+        help_heading = heading::NETWORK)]
     pub api_port: u16,
-    /// The address that peers connect to for Raft. The default lets only this machine in. Any other, such as 0.0.0.0 for all
-    /// addresses of this machine, needs --peer-cert-file or --insecure-peers.
+    /// The address on which the node listens for Raft peers.
+    ///
+    /// The default accepts only local connections. A non-loopback address, such as 0.0.0.0 for all interfaces,
+    /// requires --peer-cert-file or --insecure-peers.
     #[arg(long, env = "MULTIRAFT_RAFT_HOST", value_name = "HOST", default_value = HOST,
-        value_parser = parse_listen_host)]
+        value_parser = parse_listen_host,
+        help_heading = heading::NETWORK)]
     pub raft_host: String,
-    /// The port that peers connect to for Raft.
-    #[arg(long, env = "MULTIRAFT_RAFT_PORT", value_name = "PORT", default_value_t = RAFT_PORT)]
+    /// The port on which the node listens for Raft peers.
+    #[arg(long, env = "MULTIRAFT_RAFT_PORT", value_name = "PORT", default_value_t = RAFT_PORT,
+        help_heading = heading::NETWORK)]
     pub raft_port: u16,
-    /// Where peers reach this node, if that is not where it listens: behind 0.0.0.0, an address
-    /// translation or a proxy. Without a port: that of --raft-port.
+    /// The Raft address that peers use to reach this node.
+    ///
+    /// Set it if it differs from the listen address, as with 0.0.0.0, NAT or a proxy. The port defaults to
+    /// --raft-port.
     #[arg(long, env = "MULTIRAFT_RAFT_ADVERTISE", value_name = "HOST[:PORT]",
-        value_parser = parse_host)]
+        value_parser = parse_host,
+        help_heading = heading::NETWORK)]
     pub raft_advertise: Option<(String, Option<u16>)>,
-    /// Where clients reach this node, if that is not where it listens. Others pass it on to clients that ask for the
-    /// members of a group. Without a port: that of --api-port.
+    /// The API address that clients use to reach this node.
+    ///
+    /// Set it if it differs from the listen address. Other nodes return it to clients that list a group's members.
+    /// The port defaults to --api-port.
     #[arg(long, env = "MULTIRAFT_API_ADVERTISE", value_name = "HOST[:PORT]",
-        value_parser = parse_host)]
+        value_parser = parse_host,
+        help_heading = heading::NETWORK)]
     pub api_advertise: Option<(String, Option<u16>)>,
-    /// The directory of all that the node stores. The default is data/node-ID.
-    #[arg(long, env = "MULTIRAFT_DATA_DIR", value_name = "DIR")]
+    /// The directory for all of the node's data.
+    ///
+    /// The default is data/node-ID.
+    #[arg(long, env = "MULTIRAFT_DATA_DIR", value_name = "DIR",
+        help_heading = heading::NODE)]
     pub data_dir: Option<PathBuf>,
-    /// The cluster's id. Nodes of different clusters refuse each other.
-    #[arg(long, env = "MULTIRAFT_CLUSTER_ID", value_name = "ID", default_value_t = CLUSTER_ID)]
+    /// The id of the cluster.
+    ///
+    /// Nodes with different cluster ids reject each other.
+    #[arg(long, env = "MULTIRAFT_CLUSTER_ID", value_name = "ID", default_value_t = CLUSTER_ID,
+        help_heading = heading::NODE)]
     pub cluster_id: u64,
-    /// Serve /metrics, /healthz and /readyz of the whole node on this port of --api-host, without certificates.
-    #[arg(long, env = "MULTIRAFT_METRICS_PORT", value_name = "PORT")]
+    /// The port for the node's /metrics, /healthz and /readyz.
+    ///
+    /// The port listens on --api-host and requires no certificate.
+    #[arg(long, env = "MULTIRAFT_METRICS_PORT", value_name = "PORT",
+        help_heading = heading::MONITORING)]
     pub metrics_port: Option<u16>,
-    /// The group of a key-value request that names none.
-    #[arg(long, env = "MULTIRAFT_DEFAULT_GROUP", value_name = "GROUP", default_value_t = DEFAULT_GROUP)]
+    /// The group for key-value requests that select none.
+    #[arg(long, env = "MULTIRAFT_DEFAULT_GROUP", value_name = "GROUP", default_value_t = DEFAULT_GROUP,
+        help_heading = heading::ROUTING)]
     pub default_group: u32,
-    /// A domain whose names are those of groups: with the default, orders.localhost leads to the group called orders.
-    /// Several may be given, separated by commas.
+    /// The domains whose host names select groups, separated by commas.
+    ///
+    /// With the default, orders.localhost selects the group named orders.
     #[arg(long, env = "MULTIRAFT_GROUP_DOMAIN", value_name = "DOMAIN", value_delimiter = ',',
-        default_value = GROUP_DOMAIN)]
+        default_value = GROUP_DOMAIN,
+        help_heading = heading::ROUTING)]
     pub group_domain: Vec<String>,
-    /// Hold at most so many bytes of writes that wait for their results, in all groups together. Beyond it
-    /// clients are told that the node is busy.
+    /// The memory budget for writes that await their result.
+    ///
+    /// All groups share the budget. When it is exhausted, the node rejects writes as busy.
     #[arg(
         long,
         env = "MULTIRAFT_QUEUE_SIZE",
         value_name = "SIZE",
-        default_value = "256MiB"
+        default_value = "256MiB",
+        help_heading = heading::LIMITS
     )]
     pub queue_size: ByteSize,
-    /// The time between two heartbeats of a leader.
-    #[arg(long, env = "MULTIRAFT_HEARTBEAT_PERIOD", value_name = "TIME", value_parser = parse_duration, default_value = "100ms")]
+    /// The interval between a leader's heartbeats.
+    #[arg(long, env = "MULTIRAFT_HEARTBEAT_PERIOD", value_name = "TIME", value_parser = parse_duration, default_value = "100ms",
+        help_heading = heading::REPLICATION)]
     pub heartbeat_period: Duration,
-    /// The time without word from a leader after which a follower starts an election; at least three heartbeat periods.
-    /// A number without a unit is milliseconds, as in etcd.
-    #[arg(long, env = "MULTIRAFT_ELECTION_TIMEOUT", value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s")]
+    /// The time without a leader's messages before a follower starts an election.
+    ///
+    /// The minimum is three heartbeat periods. A number without a unit means milliseconds, as in etcd.
+    #[arg(long, env = "MULTIRAFT_ELECTION_TIMEOUT", value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s",
+        help_heading = heading::REPLICATION)]
     pub election_timeout: Duration,
-    /// Keep a trace of where the time went for requests that take so long; 0: for none. The console shows them.
-    #[arg(long, env = "MULTIRAFT_SLOW_REQUEST", value_name = "TIME", value_parser = parse_period, default_value = "100ms")]
+    /// The latency from which a request's trace is kept.
+    ///
+    /// A trace records where the request spent its time. The console shows the traces. 0 disables tracing.
+    #[arg(long, env = "MULTIRAFT_SLOW_REQUEST", value_name = "TIME", value_parser = parse_period, default_value = "100ms",
+        help_heading = heading::MONITORING)]
     pub slow_request: Duration,
-    /// Send those traces to this collector of OpenTelemetry, by OTLP over gRPC, as in `http://localhost:4317`.
-    #[arg(long, env = "MULTIRAFT_OTLP_ENDPOINT", value_name = "URL", value_parser = parse_url)]
+    /// The OpenTelemetry collector for traces of slow requests.
+    ///
+    /// The node sends the traces with OTLP over gRPC. An example is `http://localhost:4317`.
+    #[arg(long, env = "MULTIRAFT_OTLP_ENDPOINT", value_name = "URL", value_parser = parse_url,
+        help_heading = heading::MONITORING)]
     pub otlp_endpoint: Option<String>,
-    /// The interval at which the replicas of a group are compared, if the group was written to; 0s or off: never. A replica
-    /// that differs from the majority gets the CORRUPT alarm and refuses its clients.
+    /// The interval between consistency checks of a group's replicas.
+    ///
+    /// Only groups with new writes are checked. A replica that differs from the majority raises the CORRUPT alarm
+    /// and rejects client requests. 0s or off disables the checks.
     #[arg(
         long,
         env = "MULTIRAFT_CORRUPT_CHECK_TIME",
         value_name = "TIME",
         value_parser = parse_period,
-        default_value = "20s"
+        default_value = "20s",
+        help_heading = heading::REPLICATION
     )]
     pub corrupt_check_time: Duration,
-    /// How long history is kept.
+    /// History retention.
     #[command(flatten)]
     pub history: HistoryArgs,
-    /// What clients and groups may take.
+    /// Limits of clients and groups.
     #[command(flatten)]
     pub limits: LimitArgs,
-    /// The certificates of the API.
+    /// TLS and access control of the API.
     #[command(flatten)]
     pub tls: TlsArgs,
-    /// How nodes know each other.
+    /// Peer authentication.
     #[command(flatten)]
     pub peers: PeerArgs,
-    /// When snapshots are made, and how fast they travel.
+    /// Snapshots and log compaction.
     #[command(flatten)]
     pub snapshots: SnapshotArgs,
-    /// How the log of all groups is stored.
+    /// Storage of the write-ahead log.
     #[command(flatten)]
     pub segments: SegmentArgs,
-    /// What is logged.
+    /// Log messages.
     #[command(flatten)]
     pub logging: LoggingArgs,
 }
 
-/// How long history is kept, by etcd's flags.
+/// History retention, with etcd's flags.
 #[derive(Debug, Clone, Args)]
 pub struct HistoryArgs {
-    /// Keep no more history of each group than this: a time such as 1h30m, or a number of hours; with
-    /// --auto-compaction-mode=revision a number of revisions. 0: all of it, until a client compacts it, as Kubernetes does.
+    /// The amount of history that each group keeps.
+    ///
+    /// The value is a duration, such as 1h30m, or a number of hours. With --auto-compaction-mode=revision, it is a
+    /// number of revisions. 0 keeps all history until a client compacts it, as Kubernetes does.
     #[arg(
         long,
         env = "MULTIRAFT_AUTO_COMPACTION_RETENTION",
         value_name = "TIME",
-        default_value = "0"
+        default_value = "0",
+        help_heading = heading::HISTORY
     )]
     pub auto_compaction_retention: String,
-    /// What --auto-compaction-retention counts.
+    /// The unit of --auto-compaction-retention.
     #[arg(
         long,
         env = "MULTIRAFT_AUTO_COMPACTION_MODE",
         value_name = "MODE",
         value_enum,
-        default_value_t = CompactionMode::Periodic
+        default_value_t = CompactionMode::Periodic,
+        help_heading = heading::HISTORY
     )]
     pub auto_compaction_mode: CompactionMode,
 }
@@ -158,9 +226,9 @@ pub struct HistoryArgs {
 /// See [`HistoryArgs::auto_compaction_mode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum CompactionMode {
-    /// Time.
+    /// A duration.
     Periodic,
-    /// Revisions.
+    /// A number of revisions.
     Revision,
 }
 
@@ -189,88 +257,106 @@ impl HistoryArgs {
     }
 }
 
-/// When snapshots are made, and how fast they travel.
+/// Snapshots and log compaction.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct SnapshotArgs {
-    /// Compact a group's log after so many applied entries.
+    /// The number of applied entries that triggers compaction of a group's log.
     #[arg(
         long,
         env = "MULTIRAFT_SNAPSHOT_ENTRY_THRESHOLD",
         default_value = "100000",
-        value_name = "ENTRIES"
+        value_name = "ENTRIES",
+        help_heading = heading::SNAPSHOTS
     )]
     pub snapshot_entry_threshold: u64,
-    /// Compact a group's log after so many bytes of applied entries, if that comes first.
+    /// The size of applied entries that triggers compaction of a group's log.
+    ///
+    /// Compaction starts at this size or at --snapshot-entry-threshold, whichever comes first.
     #[arg(
         long,
         env = "MULTIRAFT_SNAPSHOT_BYTE_THRESHOLD",
         default_value = "64MiB",
-        value_name = "SIZE"
+        value_name = "SIZE",
+        help_heading = heading::SNAPSHOTS
     )]
     pub snapshot_byte_threshold: ByteSize,
-    /// Keep so many entries at each compaction, for members that are a little behind: farther behind,
-    /// they are sent the whole state.
+    /// The number of entries that log compaction keeps for lagging members.
+    ///
+    /// A member that lags further receives a snapshot of the whole state.
     #[arg(
         long,
         env = "MULTIRAFT_COMPACTION_RETAIN_ENTRIES",
         default_value = "1000",
-        value_name = "ENTRIES"
+        value_name = "ENTRIES",
+        help_heading = heading::SNAPSHOTS
     )]
     pub compaction_retain_entries: u64,
-    /// Send all snapshots together with at most so many bytes a second, such as 20MiB; 0: no limit.
+    /// The rate limit for sending snapshots, in bytes per second.
+    ///
+    /// All of the node's snapshots share the limit. An example is 20MiB. 0 means no limit.
     #[arg(
         long,
         env = "MULTIRAFT_SNAPSHOT_RATE",
         value_name = "SIZE",
-        default_value = "0"
+        default_value = "0",
+        help_heading = heading::SNAPSHOTS
     )]
     pub snapshot_rate: ByteSize,
 }
 
-/// How the log of all groups is stored.
+/// Storage of the write-ahead log, which all groups share.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct SegmentArgs {
-    /// The size of the files that the log of all groups is written to, from 64KiB to 1GiB.
+    /// The size of a segment file of the shared log, from 64KiB to 1GiB.
     #[arg(
         long,
         env = "MULTIRAFT_SEGMENT_SIZE",
         value_name = "SIZE",
-        default_value = "32MiB"
+        default_value = "32MiB",
+        help_heading = heading::WAL
     )]
     pub segment_size: ByteSize,
-    /// Keep so many used-up files of the log, to be written to again, and delete the others.
+    /// The number of obsolete log segments that are kept for reuse.
+    ///
+    /// The node deletes all other obsolete segments.
     #[arg(
         long,
         env = "MULTIRAFT_SPARE_SEGMENTS",
         value_name = "FILES",
-        default_value_t = DEFAULT_SPARES
+        default_value_t = DEFAULT_SPARES,
+        help_heading = heading::WAL
     )]
     pub spare_segments: u32,
-    /// Make so many files of the log ahead of need, beside the next one; at most --spare-segments.
+    /// The number of log segments that are created in advance.
+    ///
+    /// These are in addition to the next segment. The maximum is --spare-segments.
     #[arg(
         long,
         env = "MULTIRAFT_PREALLOCATED_SEGMENTS",
         value_name = "FILES",
-        default_value_t = 0
+        default_value_t = 0,
+        help_heading = heading::WAL
     )]
     pub preallocated_segments: u32,
-    /// How entries are stored in the log. Compression costs time for each entry, and helps where the
-    /// disk is slow or small and the values are text.
+    /// The compression method for log entries.
+    ///
+    /// Compression costs CPU time for each entry. It helps if the values are text and the disk is slow or small.
     #[arg(
         long,
         env = "MULTIRAFT_ENTRY_COMPRESSION",
         value_name = "METHOD",
-        default_value = "none"
+        default_value = "none",
+        help_heading = heading::WAL
     )]
     pub entry_compression: EntryCompression,
 }
 
-/// How entries are stored in the log.
+/// The compression method for log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EntryCompression {
-    /// As they are.
+    /// No compression.
     None,
-    /// Compressed with LZ4.
+    /// LZ4 compression.
     Lz4,
 }
 
@@ -283,34 +369,37 @@ impl From<EntryCompression> for Compression {
     }
 }
 
-/// What a node logs, and how. Logs go to standard error.
+/// The level and format of log messages, which go to standard error.
 #[derive(Debug, Clone, Args)]
 pub struct LoggingArgs {
-    /// The least important messages to log: error, warn, info, debug or trace. Single parts can
-    /// have a level of their own, as in `info,multiraft_engine=debug`.
+    /// The lowest level that is logged: error, warn, info, debug or trace.
+    ///
+    /// A module can have its own level, as in `info,multiraft_engine=debug`.
     #[arg(
         long,
         env = "MULTIRAFT_LOG_LEVEL",
         value_name = "LEVEL",
-        default_value = "info"
+        default_value = "info",
+        help_heading = heading::LOGGING
     )]
     pub log_level: String,
-    /// How to write log messages.
+    /// The format of log messages.
     #[arg(
         long,
         env = "MULTIRAFT_LOG_FORMAT",
         value_name = "FORMAT",
-        default_value = "text"
+        default_value = "text",
+        help_heading = heading::LOGGING
     )]
     pub log_format: LogFormat,
 }
 
-/// How log messages are written.
+/// The format of log messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// A readable line for each message.
+    /// One line of text for each message.
     #[value(alias = "console")]
     Text,
-    /// A JSON object for each message.
+    /// One JSON object for each message.
     Json,
 }

@@ -6,69 +6,100 @@ use bytesize::ByteSize;
 use clap::Args;
 use multiraft_server_client::GroupRef;
 
+use super::args::heading;
 use super::values::{parse_duration, parse_of_group};
 use crate::config::{ClientLimits, Quota, Quotas};
 
-/// What clients and groups may take.
+/// Limits of clients and groups.
 #[derive(Debug, Clone, Args)]
 pub struct LimitArgs {
-    /// Take no new data for a group whose keys, with their history, take so much; 0: no limit. Deletions and compactions
-    /// go on, and make room; so do small requests, a little beyond it.
+    /// The storage quota for each group's keys and history.
+    ///
+    /// A group at its quota rejects new data. It still accepts deletions and compactions, which free space. It also
+    /// accepts small requests until it is slightly over the quota. 0 means no limit.
     #[arg(
         long,
         env = "MULTIRAFT_GROUP_QUOTA",
         value_name = "SIZE",
-        default_value = "2GiB"
+        default_value = "2GiB",
+        help_heading = heading::QUOTAS
     )]
     pub group_quota: ByteSize,
-    /// The same for single groups, as in orders=8GiB,7=0.
-    #[arg(long, env = "MULTIRAFT_GROUP_QUOTA_OF", value_name = "GROUP=SIZE", value_delimiter = ',', value_parser = parse_of_group::<ByteSize>)]
+    /// Storage quotas for individual groups, as in orders=8GiB,7=0.
+    ///
+    /// Each value overrides --group-quota for its group. 0 means no limit.
+    #[arg(long, env = "MULTIRAFT_GROUP_QUOTA_OF", value_name = "GROUP=SIZE", value_delimiter = ',', value_parser = parse_of_group::<ByteSize>,
+        help_heading = heading::QUOTAS)]
     pub group_quota_of: Vec<(GroupRef, ByteSize)>,
-    /// Have a group's requests to this node wait beyond so many units a second; 0: no limit. A request costs one unit, one more
-    /// for each KiB that it brings, and one for each 8 KiB of its answer.
+    /// The rate limit for each group at this node, in request units per second.
+    ///
+    /// Requests over the limit wait. A request costs one unit, plus one for each KiB of the request and one for
+    /// each 8 KiB of its response. 0 means no limit.
     #[arg(
         long,
         env = "MULTIRAFT_GROUP_RATE",
         value_name = "UNITS",
-        default_value_t = 0
+        default_value_t = 0,
+        help_heading = heading::QUOTAS
     )]
     pub group_rate: u32,
-    /// The same for single groups, as in orders=500.
-    #[arg(long, env = "MULTIRAFT_GROUP_RATE_OF", value_name = "GROUP=UNITS", value_delimiter = ',', value_parser = parse_of_group::<u32>)]
+    /// Rate limits for individual groups, as in orders=500.
+    ///
+    /// Each value is in request units per second, and overrides --group-rate for its group. 0 means no limit.
+    #[arg(long, env = "MULTIRAFT_GROUP_RATE_OF", value_name = "GROUP=UNITS", value_delimiter = ',', value_parser = parse_of_group::<u32>,
+        help_heading = heading::QUOTAS)]
     pub group_rate_of: Vec<(GroupRef, u32)>,
-    /// While busy groups raise the latency of quiet ones they are slowed, but never below so many units a second; 0: they are
-    /// not slowed.
-    #[arg(long, env = "MULTIRAFT_GROUP_GUARANTEED_RATE", value_name = "UNITS", default_value_t = Quotas::default().guaranteed_rate)]
+    /// The lowest rate to which a busy group is throttled, in request units per second.
+    ///
+    /// The node throttles busy groups while they raise the latency of quiet groups. 0 disables this throttling.
+    #[arg(long, env = "MULTIRAFT_GROUP_GUARANTEED_RATE", value_name = "UNITS", default_value_t = Quotas::default().guaranteed_rate,
+        help_heading = heading::QUOTAS)]
     pub group_guaranteed_rate: u32,
-    /// The calls that a client may have open on one connection, as in etcd; each watch and each wait for a lock is one.
+    /// The maximum number of open calls on one connection, as in etcd.
+    ///
+    /// Each watch stream and each wait for a lock counts as one call.
     #[arg(
         long,
         env = "MULTIRAFT_MAX_CONCURRENT_STREAMS",
         value_name = "CALLS",
-        default_value_t = u32::MAX
+        default_value_t = u32::MAX,
+        help_heading = heading::LIMITS
     )]
     pub max_concurrent_streams: u32,
-    /// The calls that all clients together may have open. One address gets three quarters of them at most.
-    #[arg(long, env = "MULTIRAFT_MAX_CALLS", value_name = "CALLS", default_value_t = ClientLimits::default().calls)]
+    /// The maximum number of open calls of all clients together.
+    ///
+    /// One client address can take at most three quarters of them.
+    #[arg(long, env = "MULTIRAFT_MAX_CALLS", value_name = "CALLS", default_value_t = ClientLimits::default().calls,
+        help_heading = heading::LIMITS)]
     pub max_calls: usize,
-    /// Memory for requests that are arriving or under way, and for watches. One address or group gets three quarters at most.
+    /// The memory budget for requests and watches.
+    ///
+    /// A request counts while it is received and processed. One client address or group can take at most three
+    /// quarters of the budget.
     #[arg(
         long,
         env = "MULTIRAFT_REQUEST_MEMORY",
         value_name = "SIZE",
-        default_value = "256MiB"
+        default_value = "256MiB",
+        help_heading = heading::LIMITS
     )]
     pub request_memory: ByteSize,
-    /// Memory for answers that clients have not read yet. One group, and so one answer, gets three quarters at most.
+    /// The memory budget for responses that clients have not read yet.
+    ///
+    /// One group, and therefore one response, can take at most three quarters of the budget.
     #[arg(
         long,
         env = "MULTIRAFT_ANSWER_MEMORY",
         value_name = "SIZE",
-        default_value = "256MiB"
+        default_value = "256MiB",
+        help_heading = heading::LIMITS
     )]
     pub answer_memory: ByteSize,
-    /// End a connection whose client leaves an answer unread for so long, and one without calls after 30 times as long.
-    #[arg(long, env = "MULTIRAFT_CLIENT_TIMEOUT", value_name = "TIME", value_parser = parse_duration, default_value = "60s")]
+    /// The time that a client may leave a response unread.
+    ///
+    /// The node then closes the connection. A connection without calls is closed after 30 times this timeout.
+    #[arg(long, env = "MULTIRAFT_CLIENT_TIMEOUT", value_name = "TIME", value_parser = parse_duration, default_value = "60s",
+        help_heading = heading::LIMITS)]
     pub client_timeout: Duration,
 }
 

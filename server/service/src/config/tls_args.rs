@@ -5,95 +5,124 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use multiraft_transport::{CertificateFiles, PemFile};
 
+use super::args::heading;
 use super::{Role, Roles};
 use crate::config::{OPERATOR, PeerIdentity};
 
-/// The certificates of the API, by etcd's flags.
+/// TLS and access control of the API, with etcd's flags.
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("names").args(["trusted_ca_file", "token_file"]).multiple(true)))]
 pub struct TlsArgs {
-    /// The certificate that the API shows its clients, as PEM, with those between it and its authority. Without it the
-    /// API is spoken to in the clear.
+    /// The API's server certificate and its intermediate certificates (PEM).
+    ///
+    /// Without a certificate, the API is unencrypted.
     #[arg(
         long,
         env = "MULTIRAFT_CERT_FILE",
         value_name = "FILE",
-        requires = "key_file"
+        requires = "key_file",
+        help_heading = heading::CLIENT_TLS
     )]
     pub cert_file: Option<PathBuf>,
-    /// The key of that certificate.
+    /// The private key for --cert-file.
     #[arg(
         long,
         env = "MULTIRAFT_KEY_FILE",
         value_name = "FILE",
-        requires = "cert_file"
+        requires = "cert_file",
+        help_heading = heading::CLIENT_TLS
     )]
     pub key_file: Option<PathBuf>,
-    /// Let only clients in that have a certificate of this authority. One for a host name of a group, such as
-    /// orders.localhost, opens that group and nothing else. Any other opens what --operator, --writer, --reader and --client
-    /// give its common name.
+    /// The CA that must have signed client certificates.
+    ///
+    /// A certificate for a group's host name, such as orders.localhost, grants access to that group only. Any other
+    /// certificate has the role that --operator, --writer, --reader or --client assigns to its common name.
     #[arg(
         long,
         env = "MULTIRAFT_TRUSTED_CA_FILE",
         value_name = "FILE",
-        requires = "cert_file"
+        requires = "cert_file",
+        help_heading = heading::CLIENT_TLS
     )]
     pub trusted_ca_file: Option<PathBuf>,
-    /// Refuse the certificates on this revocation list, and end their connections. `multiraft certs revoke` writes one.
+    /// The CRL for client certificates.
+    ///
+    /// The node rejects revoked certificates and closes their connections. `multiraft certs revoke` writes a CRL.
     #[arg(
         long,
         env = "MULTIRAFT_CLIENT_CRL_FILE",
         value_name = "FILE",
-        requires = "trusted_ca_file"
+        requires = "trusted_ca_file",
+        help_heading = heading::CLIENT_TLS
     )]
     pub client_crl_file: Option<PathBuf>,
-    /// Lines of NAME TOKEN. A client that sends `authorization: Bearer TOKEN` has that name, as with a certificate. Without
-    /// --trusted-ca-file tokens guard the node alone, and any client reaches keys. SIGHUP reads the file again.
-    #[arg(long, env = "MULTIRAFT_TOKEN_FILE", value_name = "FILE")]
+    /// A file of bearer tokens, with NAME TOKEN on each line.
+    ///
+    /// A client that sends `authorization: Bearer TOKEN` is authenticated as NAME, as with a certificate. Without
+    /// --trusted-ca-file, tokens protect only the node's administration, and any client can access keys. SIGHUP
+    /// reloads the file.
+    #[arg(long, env = "MULTIRAFT_TOKEN_FILE", value_name = "FILE",
+        help_heading = heading::ACCESS)]
     pub token_file: Option<PathBuf>,
-    /// Ask every connection for a certificate, even with a --token-file.
-    #[arg(long, env = "MULTIRAFT_CLIENT_CERT_AUTH", requires = "trusted_ca_file")]
+    /// A switch that requires a certificate on every connection, even with --token-file.
+    #[arg(long, env = "MULTIRAFT_CLIENT_CERT_AUTH", requires = "trusted_ca_file",
+        help_heading = heading::CLIENT_TLS)]
     pub client_cert_auth: bool,
-    /// With --trusted-ca-file or --token-file: the name of clients that may command the node and all its
-    /// groups. Several may be given, separated by commas.
+    /// The names of clients with the operator role, separated by commas.
+    ///
+    /// An operator has full control of the node and all its groups. The role applies with --trusted-ca-file or
+    /// --token-file.
     #[arg(long, env = "MULTIRAFT_OPERATOR", value_name = "NAME", value_delimiter = ',',
-        default_value = OPERATOR)]
+        default_value = OPERATOR,
+        help_heading = heading::ACCESS)]
     pub operator: Vec<String>,
-    /// The same for clients that may transfer leadership, drain the node, make snapshots and compact logs, and do what a
-    /// --reader may. They reach no keys.
+    /// The names of clients with the writer role, separated by commas.
+    ///
+    /// A writer can transfer leadership, drain the node, take snapshots and compact logs. It also has the rights of
+    /// a --reader. It cannot access keys. The flag requires --trusted-ca-file or --token-file.
     #[arg(
         long,
         env = "MULTIRAFT_WRITER",
         value_name = "NAME",
         value_delimiter = ',',
-        requires = "names"
+        requires = "names",
+        help_heading = heading::ACCESS
     )]
     pub writer: Vec<String>,
-    /// The same for clients that may read status, events and metrics. They reach no keys.
+    /// The names of clients with the reader role, separated by commas.
+    ///
+    /// A reader can read status, events and metrics. It cannot access keys. The flag requires --trusted-ca-file or
+    /// --token-file.
     #[arg(
         long,
         env = "MULTIRAFT_READER",
         value_name = "NAME",
         value_delimiter = ',',
-        requires = "names"
+        requires = "names",
+        help_heading = heading::ACCESS
     )]
     pub reader: Vec<String>,
-    /// The same for clients that reach the keys of all groups, as far as each group's `Auth` allows; * stands for every certificate
-    /// without a role.
+    /// The names of clients that can access the keys of all groups, separated by commas.
+    ///
+    /// Each group's `Auth` permissions still apply. The name * matches every certificate without a role. The flag
+    /// requires --trusted-ca-file or --token-file.
     #[arg(
         long,
         env = "MULTIRAFT_CLIENT",
         value_name = "NAME",
         value_delimiter = ',',
-        requires = "names"
+        requires = "names",
+        help_heading = heading::ACCESS
     )]
     pub client: Vec<String>,
-    /// Let other machines reach the API without certificates. Each client can then read, change and delete all groups: only
-    /// on a network that you trust.
+    /// A switch that lets other hosts use the API without certificates.
+    ///
+    /// Any client can then read, change and delete all groups. Use it only on a trusted network.
     #[arg(
         long,
         env = "MULTIRAFT_INSECURE_CLIENTS",
-        conflicts_with = "trusted_ca_file"
+        conflicts_with = "trusted_ca_file",
+        help_heading = heading::ACCESS
     )]
     pub insecure_clients: bool,
 }
@@ -131,66 +160,84 @@ fn pem(name: &'static str, path: PathBuf) -> PemFile {
     PemFile { name, path }
 }
 
-/// How nodes know each other, by etcd's flags where it has them.
+/// Peer authentication, with etcd's flags where it has them.
 #[derive(Debug, Clone, Args)]
 pub struct PeerArgs {
-    /// The certificate that this node shows the other nodes, as PEM. It is for this node alone: among its alternative names is
-    /// the URI `multiraft://CLUSTER/node/NODE`, such as `multiraft://1/node/3`. `multiraft certs` makes such ones. New files are
-    /// read while the node runs.
+    /// The certificate that this node presents to its peers (PEM).
+    ///
+    /// The certificate identifies one node by the subject alternative name `multiraft://CLUSTER/node/NODE`, such as
+    /// `multiraft://1/node/3`. `multiraft certs` issues such certificates. The node reloads changed files while it
+    /// runs.
     #[arg(
         long,
         env = "MULTIRAFT_PEER_CERT_FILE",
         value_name = "FILE",
         requires = "peer_key_file",
-        requires = "peer_trusted_ca_file"
+        requires = "peer_trusted_ca_file",
+        help_heading = heading::PEERS
     )]
     pub peer_cert_file: Option<PathBuf>,
-    /// The key of that certificate.
+    /// The private key for --peer-cert-file.
     #[arg(
         long,
         env = "MULTIRAFT_PEER_KEY_FILE",
         value_name = "FILE",
-        requires = "peer_cert_file"
+        requires = "peer_cert_file",
+        help_heading = heading::PEERS
     )]
     pub peer_key_file: Option<PathBuf>,
-    /// The authority of all nodes' certificates. Best it signs nothing else.
+    /// The CA that signs the peer certificates of all nodes.
+    ///
+    /// This CA should sign no other certificates.
     #[arg(
         long,
         env = "MULTIRAFT_PEER_TRUSTED_CA_FILE",
         value_name = "FILE",
-        requires = "peer_cert_file"
+        requires = "peer_cert_file",
+        help_heading = heading::PEERS
     )]
     pub peer_trusted_ca_file: Option<PathBuf>,
-    /// Refuse the nodes' certificates on this revocation list, and end their connections.
+    /// The CRL for peer certificates.
+    ///
+    /// The node rejects revoked certificates and closes their connections.
     #[arg(
         long,
         env = "MULTIRAFT_PEER_CRL_FILE",
         value_name = "FILE",
-        requires = "peer_cert_file"
+        requires = "peer_cert_file",
+        help_heading = heading::PEERS
     )]
     pub peer_crl_file: Option<PathBuf>,
-    /// Let other machines reach the Raft port with a --cluster-secret-file alone. All data can be read and changed on the
-    /// way: only on a network that you trust.
+    /// A switch that lets other hosts use the Raft port with only --cluster-secret-file.
+    ///
+    /// Anyone on the network path can then read and change all data. Use it only on a trusted network.
     #[arg(
         long,
         env = "MULTIRAFT_INSECURE_PEERS",
         requires = "cluster_secret_file",
-        conflicts_with = "peer_cert_file"
+        conflicts_with = "peer_cert_file",
+        help_heading = heading::PEERS
     )]
     pub insecure_peers: bool,
-    /// Without certificates: talk only to nodes that know the secret in this file, of 16 bytes at least. It keeps strangers and
-    /// stray nodes out, but hides nothing from who listens on the way.
+    /// A file with a shared secret that authenticates peers without certificates.
+    ///
+    /// The secret must have at least 16 bytes. It keeps out unauthenticated and misconfigured nodes. It does not
+    /// encrypt the traffic.
     #[arg(
         long,
         env = "MULTIRAFT_CLUSTER_SECRET_FILE",
         value_name = "FILE",
-        conflicts_with = "peer_cert_file"
+        conflicts_with = "peer_cert_file",
+        help_heading = heading::PEERS
     )]
     pub cluster_secret_file: Option<PathBuf>,
-    /// Have no connection with this node: one that is out of service, or whose key is lost, while its certificate is still
-    /// valid. Several may be given, separated by commas.
+    /// The ids of nodes whose connections are refused, separated by commas.
+    ///
+    /// This node does not connect to them either. Use it for a node that is retired or whose key is compromised,
+    /// while its certificate is still valid.
     #[arg(long, env = "MULTIRAFT_REFUSE_NODE", value_name = "ID", value_delimiter = ',',
-        value_parser = clap::value_parser!(u32).range(1..))]
+        value_parser = clap::value_parser!(u32).range(1..),
+        help_heading = heading::PEERS)]
     pub refuse_node: Vec<u32>,
 }
 
