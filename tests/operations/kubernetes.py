@@ -84,6 +84,8 @@ class Pod:
         name = run(*BUILDAH, "from", "--pull-never", self.container["image"]).strip()
         entrypoint = json.loads(run(*BUILDAH, "inspect", name))["OCIv1"]["config"]["Entrypoint"]
         self.process = spawn(self.host, *self.network, *BUILDAH, "run", "--cap-drop=all", *mounts, name, "--", *entrypoint, *arguments)
+
+    def await_probes(self):
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             request = self.container[probe]["httpGet"]
             until(probe, lambda: fetch(f"http://{self.address(request['port'])}{request['path']}"))
@@ -103,6 +105,14 @@ class Pod:
         return until(words, lambda: run(PROGRAM, "kv", *words, "--group", "orders", "--endpoint", self.address("api"), *OPERATOR))
 
 
+def start_all(pods):
+    """As with the manifest's `podManagementPolicy: Parallel`. A restarted node is not ready until its groups have a quorum."""
+    for pod in pods:
+        pod.start()
+    for pod in pods:
+        pod.await_probes()
+
+
 def test():
     build_image()
     start_control_plane()
@@ -110,15 +120,13 @@ def test():
     run("bash", "-euc", install)
     until("the budget covers three pods", lambda: get("pdb", "multiraft")["status"]["expectedPods"] == len(get("pods")["items"]) == 3)
     pods = list(map(Pod, get("pods")["items"]))
-    for pod in pods:
-        pod.start()
+    start_all(pods)
     run("bash", "-euc", create_group)
     pods[0].kv("put", "colour", "blue")
     # New containers find the data on their volumes.
     for pod in pods:
         pod.kill()
-    for pod in pods:
-        pod.start()
+    start_all(pods)
     assert [pod.kv("get", "colour") for pod in pods] == ["blue"] * 3
 
 
