@@ -155,7 +155,8 @@ def interface(hidden_commands):
     member = [(1, 1), (2, "127.0.0.1"), (3, node.port + 1), (4, 1)]
     bootstrap = curl(node, "atomix.multiraft.v1.Node/Bootstrap", [(1, [(1, 1), (2, member)])])
     until("the node starts", lambda: attempt(*bootstrap).returncode == 0)
-    until("the group serves", lambda: subprocess.run(curl(node, "etcdserverpb.KV/Range", [(1, "k")]), capture_output=True).stdout)
+    read = curl(node, "etcdserverpb.KV/Range", [(1, "k")])
+    until("the group serves", lambda: subprocess.run(read, capture_output=True, check=False).stdout)
     routes(node, found)
     services(node, found)
     return found
