@@ -6,6 +6,7 @@
 )]
 
 mod cluster;
+mod layout;
 mod log_memory;
 mod power_cuts;
 mod regressions;
