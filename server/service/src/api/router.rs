@@ -42,7 +42,6 @@ use crate::net::dispatch;
 use crate::net::dispatch::Dispatcher;
 use crate::net::forward::Forwarder;
 use crate::net::listener::Listener;
-use crate::node::NodeError;
 use crate::telemetry::calls::CallMetrics;
 
 /// What the node counts.
@@ -59,7 +58,7 @@ pub(crate) fn serve(
     figures: Telemetry,
     port: Listener,
     stopped: oneshot::Receiver<()>,
-) -> Result<JoinHandle<()>, NodeError> {
+) -> Result<JoinHandle<()>, tonic_reflection::server::Error> {
     let node = admin.node.clone();
     let failed = node.host.metrics().fenced.clone();
     let pages = health::router(node.gate.clone(), figures.metrics);
