@@ -47,7 +47,12 @@ pub fn build_go(judge: &str) -> Result<PathBuf, String> {
     go(&["list", "-deps", "."])?;
     let program = output(judge);
     let path = program.to_str().unwrap();
-    go(&["build", "-buildvcs=false", "-o", path, "."]).unwrap();
+    let flags = [
+        "-buildvcs=false",
+        "-gcflags=all=-dwarf=false",
+        "-ldflags=-s -w",
+    ]; // debug information is slow to build
+    go(&[&["build"], &flags[..], &["-o", path, "."]].concat()).unwrap();
     Ok(program)
 }
 
