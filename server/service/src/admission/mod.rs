@@ -28,7 +28,7 @@
 //! | | Storage quota | stored bytes | group | the state machine | `groups::gate` |
 //! | | Identity lookups | concurrency | group | `Admission::identity_lookups` | `groups::gate` |
 //! | | Expensive writes, and their cost | concurrency, rate | group | `Admission::expensive_writes` | `groups::gate::work` |
-//! | | Store reads on a thread | concurrency, rate | group | `Admission::store_reads` | `groups::gate` |
+//! | | Store reads on a thread | concurrency, rate | group and lane | `Admission::store_reads` | `groups::gate` |
 //! | | Password hashes | concurrency, rate | group, node | `Admission::password_hashes` | `api::etcd::auth` |
 //! | | Exports and imports | concurrency | group, node | `Admission::backups` | `api::admin::backup` |
 //! | Proposing | Free disk space | free bytes | node | the state machine | `groups::local` |
@@ -52,6 +52,7 @@ pub mod responses;
 mod tenant;
 mod tenants;
 
+use multiraft_engine::types::GroupId;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread::available_parallelism;
@@ -76,7 +77,7 @@ const MOST_AUDITED_CALLS: usize = 30;
 const MOST_IDENTITY_LOOKUPS: usize = 2;
 /// Expensive writes of one group between admission and the state machine.
 pub(crate) const MOST_EXPENSIVE_WRITES: usize = 8;
-/// Threads that may wait for the disk, for one group. The node has several hundred.
+/// Threads that may wait for the disk, for one lane of a group. The node has several hundred.
 pub(crate) const MOST_STORE_READS: usize = 4;
 /// Exports and imports of one group, so that a tenant leaves room for the others.
 pub(crate) const MOST_BACKUPS_OF_GROUP: usize = 2;
@@ -93,7 +94,7 @@ pub(crate) struct Admission {
     pub tenants: Arc<Tenants>,
     pub identity_lookups: ConcurrencyLimit,
     pub expensive_writes: ConcurrencyLimit,
-    pub store_reads: ConcurrencyLimit,
+    pub store_reads: ConcurrencyLimit<(GroupId, Lane)>,
     pub password_hashes: NestedLimit,
     pub backups: NestedLimit,
 }

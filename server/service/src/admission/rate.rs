@@ -24,7 +24,7 @@ const SAMPLE_PERIOD: Duration = Duration::from_millis(20);
 const RECENT: Duration = Duration::from_secs(2);
 
 /// Each lane has the group's whole rate, so that a flood of writes ends no leases and stops no watches.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Writes, and reads of one key.
     Calls,

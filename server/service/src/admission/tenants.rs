@@ -55,7 +55,7 @@ pub struct Tenants {
 pub struct Permit<'a> {
     tenants: &'a Tenants,
     tenant: Arc<Tenant>,
-    lane: Lane,
+    pub(crate) lane: Lane,
     kind: Kind,
     /// Where its time goes.
     pub timeline: Arc<Timeline>,

@@ -268,9 +268,19 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         ask: impl Fn(&KvMachine, &Credentials) -> Result<T, KvError> + Clone + Send + 'static,
     ) -> Result<T, Status> {
+        self.ask_about_on(Lane::Background, group, from, ask).await
+    }
+
+    async fn ask_about_on<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        group: GroupId,
+        from: &Credentials,
+        ask: impl Fn(&KvMachine, &Credentials) -> Result<T, KvError> + Clone + Send + 'static,
+    ) -> Result<T, Status> {
         let ask = || {
             let (from, ask) = (from.clone(), ask.clone());
-            self.ask(group, move |machine| ask(machine, &from))
+            self.ask_on(lane, group, move |machine| ask(machine, &from))
         };
         self.again_if_unknown(group, ask).await
     }
@@ -366,9 +376,22 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.admission.store_reads.take(group).await;
-        self.tenant(group).bucket.wait(Lane::Background).await;
-        self.ask_in(turn, Some(Lane::Background), group, ask).await
+        self.ask_on(Lane::Background, group, ask).await
+    }
+
+    /// As [`Self::ask`], with the threads and at the cost of one lane. A list thus delays no get and no watch of its group.
+    pub(crate) async fn ask_on<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        group: GroupId,
+        ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.admission.store_reads.take((group, lane)).await;
+        // A request of any other lane has waited for its permit, which may hold that lane's queue.
+        if matches!(lane, Lane::Background | Lane::Watches) {
+            self.tenant(group).bucket.wait(lane).await;
+        }
+        self.ask_in(turn, Some(lane), group, ask).await
     }
 
     /// Reads on a thread of its own, for as long as the answer has room and the client waits.
@@ -381,9 +404,23 @@ impl<B: Backend> Gate<B> {
         + Send
         + 'static,
     ) -> Result<(T, Option<ResponseReservation>), Status> {
+        self.read_on(Lane::Background, group, from, read).await
+    }
+
+    /// As [`Self::read_counted`], in the lane of a request's permit.
+    pub(crate) async fn read_on<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        group: GroupId,
+        from: &Credentials,
+        read: impl Fn(&KvMachine, &Credentials, &mut dyn FnMut(usize) -> bool) -> Result<T, KvError>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Result<(T, Option<ResponseReservation>), Status> {
         let client = Arc::new(());
         let (answers, waiting) = (self.answers().clone(), Arc::downgrade(&client));
-        let asked = self.ask_about(group, from, move |machine, from| {
+        let asked = self.ask_about_on(lane, group, from, move |machine, from| {
             let mut answer = answers.begin(group);
             match read(machine, from, &mut |bytes| {
                 waiting.strong_count() > 0 && answer.add(bytes)

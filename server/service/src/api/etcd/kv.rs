@@ -103,11 +103,11 @@ impl<B: Backend> KvService<B> {
                     self.barrier(&mut ticket, group, true).await?,
                     request.clone(),
                 );
-                let read = self
-                    .gate
-                    .read_counted(group, &from, move |machine, from, goes_on| {
-                        machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
-                    });
+                let read =
+                    self.gate
+                        .read_on(ticket.lane, group, &from, move |machine, from, goes_on| {
+                            machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
+                        });
                 read.await.inspect(|((kvs, _), _)| {
                     ticket.succeed(kvs.iter().map(Message::encoded_len).sum());
                 })
@@ -164,11 +164,11 @@ impl<B: Backend> KvService<B> {
             (response, held)
         } else {
             let request = request.clone();
-            let read = self
-                .gate
-                .read_counted(group, from, move |machine, from, goes_on| {
-                    machine.range_while(group, needed, from, &request, goes_on)
-                });
+            let read =
+                self.gate
+                    .read_on(ticket.lane, group, from, move |machine, from, goes_on| {
+                        machine.range_while(group, needed, from, &request, goes_on)
+                    });
             Box::pin(read).await?
         };
         self.gate.sign(&mut response.header);
@@ -242,7 +242,7 @@ impl<B: Backend> KvService<B> {
         let request = request.clone();
         let answer = self
             .gate
-            .read_counted(group, from, move |machine, from, goes_on| {
+            .read_on(ticket.lane, group, from, move |machine, from, goes_on| {
                 machine.consult(group, needed, from, &request, goes_on)
             });
         let (response, held) = answer.await?;

@@ -1,6 +1,8 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 //! The service over a real connection, on a backend that applies at once: a group of one.
 
+use crate::admission::Lane;
+use crate::groups::testing::is_in_debt;
 use std::io::{self, Cursor, Read, Write};
 use std::sync::Arc;
 
@@ -502,4 +504,22 @@ async fn a_transaction_that_would_hold_up_the_others_is_not_proposed() {
     let status = client.txn(nested(63)).await.unwrap_err(); // 12 million keys
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     assert_eq!(backend.machine.applied(group).unwrap(), applied);
+}
+
+#[tokio::test]
+async fn a_list_is_charged_to_no_other_lane() {
+    let backend = GroupOfOne::new();
+    *backend.rate.lock().unwrap() = 1;
+    let gate = Gate::new(backend);
+    let (from, tenant) = (Credentials::None, gate.tenant(GROUPS[0]));
+    let permit = gate.ticket(GROUPS[0], &from, Kind::Scan, 0).await.unwrap();
+    let slow = gate.read_on(permit.lane, GROUPS[0], &from, |_, _, _| {
+        std::thread::sleep(Duration::from_millis(5));
+        Ok(())
+    });
+    slow.await.unwrap();
+    assert!(is_in_debt(&tenant, Lane::Scans));
+    for lane in [Lane::Calls, Lane::Watches, Lane::Background] {
+        assert!(!is_in_debt(&tenant, lane), "{lane:?}");
+    }
 }
