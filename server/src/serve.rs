@@ -19,7 +19,7 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
         Ok(files) => tracing::debug!(files, "files that may be open"),
         Err(error) => tracing::warn!(%error, "the limit of open files stays as it is (ulimit -n)"),
     }
-    let node = Node::start(&settings.config)
+    let node = Node::start_tuned(&settings.config, settings.tuning)
         .await
         .map_err(|error| Failure::node("serve", error))?;
     notify(NotifyState::Ready);

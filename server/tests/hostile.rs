@@ -238,6 +238,21 @@ async fn unread_watches_of_large_values_take_neither_all_calls_nor_all_memory() 
 }
 
 #[tokio::test]
+async fn idle_streams_have_a_budget_of_their_own() {
+    let cluster = start(&["--max-calls=100", "--max-streams=200"]).await;
+    let node = &cluster.nodes[0];
+    let mut idle = Vec::new();
+    // One connection gets three quarters of the calls, and its address three quarters of the streams.
+    for most in [75, 75, 0] {
+        let mut client = Deaf::connect(node).await;
+        let (streams, refusal) = client.fill("Watch/Watch", b"", most).await;
+        assert_eq!(refusal.code(), Code::ResourceExhausted);
+        idle.push((client, streams));
+    }
+    serves(node).await;
+}
+
+#[tokio::test]
 async fn a_client_that_does_not_read_loses_its_connection() {
     let cluster = start(&["--client-timeout=1s"]).await;
     for (method, message) in [("KV/Range", RANGE_K), ("Watch/Watch", WATCH_K_FROM_1)] {

@@ -1,5 +1,6 @@
 //! One running node: log, state, transport, host and services, wired together.
 
+use crate::config::Tuning;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -141,12 +142,25 @@ pub struct Node {
 impl Node {
     /// Opens the data directory, starts all groups in it and serves.
     pub async fn start(config: &Config) -> Result<Self, NodeError> {
-        let disk = FsDisk::new(&log_dir(config), multiraft_logdb::Access::ReadWrite);
-        Self::start_on(Arc::new(disk), config).await
+        Self::start_tuned(config, Tuning::default()).await
     }
 
-    /// The same with the log's segments on another disk.
+    /// The same with further settings.
+    pub async fn start_tuned(config: &Config, tuning: Tuning) -> Result<Self, NodeError> {
+        let disk = FsDisk::new(&log_dir(config), multiraft_logdb::Access::ReadWrite);
+        Self::assemble(Arc::new(disk), config, tuning).await
+    }
+
+    /// As [`Self::start`], with the log's segments on another disk.
     pub async fn start_on(disk: Arc<dyn Disk>, config: &Config) -> Result<Self, NodeError> {
+        Self::assemble(disk, config, Tuning::default()).await
+    }
+
+    async fn assemble(
+        disk: Arc<dyn Disk>,
+        config: &Config,
+        tuning: Tuning,
+    ) -> Result<Self, NodeError> {
         let (log, machine) = open(disk, config).await?;
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
@@ -179,7 +193,7 @@ impl Node {
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.with_transport(transport.clone());
-        let gate = Gate::with_limits(Arc::new(backend), &config.limits);
+        let gate = Gate::tuned(Arc::new(backend), &config.limits, tuning);
         let parts = NodeParts {
             about,
             host,

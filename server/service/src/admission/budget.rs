@@ -52,6 +52,11 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         })
     }
 
+    /// The whole budget.
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
     /// The most that one holder can have.
     pub fn most(&self) -> usize {
         self.limit - self.limit / 4

@@ -2,6 +2,7 @@
 //!
 //! A call counts from its first header until the last byte of its answer has left. So does its request's memory.
 
+use crate::methods::Shape;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -34,6 +35,8 @@ const MOST_REFUSALS: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct ConnectionBudgets {
     calls: Arc<Budget<IpAddr>>,
+    /// Streams stay open for hours. In the budget of calls, idle watches would leave no room for a write.
+    streams: Arc<Budget<IpAddr>>,
     uploads: Arc<Budget<IpAddr>>,
 }
 
@@ -43,6 +46,7 @@ pub(crate) struct ConnectionUsage {
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
     uploads: Arc<Budget<()>>,
+    streams: Arc<Budget<()>>,
     /// Each answer that begins to wait for the client holds the mark of that period.
     period: Mutex<Arc<()>>,
     calls: AtomicU64,
@@ -65,7 +69,7 @@ pub(crate) enum CloseReason {
 /// One call.
 pub(crate) struct OpenCall {
     account: Arc<ConnectionUsage>,
-    place: Result<Reservation<IpAddr>, Arc<()>>,
+    place: Result<(Reservation<IpAddr>, Option<Reservation<()>>), Arc<()>>,
     request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
     /// The most that the request has wanted to take.
     bytes: AtomicUsize,
@@ -73,9 +77,10 @@ pub(crate) struct OpenCall {
 }
 
 impl ConnectionBudgets {
-    pub(super) fn new(calls: usize, request_bytes: usize) -> Arc<Self> {
+    pub(super) fn new(calls: usize, streams: usize, request_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
             calls: Budget::new(calls),
+            streams: Budget::new(streams),
             uploads: Budget::new(request_bytes),
         })
     }
@@ -87,6 +92,7 @@ impl ConnectionBudgets {
             from,
             budgets: Arc::clone(self),
             uploads: Budget::new(self.uploads.most()),
+            streams: Budget::new(self.calls.limit()),
             period: Mutex::default(),
             calls: AtomicU64::new(0),
             refusals: Arc::default(),
@@ -97,16 +103,21 @@ impl ConnectionBudgets {
 
 impl ConnectionUsage {
     /// One more call, with a place if there is one.
-    pub fn open(self: &Arc<Self>) -> Arc<OpenCall> {
+    pub fn open(self: &Arc<Self>, shape: Shape) -> Arc<OpenCall> {
         self.calls.fetch_add(1, Relaxed);
         if Arc::strong_count(&self.refusals) > MOST_REFUSALS {
             self.flooded.notify_one();
         }
-        let place = self
-            .budgets
-            .calls
-            .take(self.from, 1)
-            .ok_or_else(|| Arc::clone(&self.refusals));
+        let place = if shape == Shape::Unary {
+            self.budgets
+                .calls
+                .take(self.from, 1)
+                .map(|call| (call, None))
+        } else {
+            let own = self.streams.take((), 1);
+            own.and_then(|own| Some((self.budgets.streams.take(self.from, 1)?, Some(own))))
+        };
+        let place = place.ok_or_else(|| Arc::clone(&self.refusals));
         Arc::new(OpenCall {
             account: Arc::clone(self),
             place,
@@ -272,10 +283,10 @@ mod tests {
     #[tokio::test]
     async fn a_quiet_call_keeps_its_connection_and_an_unread_answer_ends_it() {
         for verdict in [CloseReason::Idle, CloseReason::Unread] {
-            let account = ConnectionBudgets::new(8, 1 << 20).account([127, 0, 0, 1].into());
+            let account = ConnectionBudgets::new(8, 8, 1 << 20).account([127, 0, 0, 1].into());
             let mut judged =
                 pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
-            let call = account.open();
+            let call = account.open(Shape::Unary);
             tokio::time::timeout(Duration::from_millis(200), &mut judged)
                 .await
                 .unwrap_err();

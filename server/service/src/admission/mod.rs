@@ -17,8 +17,9 @@
 //! | | Open connections | budget | address | `ConnectionSlots::all` | `net::listener` |
 //! | Before decoding | Frames, failed calls, decompression | rate | connection, address | `address::FrameLimiter` | `net::listener` |
 //! | | Bursts of frames, stream resets | batch size | connection | `pacing` | `net::listener` |
-//! | | Streams | HTTP/2 setting | connection | `Admission::limits` | `net::dispatch` |
-//! | | Open calls | budget | address | `Admission::connections` | `request_body` |
+//! | | Calls of one connection | HTTP/2 setting | connection | `Admission::limits` | `net::dispatch` |
+//! | | Open unary calls | budget | address | `Admission::connections` | `request_body` |
+//! | | Open streams | budget | connection, address | `Admission::connections` | `request_body` |
 //! | | Request bytes | budget | connection, address | `Admission::connections` | `request_body` |
 //! | | Arrival of a message | deadline | call | | `request_body` |
 //! | Before the handler | Audited calls of a tenant | concurrency | group | `Admission::audited_calls` | `api::guard` |
@@ -52,6 +53,8 @@ pub mod responses;
 mod tenant;
 mod tenants;
 
+use crate::config::Tuning;
+use crate::telemetry::process;
 use multiraft_engine::types::GroupId;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -71,6 +74,8 @@ use crate::config::ClientLimits;
 
 /// Connections of one port that may be in their handshake at a time.
 const MOST_HANDSHAKES: usize = 4096;
+/// An idle stream takes about 8 KiB, so by default all streams may take a sixteenth of the memory.
+const MEMORY_PER_STREAM: u64 = 128 << 10;
 /// Audited calls that a group's own clients may make in one period. A flood would push other entries out of the audit log.
 const MOST_AUDITED_CALLS: usize = 30;
 /// Threads that may look up the sender of a write, for one group.
@@ -88,6 +93,7 @@ pub(crate) const MOST_BACKUPS: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub limits: ClientLimits,
+    pub tuning: Tuning,
     pub connections: Arc<ConnectionBudgets>,
     pub audited_calls: ConcurrencyLimit,
     pub responses: ResponseBudget,
@@ -107,12 +113,19 @@ pub(crate) struct NestedLimit {
 }
 
 impl Admission {
-    pub fn new(limits: &ClientLimits) -> Arc<Self> {
+    pub fn new(limits: &ClientLimits, tuning: Tuning) -> Arc<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
+        let streams = tuning.max_streams.unwrap_or_else(|| {
+            let by_memory = process::memory_limit().unwrap_or(0) / MEMORY_PER_STREAM;
+            limits
+                .calls
+                .max(usize::try_from(by_memory).unwrap_or(usize::MAX))
+        });
         Arc::new(Self {
             limits: *limits,
+            tuning,
             // `--request-memory` sizes two pools: bytes on the wire by address, and decoded requests by group.
-            connections: ConnectionBudgets::new(limits.calls, limits.request_bytes),
+            connections: ConnectionBudgets::new(limits.calls, streams, limits.request_bytes),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
             audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),
             responses: ResponseBudget::new(limits.answer_bytes),

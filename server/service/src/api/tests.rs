@@ -1,6 +1,7 @@
 //! Clients of a node that has failed, or that has lost their group.
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
+use crate::config::Tuning;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,7 +73,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
         keys: None,
         others: Router::new(),
         requests: Arc::default(),
-        admission: Admission::new(&ClientLimits::default()),
+        admission: Admission::new(&ClientLimits::default(), Tuning::default()),
         access: None,
         routes: None,
         forwarder: None,
@@ -102,7 +103,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
         keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
         others: Router::new(),
         requests: Arc::default(),
-        admission: Admission::new(&ClientLimits::default()),
+        admission: Admission::new(&ClientLimits::default(), Tuning::default()),
         access: None,
         routes: None,
         forwarder: None,

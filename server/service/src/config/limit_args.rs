@@ -1,5 +1,6 @@
 //! The arguments of `serve` about what clients and groups may take.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -66,12 +67,24 @@ pub struct LimitArgs {
         help_heading = heading::LIMITS
     )]
     pub max_concurrent_streams: u32,
-    /// The maximum number of open calls of all clients together.
+    /// The maximum number of open unary calls of all clients together.
     ///
-    /// One client address can take at most three quarters of them.
+    /// One client address can take at most three quarters of them. One connection can have that many streams too.
     #[arg(long, env = "MULTIRAFT_MAX_CALLS", value_name = "CALLS", default_value_t = ClientLimits::default().calls,
         help_heading = heading::LIMITS)]
     pub max_calls: usize,
+    /// The maximum number of open streams of all clients together, such as watches and lease keep-alives.
+    ///
+    /// One client address can take at most three quarters of them. The default is one stream for each 128 KiB of the
+    /// machine's or cgroup's memory, and at least --max-calls.
+    #[arg(long, env = "MULTIRAFT_MAX_STREAMS", value_name = "STREAMS", help_heading = heading::LIMITS)]
+    pub max_streams: Option<NonZeroUsize>,
+    /// The time without events after which a watcher gets a progress notification, if it asked for them.
+    ///
+    /// A value below 100ms counts as 100ms.
+    #[arg(long, env = "MULTIRAFT_WATCH_PROGRESS_NOTIFY_INTERVAL", value_name = "TIME", value_parser = parse_duration,
+        default_value = "60s", help_heading = heading::LIMITS)]
+    pub watch_progress_notify_interval: Duration,
     /// The memory budget for requests and watches.
     ///
     /// A request counts while it is received and processed. One client address or group can take at most three

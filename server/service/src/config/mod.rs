@@ -14,8 +14,10 @@ pub mod spelling;
 #[cfg(test)]
 mod tests;
 pub mod tls_args;
+mod tuning;
 pub mod values;
 
+pub use self::tuning::Tuning;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use super::args::{LoggingArgs, ServeArgs};
 use super::spelling::{parse_switch, with_usual_spellings};
-use super::{Config, ConfigError, PeerIdentity, file};
+use super::{Config, ConfigError, PeerIdentity, Tuning, file};
 
 /// The settings that SIGHUP changes.
 const RELOADED: [&str; 12] = [
@@ -39,6 +39,8 @@ pub struct Given(ArgMatches);
 pub struct Settings {
     /// For the node.
     pub config: Config,
+    /// Also for the node.
+    pub tuning: Tuning,
     /// For its process.
     pub logging: LoggingArgs,
     /// Fields of the file that a flag or the environment overrides.
@@ -131,6 +133,7 @@ impl Given {
         }
         Ok(Settings {
             config,
+            tuning: Tuning::of(&args),
             logging: args.logging,
             overridden: in_file
                 .into_iter()

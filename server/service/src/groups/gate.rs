@@ -3,6 +3,7 @@
 mod identity;
 mod work;
 
+use crate::config::Tuning;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -61,9 +62,13 @@ impl<B: Backend> Gate<B> {
 
     /// The same with these limits.
     pub fn with_limits(backend: Arc<B>, limits: &ClientLimits) -> Self {
+        Self::tuned(backend, limits, Tuning::default())
+    }
+
+    pub(crate) fn tuned(backend: Arc<B>, limits: &ClientLimits, tuning: Tuning) -> Self {
         Self {
             backend,
-            admission: Admission::new(limits),
+            admission: Admission::new(limits, tuning),
             lock_queues: Arc::new(ConcurrencyLimit::new(1)),
             lookout: Arc::default(),
         }

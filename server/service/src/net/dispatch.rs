@@ -84,9 +84,9 @@ where
         > + Clone,
 {
     fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> ResponseFuture {
-        let open = client.account.open();
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
+        let open = client.account.open(method.shape);
         let known = self.identify(&mut request, method, client);
         let path = request.uri().path();
         let is_call = is_grpc(&request);
