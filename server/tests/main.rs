@@ -38,3 +38,4 @@ mod slow_link;
 mod support;
 mod tls;
 mod watch;
+mod watch_progress;

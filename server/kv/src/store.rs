@@ -13,9 +13,11 @@ use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub(crate) use aside::give_up_if_damaged;
 use fjall::{Guard, KvPair, PersistMode, Readable, Snapshot, UserKey, UserValue};
 use multiraft_engine::types::GroupId;
 use parking_lot::RwLock;
+use tables::{GROUPS, REVISIONS, SETTINGS, Tables, VALUES};
 
 use super::change::Change;
 use super::digest::Digest;
@@ -27,9 +29,6 @@ use super::rows::{
     GroupRow, GroupState, Revision, RowKind, decode_digest, encode_digest, group_key, group_of,
     revision_key, revision_of, row_key, without_group,
 };
-
-pub(crate) use aside::give_up_if_damaged;
-use tables::{GROUPS, REVISIONS, SETTINGS, Tables, VALUES};
 
 mod aside;
 mod commits;
@@ -237,7 +236,7 @@ impl View {
     }
 
     /// A row of `revisions`, with its value if that is elsewhere.
-    fn whole(&self, row_key: &[u8], row: UserValue) -> Result<UserValue, StoreError> {
+    pub fn whole(&self, row_key: &[u8], row: UserValue) -> Result<UserValue, StoreError> {
         if !is_head(&row) {
             return Ok(row);
         }
@@ -260,16 +259,26 @@ impl View {
         group: GroupId,
         first: Revision,
     ) -> impl Iterator<Item = Result<KvPair, StoreError>> {
+        self.heads_from(group, first).map(|row| {
+            let (key, row) = row?;
+            let row = self.whole(&key, row)?;
+            Ok((key, row))
+        })
+    }
+
+    /// The same without long values, which [`Self::whole`] adds.
+    pub fn heads_from(
+        &self,
+        group: GroupId,
+        first: Revision,
+    ) -> impl Iterator<Item = Result<KvPair, StoreError>> {
         let last = Revision {
             main: i64::MAX,
             sub: u32::MAX,
         };
         let range = revision_key(group, first)..=revision_key(group, last);
-        self.scan(Place::Revisions, range).map(|row| {
-            let (key, row) = row?.into_inner()?;
-            let row = self.whole(&key, row)?;
-            Ok((key, row))
-        })
+        self.scan(Place::Revisions, range)
+            .map(|row| Ok(row?.into_inner()?))
     }
 
     /// All rows of a group of one kind, by key, as they are stored.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use tokio::sync::watch;
 
@@ -9,6 +10,7 @@ use super::{KvMachine, Memory};
 use crate::change::Change;
 use crate::error::{KvError, StoreError};
 use crate::group::Group;
+use crate::rows::head::Head;
 use crate::rows::{Revision, RowKind, revision_of, without_group};
 use crate::store::{View, damaged_row};
 
@@ -42,6 +44,15 @@ impl KvMachine {
         self.inner.look(group, |group| group.state.revision)
     }
 
+    /// As [`Self::revision`], but never waits: `None` unless the group is in memory and not being changed.
+    pub fn revision_now(&self, id: GroupId) -> Option<i64> {
+        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        match &*slot.memory.try_read()? {
+            Memory::Loaded(group) => Some(group.state.revision),
+            Memory::Unknown | Memory::Broken => None,
+        }
+    }
+
     /// The changes from a revision on, if they are all in memory. Never waits: `None` also while the group is being
     /// changed.
     pub fn changes_now(&self, id: GroupId, from: i64) -> Option<Told> {
@@ -68,28 +79,37 @@ impl KvMachine {
 
     /// The changes from a revision on, about so many bytes of them.
     pub fn changes(&self, id: GroupId, from: i64, most_bytes: usize) -> Result<Told, KvError> {
-        self.told(id, from, most_bytes, |group| begin(group, from))
+        self.changes_where(id, from, true, most_bytes, &mut |_, _| true)
     }
 
     /// As [`Self::changes`], for a watcher as in [`Self::rest_now`].
     pub fn rest(&self, id: GroupId, from: i64, most_bytes: usize) -> Result<Told, KvError> {
-        self.told(id, from, most_bytes, |group| go_on(group, from))
+        self.changes_where(id, from, false, most_bytes, &mut |_, _| true)
     }
 
-    fn told(
+    /// As [`Self::changes`] for a new watcher, or else as [`Self::rest`], with only the changes that `wants` accepts.
+    ///
+    /// `wants` gets the revision and the key of each change before [`Changes::next`], in order. The long values of the other
+    /// changes are not read.
+    pub fn changes_where(
         &self,
         id: GroupId,
         from: i64,
+        is_new: bool,
         most_bytes: usize,
-        recent: impl Fn(&Group) -> Option<Told>,
+        wants: &mut dyn FnMut(i64, &Bytes) -> bool,
     ) -> Result<Told, KvError> {
+        let recent = if is_new { begin } else { go_on };
         let store = &self.inner.store;
         // The view comes first: what it lacks is in memory then.
         let (told, view, end) = self.inner.look(id, |group| {
             self.inner.check_sound(group)?;
-            Ok::<_, KvError>((recent(group), store.view(), group.first_unstored()))
+            Ok::<_, KvError>((recent(group, from), store.view(), group.first_unstored()))
         })??;
-        if let Some(told) = told {
+        if let Some(mut told) = told {
+            if let Ok(Changes { changes, .. }) = &mut told {
+                changes.retain(|change| wants(change.revision.main, &change.kv.key));
+            }
             return Ok(told);
         }
         let mut told = Changes {
@@ -101,18 +121,26 @@ impl KvMachine {
             main: from.max(0), // others do not sort
             sub: 0,
         };
-        for change in stored_changes(&view, id, start) {
-            let change = change?;
-            let main = change.revision.main;
-            if change.revision >= end {
+        let damaged = || damaged_row(id, RowKind::Revision);
+        for row in view.heads_from(id, start) {
+            let (row_key, row) = row?;
+            let revision = revision_of(without_group(&row_key)).ok_or_else(damaged)?;
+            if revision >= end {
                 break;
             }
-            if bytes >= most_bytes.max(1) && main >= told.next {
+            if bytes >= most_bytes.max(1) && revision.main >= told.next {
                 return Ok(Ok(told));
             }
-            bytes += change.bytes();
-            told.next = main + 1;
-            told.changes.push(change);
+            told.next = revision.main + 1;
+            let head = Head::decode(&row.to_vec().into()).ok_or_else(damaged)?;
+            if wants(revision.main, &head.kv.key) {
+                let whole = view.whole(&row_key, row)?.to_vec().into();
+                let change = Change::decode(revision, whole).ok_or_else(damaged)?;
+                bytes += change.bytes();
+                told.changes.push(Arc::new(change));
+            } else {
+                bytes += size_of::<Head>() + row.len();
+            }
         }
         told.next = told.next.max(end.main);
         Ok(Ok(told))

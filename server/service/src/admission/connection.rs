@@ -66,10 +66,13 @@ pub(crate) enum CloseReason {
     Flood,
 }
 
+/// A call's part of its address's budget and, for a stream, of its connection's.
+type Slot = (Reservation<IpAddr>, Option<Reservation<()>>);
+
 /// One call.
 pub(crate) struct OpenCall {
     account: Arc<ConnectionUsage>,
-    place: Result<(Reservation<IpAddr>, Option<Reservation<()>>), Arc<()>>,
+    place: Result<Slot, Arc<()>>,
     request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
     /// The most that the request has wanted to take.
     bytes: AtomicUsize,

@@ -1,18 +1,26 @@
 //! `etcdserverpb.Watch`: clients are told of each change once, in order, from any revision on.
 //!
 //! ```text
-//! client ── create, cancel, progress ─▶ session ── changes from a revision on ─▶ machine
-//!        ◀── events, at most a few answers wait ──┘ ◀── something is new ──┘
+//! client ── create, cancel, progress ─▶ session ── waits for a key range ─▶ dispatcher ◀── changed keys ── state machine
+//!        ◀── events ───────────────────────┘ ◀── revision of the first match ──┘
 //! ```
-//! A stream is a session with any number of watchers; each watcher is a place in the group's history. One that is behind
-//! is served from the store until it has caught up, in turns with the others. A client that does not read holds up its
-//! own session, and with many sessions its own group. It loses nothing: what it missed is in the history, unless that is
-//! compacted.
+//! A stream is a session with any number of watchers, and each watcher is a position in the group's history. The group's
+//! [`dispatcher`] wakes a session when one of its watchers has a match. The session then reads the history from there, from
+//! memory or from the store. A client that does not read holds up its own session, and with many sessions its own group. It
+//! loses nothing: what it missed is in the history, unless that is compacted.
 
+mod dispatcher;
 mod encoding;
+mod filter;
+mod index;
+mod ranges;
 mod session;
+#[cfg(test)]
+mod tests;
+mod watchers;
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use multiraft_proto::codec::MessageCodec;
@@ -26,11 +34,14 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::NamedService;
 use tonic::{Request, Status, Streaming};
 
+use self::dispatcher::Dispatchers;
 use self::encoding::EncodedBody;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::{Gate, needs_leader};
 
+/// Bytes of changes that are read from the store at a time.
+const CHUNK_BYTES: usize = 1 << 20;
 /// Answers that wait for a client to read them.
 const MOST_WAITING: usize = 4;
 
@@ -38,19 +49,25 @@ const MOST_WAITING: usize = 4;
 #[derive(Debug)]
 pub struct WatchService<B> {
     gate: Gate<B>,
+    dispatchers: Arc<Dispatchers>,
 }
 
 impl<B> Clone for WatchService<B> {
     fn clone(&self) -> Self {
-        let gate = self.gate.clone();
-        Self { gate }
+        Self {
+            gate: self.gate.clone(),
+            dispatchers: Arc::clone(&self.dispatchers),
+        }
     }
 }
 
 impl<B: Backend> WatchService<B> {
     /// Behind this gate.
     pub fn new(gate: Gate<B>) -> Self {
-        Self { gate }
+        Self {
+            gate,
+            dispatchers: Arc::default(),
+        }
     }
 
     async fn watch(
@@ -63,7 +80,8 @@ impl<B: Backend> WatchService<B> {
         let needs_leader = needs_leader(request.metadata());
         let (answers, stream) = mpsc::channel(MOST_WAITING);
         let body = EncodedBody::new(stream, self.gate.answers().clone(), group);
-        let session = Session::new(self.gate, binding, from, needs_leader, answers);
+        let dispatcher = self.dispatchers.of(&self.gate, group);
+        let session = Session::new(self.gate, dispatcher, binding, from, needs_leader, answers);
         tokio::spawn(session.run(request.into_inner()));
         let mut response = http::Response::new(Body::new(body));
         response

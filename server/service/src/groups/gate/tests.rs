@@ -13,7 +13,12 @@ use crate::groups::testing::{GROUPS, GroupOfOne};
 async fn the_sender_of_a_write_is_looked_up_while_background_work_has_all_turns_and_the_rate() {
     let (gate, group) = (Gate::new(GroupOfOne::new()), GROUPS[0]);
     let _turns: Vec<_> = (0..MOST_STORE_READS)
-        .map(|_| gate.admission.store_reads.try_take(group).unwrap())
+        .map(|_| {
+            gate.admission
+                .store_reads
+                .try_take((group, Lane::Background))
+                .unwrap()
+        })
         .collect();
     *gate.backend.rate.lock().unwrap() = 1;
     let tenant = gate.tenant(group);

@@ -2,141 +2,42 @@
 
 mod delivery;
 
-use std::collections::BTreeMap;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use interavl::IntervalTree;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::Need;
 use multiraft_kv::machine::CompactedAt;
-use multiraft_kv::{Change, Credentials, KvMachine};
-use multiraft_proto::etcdserverpb::watch_create_request::FilterType;
+use multiraft_kv::{Credentials, KvMachine};
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
+use super::dispatcher::Dispatcher;
 use super::encoding::EncodedResponse;
-use crate::admission::budget::Reservation;
-use crate::admission::{Cost, PendingCost, Tenant, WatchCount};
+use super::watchers::{Watcher, Watchers};
+use super::{CHUNK_BYTES, ranges};
+use crate::admission::{Cost, Lane, PendingCost, Tenant};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 use crate::groups::outage::Outage;
 
-/// Bytes of changes that are read from the store at a time.
-const CHUNK_BYTES: usize = 1 << 20;
-/// How often a watcher that wants to know is told that nothing has happened.
-const PROGRESS_PERIOD: Duration = Duration::from_secs(60);
 /// The longest pause of a session whose group has no room for answers.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
 /// The id of answers that concern no watcher, or all.
 const NO_WATCHER: i64 = -1;
 
-/// Where a watcher is that is told nothing more.
-const ENDED: i64 = i64::MAX;
-
 /// The client is gone, or has been told why it goes.
 struct Ended;
-
-/// Which changes a watcher wants, and how. Watchers with the same wish are told the same.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "a client asks for each of these on its own"
-)]
-struct WatchFilter {
-    key: Vec<u8>,
-    /// As in a range; empty: one key.
-    range_end: Vec<u8>,
-    without_puts: bool,
-    without_deletions: bool,
-    prev_kv: bool,
-    fragments: bool,
-}
-
-impl WatchFilter {
-    fn of(request: &WatchCreateRequest) -> Self {
-        let has = |filter: FilterType| request.filters.contains(&(filter as i32));
-        Self {
-            without_puts: has(FilterType::Noput),
-            without_deletions: has(FilterType::Nodelete),
-            prev_kv: request.prev_kv,
-            fragments: request.fragment,
-            // The smallest key stands for none.
-            key: match request.key.to_vec() {
-                key if key.is_empty() => vec![0],
-                key => key,
-            },
-            range_end: request.range_end.to_vec(),
-        }
-    }
-
-    /// Whether there is no key that it could be about.
-    fn is_empty(&self) -> bool {
-        !matches!(self.range_end.as_slice(), [] | [0]) && self.range_end <= self.key
-    }
-
-    fn has(&self, change: &Change) -> bool {
-        let key = &change.kv.key[..];
-        let is_inside = match self.range_end.as_slice() {
-            [] => key == self.key,
-            [0] => key >= self.key.as_slice(),
-            end => key >= self.key.as_slice() && key < end,
-        };
-        let is_filtered = if change.is_deletion() {
-            self.without_deletions
-        } else {
-            self.without_puts
-        };
-        is_inside && !is_filtered
-    }
-}
-
-struct Watcher {
-    wish: Arc<WatchFilter>,
-    /// All changes before this revision are told.
-    next: i64,
-    wants_progress: bool,
-    told: Instant,
-    /// Nothing was told yet from the revision that the client wants: one that is compacted is refused.
-    is_new: bool,
-    /// Its events and its memory, once it is created.
-    counted: Option<(Arc<WatchCount>, Reservation<GroupId>)>,
-}
-
-impl Watcher {
-    /// From the revision that a client wants, or from what comes after `newest`.
-    fn new(request: &WatchCreateRequest, newest: i64) -> Self {
-        Self {
-            wish: Arc::new(WatchFilter::of(request)),
-            next: match request.start_revision {
-                0 => newest + 1,
-                first => first,
-            },
-            wants_progress: request.progress_notify,
-            told: Instant::now(),
-            is_new: (1..=newest).contains(&request.start_revision),
-            counted: None,
-        }
-    }
-
-    /// Whether it was told all up to this revision, and waits for the next one. Only then may it be told that it is there: a
-    /// client that watches from a later revision on would come back for what lies between, and hear that twice.
-    fn is_at(&self, revision: i64) -> bool {
-        self.next == revision + 1
-    }
-
-    fn has_ended(&self) -> bool {
-        self.next == ENDED
-    }
-}
 
 /// See the module's documentation.
 pub(super) struct Session<B> {
@@ -146,12 +47,16 @@ pub(super) struct Session<B> {
     from: Credentials,
     needs_leader: bool,
     answers: mpsc::Sender<Result<EncodedResponse, Status>>,
-    watchers: BTreeMap<i64, Watcher>,
+    dispatcher: Arc<Dispatcher>,
+    watchers: Watchers,
     next_id: i64,
     /// The newest revision known.
     newest: i64,
-    /// The client has asked up to where everything was told.
-    is_asked: bool,
+    /// The dispatcher's position when the session last looked. No event beyond it is sent, so that all watchers meet there.
+    position: i64,
+    positions: watch::Receiver<i64>,
+    /// The client has asked for a progress notification, which must not be below this revision.
+    asked: Option<i64>,
     /// The last events have found no room.
     is_starved: bool,
     outage: Outage,
@@ -162,6 +67,7 @@ pub(super) struct Session<B> {
 impl<B: Backend> Session<B> {
     pub fn new(
         gate: Gate<B>,
+        dispatcher: Arc<Dispatcher>,
         binding: Binding<B>,
         from: Credentials,
         needs_leader: bool,
@@ -177,10 +83,13 @@ impl<B: Backend> Session<B> {
             from,
             needs_leader,
             answers,
-            watchers: BTreeMap::new(),
+            watchers: Watchers::new(Arc::clone(&dispatcher)),
+            position: 0,
+            positions: dispatcher.position(),
+            dispatcher,
             next_id: 0,
             newest: 0,
-            is_asked: false,
+            asked: None,
             is_starved: false,
             outage: Outage::default(),
         }
@@ -188,9 +97,11 @@ impl<B: Backend> Session<B> {
 
     /// Until the client goes.
     pub async fn run(mut self, mut requests: Streaming<WatchRequest>) {
-        let mut news = self.gate.backend().machine().news(self.group);
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let mut closed = pin!(dispatcher.closed());
         let alarm = self.gate.alarm(self.group);
-        let mut look = tokio::time::interval(PROGRESS_PERIOD / 4);
+        let mut look = tokio::time::interval(self.gate.admission.tuning.progress_interval() / 4);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_asking = true;
         let binding = Arc::clone(&self.binding);
         let mut broken = pin!(binding.broken());
@@ -210,7 +121,9 @@ impl<B: Backend> Session<B> {
                 },
                 () = self.answers.closed() => Err(Ended),
                 status = &mut broken => self.end(status).await,
-                changed = news.changed(), if !has_more => self.on_news(changed, &mut news).await,
+                () = &mut closed => self.end_elsewhere().await,
+                () = self.watchers.woken() => Ok(()),
+                _ = self.positions.changed(), if self.asked.is_some() || self.watchers.has_due() => Ok(()),
                 () = alarm.notified() => self.look().await,
                 _ = look.tick() => self.tell_progress().await,
                 () = ready(()), if has_more => Ok(()),
@@ -221,27 +134,13 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    async fn on_news(
-        &mut self,
-        changed: Result<(), watch::error::RecvError>,
-        news: &mut watch::Receiver<i64>,
-    ) -> Result<(), Ended> {
-        if changed.is_err() {
-            return self.end_elsewhere().await; // taken off this node
-        }
-        // Also a watcher that is told nothing is work, for each change of its group.
-        self.pay(Cost::of_waking(self.watchers.len())).await;
-        self.newest = self.newest.max(*news.borrow_and_update());
-        Ok(())
-    }
-
     async fn on_request(&mut self, request: WatchRequest) -> Result<(), Ended> {
         self.pay(Cost::of_message(request.encoded_len())).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => Box::pin(self.create(request)).await,
             Some(RequestUnion::CancelRequest(request)) => {
                 let id = request.watch_id;
-                if self.watchers.remove(&id).is_none() {
+                if !self.watchers.remove(id) {
                     return Ok(());
                 }
                 let mut response = self.response(id, self.newest);
@@ -250,7 +149,7 @@ impl<B: Backend> Session<B> {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.find_newest().await?;
-                self.is_asked = true;
+                self.asked = Some(self.newest);
                 Ok(())
             }
             None => Ok(()),
@@ -294,8 +193,8 @@ impl<B: Backend> Session<B> {
     /// Looked at once: whoever watches goes on when a role is revoked, as in etcd.
     async fn check_reader(&self, watcher: &Watcher) -> Result<Option<String>, Ended> {
         let need = Need::Read {
-            key: watcher.wish.key.clone().into(),
-            range_end: watcher.wish.range_end.clone().into(),
+            key: watcher.filter.key.clone(),
+            range_end: watcher.filter.range_end.clone(),
         };
         let Err(status) = self.gate.check(self.group, &self.from, need).await else {
             return Ok(None);
@@ -313,9 +212,9 @@ impl<B: Backend> Session<B> {
     fn check_watcher(&self, id: i64, watcher: &Watcher) -> Result<(), String> {
         let refusal = if watcher.next < 0 {
             "etcdserver: mvcc: required revision has been compacted"
-        } else if watcher.wish.is_empty() {
+        } else if watcher.filter.is_empty() {
             "mvcc: watcher range is empty"
-        } else if id != 0 && self.watchers.contains_key(&id) {
+        } else if id != 0 && self.watchers.contains(id) {
             "mvcc: duplicate watch ID provided on the WatchStream"
         } else if watcher.counted.is_none() {
             "multiraft: the group has too many watches: end some, or raise `serve --request-memory`"
@@ -327,7 +226,7 @@ impl<B: Backend> Session<B> {
 
     /// An id for a client that wants none in particular.
     fn take_id(&mut self) -> i64 {
-        while self.watchers.contains_key(&self.next_id) {
+        while self.watchers.contains(self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
@@ -337,49 +236,91 @@ impl<B: Backend> Session<B> {
     /// The group's newest revision here.
     async fn find_newest(&mut self) -> Result<(), Ended> {
         let group = self.group;
-        let newest = self.gate.ask(group, move |machine| machine.revision(group));
-        match newest.await {
+        let newest = match self.gate.backend().machine().revision_now(group) {
+            Some(newest) => Ok(newest),
+            None => {
+                self.gate
+                    .ask_on(Lane::Watches, group, move |machine| machine.revision(group))
+                    .await
+            }
+        };
+        match newest {
             Ok(newest) => {
                 self.newest = self.newest.max(newest);
+                self.dispatcher.observe(newest);
                 Ok(())
             }
             Err(status) => self.end(status).await,
         }
     }
 
-    /// Tells the watchers that are least behind what is new to them, and those that are most behind a part of what they
-    /// lack. True: there is more to tell now. A watcher can also be behind what is not here, where the group's state was
-    /// replaced by an older one: that comes with the log.
+    /// Takes the dispatcher's position, and the watchers that have a match up to it.
+    async fn refresh(&mut self) -> Result<(), Ended> {
+        self.position = *self.positions.borrow_and_update();
+        self.newest = self.newest.max(self.position);
+        let woken = self.watchers.collect_woken();
+        if woken > 0 {
+            self.pay(Cost::of_waking(woken)).await;
+        }
+        match self.binding.check() {
+            Ok(()) => Ok(()),
+            Err(status) => self.end(status).await,
+        }
+    }
+
+    /// Sends a part of their events to the watchers that are most behind, and then to those that are least behind. True: there is
+    /// more to send now. A watcher can also be behind what is not here, where the group's state was replaced by an older one: that
+    /// comes with the log.
     async fn serve(&mut self) -> Result<bool, Ended> {
-        self.pay(Cost::of_looking(self.watchers.len())).await;
-        if let Err(status) = self.binding.check() {
-            self.end(status).await?;
+        self.refresh().await?;
+        let (position, mut is_moving) = (self.position, false);
+        let most = self
+            .watchers
+            .due(i64::MIN, position)
+            .next()
+            .map(|(_, watcher)| watcher.next);
+        if let Some(most) = most {
+            let least = self
+                .watchers
+                .due(most, position)
+                .next_back()
+                .map_or(most, |(_, watcher)| watcher.next);
+            is_moving = self.tell(most).await?;
+            if least != most && self.watchers.due(least, least).next().is_some() {
+                is_moving |= self.tell(least).await?;
+            }
         }
-        let behind = self.watchers.values().map(|watcher| watcher.next);
-        let behind = behind.filter(|&next| next <= self.newest);
-        let (least, most) = (behind.clone().max(), behind.min());
-        let mut is_moving = false;
-        if let Some(least) = least {
-            is_moving |= self.tell(least).await?;
+        let is_behind = self.watchers.due(i64::MIN, position).next().is_some();
+        if !is_behind && self.asked.is_some_and(|asked| asked <= position) {
+            self.answer_progress_request().await?;
         }
-        if let Some(most) = most.filter(|&most| Some(most) != least) {
-            is_moving |= self.tell(most).await?;
-        }
-        let is_behind = |watcher: &Watcher| watcher.next <= self.newest;
-        let is_behind = self.watchers.values().any(is_behind);
-        let is_there = |watcher: &Watcher| watcher.is_at(self.newest) || watcher.has_ended();
-        if self.watchers.values().all(is_there) && std::mem::take(&mut self.is_asked) {
-            let progress = self.response(NO_WATCHER, self.newest);
-            self.answer(progress).await?;
-        }
+        self.watchers.park();
         Ok(is_behind && is_moving)
     }
 
-    /// Tells the changes from a revision on to all watchers who have come as far and no further. Whether they come further.
+    /// Responds if all watchers are at the position.
+    async fn answer_progress_request(&mut self) -> Result<(), Ended> {
+        let is_there = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
+        let there = self
+            .watchers
+            .iter()
+            .take_while(|(_, watcher)| is_there(watcher))
+            .count();
+        self.pay(Cost::of_looking(there)).await;
+        if there < self.watchers.len() {
+            return Ok(());
+        }
+        self.asked = None;
+        self.answer(self.response(NO_WATCHER, self.position)).await
+    }
+
+    /// Sends the changes from a revision on to the due watchers at their revisions. Returns whether those come further.
     async fn tell(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
-        let mut watchers = self.watchers.values();
-        let is_new = watchers.any(|watcher| watcher.next == from && watcher.is_new);
+        let is_new = self
+            .watchers
+            .due(from, from)
+            .any(|(_, watcher)| watcher.is_new);
         let machine = self.gate.backend().machine();
         let now = if is_new {
             machine.changes_now(group, from)
@@ -391,14 +332,16 @@ impl<B: Backend> Session<B> {
         } else if self.is_starved && self.gate.answers().room_for(group, CHUNK_BYTES).is_none() {
             return self.wait_for_room().await;
         } else {
+            let mut wanted = IntervalTree::default();
+            for (_, watcher) in self.watchers.due(from, self.position) {
+                wanted.insert(watcher.filter.range(), ());
+            }
             let read = move |machine: &KvMachine| {
-                if is_new {
-                    machine.changes(group, from, CHUNK_BYTES)
-                } else {
-                    machine.rest(group, from, CHUNK_BYTES)
-                }
+                let mut wants =
+                    |_, key: &_| wanted.iter_overlaps(&ranges::single(key)).next().is_some();
+                machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut wants)
             };
-            match self.gate.ask(group, read).await {
+            match self.gate.ask_on(Lane::Watches, group, read).await {
                 Ok(told) => told,
                 Err(status) => return self.end(status).await.map(|()| false),
             }
@@ -438,16 +381,12 @@ impl<B: Backend> Session<B> {
         is_new: bool,
         compacted: i64,
     ) -> Result<(), Ended> {
-        let is_gone = |(_, watcher): &(&i64, &mut Watcher)| {
-            watcher.next <= from && (watcher.is_new || !is_new)
-        };
-        let mut gone = Vec::new();
-        for (&id, watcher) in self.watchers.iter_mut().filter(is_gone) {
-            watcher.next = ENDED;
-            watcher.wants_progress = false;
-            gone.push(id);
-        }
-        for id in gone {
+        let gone = self
+            .watchers
+            .due(from, from)
+            .filter(|(_, watcher)| watcher.is_new || !is_new);
+        for id in gone.map(|(id, _)| id).collect::<Vec<_>>() {
+            self.watchers.end(id);
             let mut response = self.response(id, self.newest);
             response.canceled = true;
             response.compact_revision = compacted;
@@ -472,20 +411,25 @@ impl<B: Backend> Session<B> {
 
     /// Tells quiet watchers how far they are.
     async fn tell_progress(&mut self) -> Result<(), Ended> {
-        let now = Instant::now();
-        let newest = self.newest;
-        let is_due = |watcher: &Watcher| {
-            watcher.wants_progress && watcher.told + PROGRESS_PERIOD <= now && watcher.is_at(newest)
+        self.refresh().await?;
+        let (now, interval) = (
+            Instant::now(),
+            self.gate.admission.tuning.progress_interval(),
+        );
+        let is_quiet = |watcher: &Watcher| {
+            watcher.wants_progress
+                && now - watcher.last_response >= interval
+                && watcher.is_at(self.position)
         };
-        let due = self.watchers.iter_mut().filter(|(_, w)| is_due(w));
-        let mut quiet = Vec::new();
-        for (&id, watcher) in due {
-            watcher.told = now;
-            quiet.push(id);
-        }
-        for id in quiet {
-            let progress = self.response(id, newest);
-            self.answer(progress).await?;
+        let quiet = self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| is_quiet(watcher));
+        for id in quiet.map(|(id, _)| id).collect::<Vec<_>>() {
+            if let Some(watcher) = self.watchers.get_mut(id) {
+                watcher.last_response = now;
+            }
+            self.answer(self.response(id, self.position)).await?;
         }
         Ok(())
     }
@@ -524,7 +468,7 @@ impl<B: Backend> Session<B> {
     /// Cancels all watchers as compacted, which makes their clients list again. After UNAVAILABLE alone they would resume at
     /// their revisions, which mean nothing in the next group of the same name.
     async fn cancel_all(&self, reason: &str) -> Result<(), Ended> {
-        for (&id, _) in self.watchers.iter().filter(|(_, w)| !w.has_ended()) {
+        for (id, _) in self.watchers.iter().filter(|(_, w)| !w.has_ended()) {
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
             // Some clients watch again from this revision. It is not in the future of any group.

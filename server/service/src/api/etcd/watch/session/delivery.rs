@@ -12,10 +12,12 @@ use multiraft_kv::machine::Changes;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{CHUNK_BYTES, ENDED, Ended, Session, WatchFilter};
+use super::{Ended, Session};
 use crate::admission::responses::PartialResponse;
 use crate::admission::{Cost, Lane};
+use crate::api::etcd::watch::CHUNK_BYTES;
 use crate::api::etcd::watch::encoding::{Event, Part};
+use crate::api::etcd::watch::filter::WatchFilter;
 use crate::groups::backend::Backend;
 
 /// Comparisons of a change with a wish after which other tasks have their turn.
@@ -55,49 +57,55 @@ impl Slice {
 }
 
 impl<B: Backend> Session<B> {
-    /// Tells the watchers that are at this revision. False: some are not told all, for lack of room.
+    /// Sends these changes to the watchers that are due at their revisions. False: some did not get all, for lack of room.
     pub(super) async fn tell_changes(
         &mut self,
         from: i64,
         Changes { mut changes, next }: Changes,
     ) -> Result<bool, Ended> {
-        self.newest = self.newest.max(next - 1); // it may be newer than the last news
-        let mut wishes = BTreeMap::<Arc<WatchFilter>, Vec<i64>>::new();
-        for (&id, watcher) in self
-            .watchers
-            .iter()
-            .filter(|(_, watcher)| watcher.next == from)
-        {
-            wishes
-                .entry(Arc::clone(&watcher.wish))
+        let next = next.min(self.position + 1);
+        let mut cohorts = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
+        // A new watcher needs a read from its own revision, which may be compacted.
+        let due = self.watchers.due(from, next - 1);
+        for (id, watcher) in due.filter(|(_, watcher)| watcher.next == from || !watcher.is_new) {
+            cohorts
+                .entry((Arc::clone(&watcher.filter), watcher.next))
                 .or_default()
                 .push(id);
         }
+        changes.retain(|change| (from..next).contains(&change.revision.main));
+        changes.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
         // A small watch needs no room for the large values of others.
-        let is_few = wishes.len() * changes.len() <= STEP || wishes.len() == 1;
-        changes.retain(|change| {
-            change.revision.main >= from && (!is_few || wishes.keys().any(|wish| wish.has(change)))
-        });
+        if cohorts.len() == 1 || cohorts.len() * changes.len() <= STEP {
+            changes.retain(|change| {
+                let alone = std::slice::from_ref(change);
+                cohorts
+                    .keys()
+                    .any(|(filter, _)| filter.accepts(change) && !filter.within(alone).is_empty())
+            });
+        }
         let bytes = changes.iter().map(|change| change.encoded().len()).sum();
         let Some(_room) = self.gate.answers().room_for(self.group, bytes) else {
             return Ok(false);
         };
         let mut compared = 0;
-        for (wish, ids) in wishes {
-            let mut rest: VecDeque<_> = changes
+        for ((filter, first), ids) in cohorts {
+            let within = filter.within(&changes);
+            let wanted = within
                 .iter()
-                .filter(|change| wish.has(change))
-                .cloned()
-                .collect();
+                .filter(|change| change.revision.main >= first && filter.accepts(change));
+            let mut wanted: Vec<_> = wanted.cloned().collect();
+            wanted.sort_unstable_by_key(|change| change.revision);
+            let mut rest = VecDeque::from(wanted);
             while let Some(first) = rest.front() {
                 self.advance(&ids, first.revision.main);
-                match Box::pin(self.tell_slice(&wish, &ids, rest, next - 1)).await? {
+                match Box::pin(self.tell_slice(&filter, &ids, rest, next - 1)).await? {
                     Some(left) => rest = left,
                     None => return Ok(false),
                 }
             }
             self.advance(&ids, next);
-            compared += changes.len();
+            compared += within.len() + ids.len();
             if compared >= STEP {
                 self.pay(Cost::of_looking(std::mem::take(&mut compared)))
                     .await;
@@ -111,18 +119,14 @@ impl<B: Backend> Session<B> {
     }
 
     fn advance(&mut self, ids: &[i64], next: i64) {
-        for id in ids {
-            if let Some(watcher) = self.watchers.get_mut(id)
-                && !watcher.has_ended()
-            {
-                (watcher.next, watcher.is_new) = (next, false);
-            }
+        for &id in ids {
+            self.watchers.advance(id, next);
         }
     }
 
     async fn cancel(&mut self, ids: &[i64], reason: &str) -> Result<(), Ended> {
-        self.advance(ids, ENDED);
         for &id in ids {
+            self.watchers.end(id);
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
             self.answer(response).await?;
@@ -138,7 +142,7 @@ impl<B: Backend> Session<B> {
     /// Returns the changes that are left; `None`: there is no room.
     async fn tell_slice(
         &mut self,
-        wish: &WatchFilter,
+        filter: &WatchFilter,
         ids: &[i64],
         changes: VecDeque<Arc<Change>>,
         revision: i64,
@@ -148,7 +152,7 @@ impl<B: Backend> Session<B> {
             bytes,
             room,
             rest,
-        } = match self.slice(wish, changes).await {
+        } = match self.slice(filter, changes).await {
             Ok(Some(slice)) => slice,
             Ok(None) => return Ok(None),
             Err(status) if status.code() == Code::ResourceExhausted => {
@@ -160,7 +164,7 @@ impl<B: Backend> Session<B> {
         drop(room); // the parts take its place
         let (answers, count) = (self.gate.answers(), events.len() as u64);
         let encode = |_room| {
-            Part::all(&events, wish.fragments, |bytes| {
+            Part::all(&events, filter.fragments, |bytes| {
                 answers.count(self.group, bytes)
             })
         };
@@ -183,8 +187,8 @@ impl<B: Backend> Session<B> {
                 self.answer(part.answer(self.response(id, revision)))
                     .await?;
             }
-            if let Some(watcher) = self.watchers.get_mut(&id) {
-                watcher.told = Instant::now();
+            if let Some(watcher) = self.watchers.get_mut(id) {
+                watcher.last_response = Instant::now();
                 if let Some((counter, _)) = &watcher.counted {
                     counter.events.fetch_add(count, Ordering::Relaxed);
                 }
@@ -195,7 +199,7 @@ impl<B: Backend> Session<B> {
 
     async fn slice(
         &self,
-        wish: &WatchFilter,
+        filter: &WatchFilter,
         rest: VecDeque<Arc<Change>>,
     ) -> Result<Option<Slice>, Status> {
         let (group, machine) = (self.group, self.gate.backend().machine());
@@ -206,7 +210,7 @@ impl<B: Backend> Session<B> {
             rest,
         };
         let now = slice.fill(|change| {
-            if wish.prev_kv {
+            if filter.prev_kv {
                 machine.before_now(group, change).ok_or(())
             } else {
                 Ok(None)
@@ -216,13 +220,13 @@ impl<B: Backend> Session<B> {
             Ok(has_room) => (has_room, slice),
             Err(()) => {
                 self.gate
-                    .ask(group, move |machine| {
+                    .ask_on(Lane::Watches, group, move |machine| {
                         Ok((slice.fill(|change| machine.before(group, change))?, slice))
                     })
                     .await?
             }
         };
-        if slice.bytes > self.gate.answers().most() / 2 && wish.prev_kv {
+        if slice.bytes > self.gate.answers().most() / 2 && filter.prev_kv {
             return Err(Status::resource_exhausted(
                 "multiraft: the previous values of one revision are too large: watch without them, or raise `serve --answer-memory`",
             ));

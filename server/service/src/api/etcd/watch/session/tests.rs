@@ -8,7 +8,9 @@ use prost::Message;
 
 use super::*;
 use crate::api::etcd::watch::WatchService;
+use crate::api::etcd::watch::dispatcher::Dispatchers;
 use crate::api::testing::connect;
+use crate::config::Tuning;
 use crate::groups::testing::{GROUPS, GroupOfOne};
 
 async fn put(gate: &Gate<GroupOfOne>) {
@@ -32,7 +34,18 @@ fn session(
     answers: mpsc::Sender<Result<EncodedResponse, Status>>,
 ) -> Session<GroupOfOne> {
     let (binding, from) = Binding::of(gate, &tonic::Request::new(())).unwrap();
-    Session::new(gate.clone(), binding, from, false, answers)
+    let dispatcher = Dispatchers::default().of(gate, GROUPS[0]);
+    Session::new(gate.clone(), dispatcher, binding, from, false, answers)
+}
+
+/// Waits until the dispatcher has matched all changes.
+async fn settle(session: &mut Session<GroupOfOne>) {
+    assert!(session.find_newest().await.is_ok());
+    let mut position = session.dispatcher.position();
+    position
+        .wait_for(|position| *position >= session.newest)
+        .await
+        .unwrap();
 }
 
 fn watch_k(start_revision: i64) -> WatchCreateRequest {
@@ -69,8 +82,9 @@ async fn a_watcher_ahead_of_its_group_waits_for_news() {
     let (answers, _told) = mpsc::channel(1);
     let mut session = session(&gate, answers);
     // The group's state was replaced by an older one.
-    session.newest = 10;
+    session.dispatcher.observe(10);
     session.watchers.insert(1, Watcher::new(&watch_k(9), 10));
+    session.watchers.woken().await;
     let has_more = session.serve().await;
     assert!(matches!(has_more, Ok(false)), "it would ask for ever");
 }
@@ -84,16 +98,17 @@ async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     // The client has heard of revision 4 from a node that is ahead.
     let mut watcher = Watcher::new(&watch_k(5), 2);
     watcher.wants_progress = true;
-    watcher.told = watcher.told.checked_sub(PROGRESS_PERIOD).unwrap();
+    let interval = Tuning::default().progress_interval();
+    watcher.last_response = watcher.last_response.checked_sub(interval).unwrap();
     session.watchers.insert(1, watcher);
-    session.is_asked = true;
+    session.asked = Some(2);
     for revision in 2..4 {
-        assert!(session.find_newest().await.is_ok());
+        settle(&mut session).await;
         assert!(session.serve().await.is_ok() && session.tell_progress().await.is_ok());
         assert!(told.try_recv().is_err(), "at {revision}");
         put(&gate).await;
     }
-    assert!(session.find_newest().await.is_ok());
+    settle(&mut session).await;
     assert!(session.serve().await.is_ok() && session.tell_progress().await.is_ok());
     for id in [NO_WATCHER, 1] {
         let progress = told.try_recv().unwrap().unwrap().read();
@@ -113,6 +128,7 @@ async fn no_answer_has_more_than_clients_take() {
     let mut session = session(&gate, answers);
     assert!(session.find_newest().await.is_ok());
     session.watchers.insert(1, Watcher::new(&watch_k(2), 7));
+    session.watchers.woken().await;
     while matches!(session.serve().await, Ok(true)) {}
     drop(session);
     let mut revisions = Vec::new();
@@ -123,4 +139,35 @@ async fn no_answer_has_more_than_clients_take() {
         revisions.extend(kvs.map(|kv| kv.mod_revision));
     }
     assert_eq!(revisions, [2, 3, 4, 5, 6, 7]);
+}
+
+#[tokio::test]
+async fn a_write_wakes_only_the_watchers_of_its_key() {
+    let gate = Gate::new(GroupOfOne::new());
+    let (answers, _told) = mpsc::channel(1);
+    let mut session = session(&gate, answers);
+    settle(&mut session).await;
+    let ranges = [
+        ("k", ""),
+        ("a", "l"),
+        ("k", "\0"),
+        ("a", "k"),
+        ("j", ""),
+        ("k\0", "\0"),
+        ("k\0", ""),
+    ];
+    for (id, (key, range_end)) in (0..).zip(ranges) {
+        let request = WatchCreateRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            ..WatchCreateRequest::default()
+        };
+        session.watchers.insert(id, Watcher::new(&request, 1));
+    }
+    session.watchers.park();
+    put(&gate).await;
+    settle(&mut session).await;
+    assert_eq!(session.watchers.collect_woken(), 3);
+    let due: Vec<_> = session.watchers.due(2, 2).map(|(id, _)| id).collect();
+    assert_eq!(due, [0, 1, 2]);
 }

@@ -1,0 +1,284 @@
+//! One task for each watched group: it matches changed keys against the watched ranges, and wakes only the sessions with a match.
+//!
+//! The dispatcher holds no events. It reports the revision of a watcher's first match, and the session reads on from there. A
+//! client that does not read thus costs the dispatcher nothing.
+//!
+//! Invariant: a watcher in [`State::current`] has no change from its own revision up to the position.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, SetOnce, watch};
+use tokio::task::AbortHandle;
+
+use super::CHUNK_BYTES;
+use super::index::{Inbox, Index, Wait};
+use super::ranges::KeyRange;
+use crate::admission::{Cost, Lane, PendingCost};
+use crate::groups::{Backend, Gate};
+
+/// The dispatchers of a node. Each lives as long as a session of its group.
+#[derive(Debug, Default)]
+pub(super) struct Dispatchers(Mutex<HashMap<GroupId, Weak<Dispatcher>>>);
+
+#[derive(Debug)]
+pub(super) struct Dispatcher {
+    shared: Arc<Shared>,
+    task: AbortHandle,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// The last revision that was matched. It changes under the lock of `state`, and is sent again for each change of the group.
+    position: watch::Sender<i64>,
+    has_newcomers: Notify,
+    /// The group has left this node.
+    closed: SetOnce<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    current: Index,
+    /// Watchers that start in the past. They share one scan for their first matches.
+    newcomers: Index,
+    serial: u64,
+}
+
+/// The keys of some whole revisions, in the order of their changes.
+struct Keys {
+    changed: Vec<(i64, Bytes)>,
+    next: i64,
+}
+
+impl Dispatchers {
+    pub fn of<B: Backend>(&self, gate: &Gate<B>, group: GroupId) -> Arc<Dispatcher> {
+        let mut all = self.0.lock();
+        let known = all.get(&group).and_then(Weak::upgrade);
+        if let Some(known) = known.filter(|known| !known.shared.closed.initialized()) {
+            return known;
+        }
+        if all.len() == all.capacity() {
+            all.retain(|_, dispatcher| dispatcher.strong_count() > 0);
+        }
+        let shared = Arc::<Shared>::default();
+        let news = gate.backend().machine().news(group);
+        let task = tokio::spawn(Arc::clone(&shared).run(gate.clone(), group, news));
+        let new = Arc::new(Dispatcher {
+            shared,
+            task: task.abort_handle(),
+        });
+        all.insert(group, Arc::downgrade(&new));
+        new
+    }
+}
+
+impl Drop for Dispatcher {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Dispatcher {
+    /// The last revision that was matched. The waits that it has ended are in their inboxes by then.
+    pub fn position(&self) -> watch::Receiver<i64> {
+        self.shared.position.subscribe()
+    }
+
+    /// The group has this revision.
+    pub fn observe(&self, revision: i64) {
+        if revision > *self.shared.position.borrow() {
+            self.shared.skip_to(revision);
+        }
+    }
+
+    /// Starts a wait for the first change from revision `next` on. `None`: the dispatcher has passed that revision.
+    pub fn wait(
+        &self,
+        range: KeyRange,
+        watch_id: i64,
+        next: i64,
+        inbox: &Arc<Inbox>,
+    ) -> Option<u64> {
+        let mut state = self.shared.state.lock();
+        (next > *self.shared.position.borrow()).then(|| {
+            let wait = state.new_wait(watch_id, next);
+            state.current.insert(range, wait, inbox);
+            wait.serial
+        })
+    }
+
+    /// The same for a revision in the past. This wait also ends when the scan has reached the present.
+    pub fn search(&self, range: KeyRange, watch_id: i64, next: i64, inbox: &Arc<Inbox>) -> u64 {
+        let mut state = self.shared.state.lock();
+        let wait = state.new_wait(watch_id, next);
+        state.newcomers.insert(range, wait, inbox);
+        self.shared.has_newcomers.notify_one();
+        wait.serial
+    }
+
+    /// Gives up a wait. It may still end, if its scan has begun.
+    pub fn forget(&self, range: &KeyRange, serial: u64) {
+        let mut state = self.shared.state.lock();
+        state.current.remove(range, serial);
+        state.newcomers.remove(range, serial);
+    }
+
+    /// Returns when the group has left this node.
+    pub async fn closed(&self) {
+        self.shared.closed.wait().await;
+    }
+}
+
+impl State {
+    fn new_wait(&mut self, watch_id: i64, next: i64) -> Wait {
+        self.serial += 1;
+        Wait {
+            serial: self.serial,
+            watch_id,
+            next,
+        }
+    }
+}
+
+impl Shared {
+    async fn run<B: Backend>(
+        self: Arc<Self>,
+        gate: Gate<B>,
+        group: GroupId,
+        news: watch::Receiver<i64>,
+    ) {
+        let mut readers = [(); 2].map(|()| Reader {
+            gate: &gate,
+            group,
+            unpaid: PendingCost::default(),
+        });
+        let [live, past] = &mut readers;
+        tokio::select! {
+            () = self.follow(live, news) => {}
+            () = self.scan_for_newcomers(past) => {}
+        }
+        self.closed.set(()).ok(); // nobody else sets it
+    }
+
+    /// Moves the position without a look at the changes, if no watcher waits for them.
+    fn skip_to(&self, revision: i64) -> bool {
+        let state = self.state.lock();
+        let is_unwatched = state.current.is_empty();
+        if is_unwatched {
+            self.advance(revision);
+        }
+        is_unwatched
+    }
+
+    fn advance(&self, revision: i64) {
+        self.position
+            .send_modify(|position| *position = revision.max(*position));
+    }
+
+    /// Matches each new change, until the group leaves this node.
+    async fn follow<B: Backend>(&self, reader: &mut Reader<'_, B>, mut news: watch::Receiver<i64>) {
+        loop {
+            let newest = *news.borrow_and_update();
+            while !self.skip_to(newest) {
+                let from = *self.position.borrow() + 1;
+                let keys = reader.read(from, false).await;
+                if !self.dispatch(keys, from, newest) {
+                    break;
+                }
+            }
+            if news.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether changes up to `newest` remain.
+    fn dispatch(&self, keys: Option<Keys>, from: i64, newest: i64) -> bool {
+        let mut state = self.state.lock();
+        let position = *self.position.borrow();
+        let Some(Keys { changed, next }) = keys else {
+            // Each session meets the compaction or the error itself, and reports it.
+            state.current.wake_all(position + 1);
+            self.advance(newest);
+            return false;
+        };
+        for (revision, key) in changed.iter().filter(|(revision, _)| *revision > position) {
+            state.current.wake(*revision, key);
+        }
+        self.advance(next - 1);
+        from < next && next <= newest
+    }
+
+    async fn scan_for_newcomers<B: Backend>(&self, reader: &mut Reader<'_, B>) {
+        loop {
+            self.has_newcomers.notified().await;
+            let mut newcomers = std::mem::take(&mut self.state.lock().newcomers);
+            let Some(mut from) = newcomers.first() else {
+                continue;
+            };
+            let present = *self.position.borrow();
+            while let Some(Keys { changed, next }) = reader.read(from, true).await {
+                for (revision, key) in &changed {
+                    newcomers.wake(*revision, key);
+                }
+                let is_stuck = std::mem::replace(&mut from, next) == next;
+                if is_stuck || next > present || newcomers.is_empty() {
+                    break;
+                }
+            }
+            newcomers.wake_all(from);
+        }
+    }
+}
+
+/// Reads changed keys at the cost of their group.
+struct Reader<'a, B> {
+    gate: &'a Gate<B>,
+    group: GroupId,
+    unpaid: PendingCost,
+}
+
+impl<B: Backend> Reader<'_, B> {
+    /// `None`: the revision is compacted, or the read has failed.
+    async fn read(&mut self, from: i64, is_new: bool) -> Option<Keys> {
+        let (gate, group) = (self.gate, self.group);
+        let machine = gate.backend().machine();
+        let in_memory = if is_new {
+            machine.changes_now(group, from)
+        } else {
+            machine.rest_now(group, from)
+        };
+        let keys = if let Some(recent) = in_memory {
+            let recent = recent.ok()?;
+            let changes = recent.changes.iter();
+            Keys {
+                changed: changes
+                    .map(|change| (change.revision.main, change.kv.key.clone()))
+                    .collect(),
+                next: recent.next,
+            }
+        } else {
+            let read = gate.ask_on(Lane::Watches, group, move |machine| {
+                let mut changed = Vec::new();
+                let mut note = |revision, key: &Bytes| {
+                    changed.push((revision, key.clone()));
+                    false
+                };
+                let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut note)?;
+                Ok(read.ok().map(|read| Keys {
+                    changed,
+                    next: read.next,
+                }))
+            });
+            read.await.ok()??
+        };
+        self.unpaid
+            .add(&gate.tenant(group), Cost::of_waking(keys.changed.len()))
+            .await;
+        Some(keys)
+    }
+}

@@ -1,0 +1,84 @@
+//! Watchers that wait for a change of their keys, by key range.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use interavl::IntervalTree;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::ranges::{Edge, KeyRange, single};
+
+/// One wait of one watcher.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Wait {
+    /// Unique in its group. A session ignores the end of a wait that it has given up.
+    pub serial: u64,
+    pub watch_id: i64,
+    /// The watcher has had all its events before this revision.
+    pub next: i64,
+}
+
+/// The waits of one session that have ended.
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    pub ended: Mutex<Vec<Wait>>,
+    pub notify: Notify,
+}
+
+type Waits = BTreeMap<u64, (Wait, Arc<Inbox>)>;
+
+/// A wait leaves the index when it ends, so a batch of changes visits each watcher at most once.
+#[derive(Debug, Default)]
+pub(super) struct Index(IntervalTree<Edge, Waits>);
+
+impl Index {
+    pub fn is_empty(&self) -> bool {
+        self.0.max_interval_end().is_none()
+    }
+
+    pub fn insert(&mut self, range: KeyRange, wait: Wait, inbox: &Arc<Inbox>) {
+        let waits = self.0.entry(range).or_default();
+        waits.insert(wait.serial, (wait, Arc::clone(inbox)));
+    }
+
+    pub fn remove(&mut self, range: &KeyRange, serial: u64) {
+        if let Some(waits) = self.0.get_mut(range)
+            && waits.remove(&serial).is_some()
+            && waits.is_empty()
+        {
+            self.0.remove(range);
+        }
+    }
+
+    /// The lowest revision that a watcher waits for.
+    pub fn first(&self) -> Option<i64> {
+        let waits = self.0.iter().flat_map(|(_, waits)| waits.values());
+        waits.map(|(wait, _)| wait.next).min()
+    }
+
+    /// Ends the waits for a key, which has changed at this revision. Keys come in the order of their changes.
+    pub fn wake(&mut self, revision: i64, key: &Bytes) {
+        let key = single(key);
+        let matching = self.0.iter_overlaps(&key).map(|(range, _)| range.clone());
+        for range in matching.collect::<Vec<_>>() {
+            end(self.0.remove(&range).unwrap_or_default(), revision);
+        }
+    }
+
+    /// Ends all waits. None of them has a change before this revision.
+    pub fn wake_all(&mut self, revision: i64) {
+        for (_, waits) in std::mem::take(&mut self.0) {
+            end(waits, revision);
+        }
+    }
+}
+
+fn end(waits: Waits, revision: i64) {
+    for (wait, inbox) in waits.into_values() {
+        let next = wait.next.max(revision);
+        inbox.ended.lock().push(Wait { next, ..wait });
+        inbox.notify.notify_one();
+    }
+}
