@@ -79,25 +79,25 @@ impl KvMachine {
 
     /// The changes from a revision on, about so many bytes of them.
     pub fn changes(&self, id: GroupId, from: i64, most_bytes: usize) -> Result<Told, KvError> {
-        self.changes_where(id, from, true, most_bytes, &mut |_, _| true)
+        self.changes_where(id, from, true, most_bytes, &mut |_, _, _| true)
     }
 
     /// As [`Self::changes`], for a watcher as in [`Self::rest_now`].
     pub fn rest(&self, id: GroupId, from: i64, most_bytes: usize) -> Result<Told, KvError> {
-        self.changes_where(id, from, false, most_bytes, &mut |_, _| true)
+        self.changes_where(id, from, false, most_bytes, &mut |_, _, _| true)
     }
 
     /// As [`Self::changes`] for a new watcher, or else as [`Self::rest`], with only the changes that `wants` accepts.
     ///
-    /// `wants` gets the revision and the key of each change before [`Changes::next`], in order. The long values of the other
-    /// changes are not read.
+    /// `wants` gets the revision, the key and the size of each change before [`Changes::next`], in order. The long values of
+    /// the other changes are not read.
     pub fn changes_where(
         &self,
         id: GroupId,
         from: i64,
         is_new: bool,
         most_bytes: usize,
-        wants: &mut dyn FnMut(i64, &Bytes) -> bool,
+        wants: &mut dyn FnMut(i64, &Bytes, usize) -> bool,
     ) -> Result<Told, KvError> {
         let recent = if is_new { begin } else { go_on };
         let store = &self.inner.store;
@@ -108,7 +108,9 @@ impl KvMachine {
         })??;
         if let Some(mut told) = told {
             if let Ok(Changes { changes, .. }) = &mut told {
-                changes.retain(|change| wants(change.revision.main, &change.kv.key));
+                changes.retain(|change| {
+                    wants(change.revision.main, &change.kv.key, change.row().len())
+                });
             }
             return Ok(told);
         }
@@ -133,7 +135,7 @@ impl KvMachine {
             }
             told.next = revision.main + 1;
             let head = Head::decode(&row.to_vec().into()).ok_or_else(damaged)?;
-            if wants(revision.main, &head.kv.key) {
+            if wants(revision.main, &head.kv.key, head.bytes) {
                 let whole = view.whole(&row_key, row)?.to_vec().into();
                 let change = Change::decode(revision, whole).ok_or_else(damaged)?;
                 bytes += change.bytes();

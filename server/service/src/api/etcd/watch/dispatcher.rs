@@ -264,7 +264,7 @@ impl<B: Backend> Reader<'_, B> {
         } else {
             let read = gate.ask_on(Lane::Watches, group, move |machine| {
                 let mut changed = Vec::new();
-                let mut note = |revision, key: &Bytes| {
+                let mut note = |revision, key: &Bytes, _| {
                     changed.push((revision, key.clone()));
                     false
                 };

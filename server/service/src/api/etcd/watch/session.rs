@@ -10,7 +10,7 @@ use std::time::Duration;
 use interavl::IntervalTree;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::Need;
-use multiraft_kv::machine::CompactedAt;
+use multiraft_kv::machine::{Changes, CompactedAt};
 use multiraft_kv::{Credentials, KvMachine};
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -332,17 +332,12 @@ impl<B: Backend> Session<B> {
         } else if self.is_starved && self.gate.answers().room_for(group, CHUNK_BYTES).is_none() {
             return self.wait_for_room().await;
         } else {
-            let mut wanted = IntervalTree::default();
-            for (_, watcher) in self.watchers.due(from, self.position) {
-                wanted.insert(watcher.filter.range(), ());
-            }
-            let read = move |machine: &KvMachine| {
-                let mut wants =
-                    |_, key: &_| wanted.iter_overlaps(&ranges::single(key)).next().is_some();
-                machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut wants)
-            };
-            match self.gate.ask_on(Lane::Watches, group, read).await {
-                Ok(told) => told,
+            match self.read_store(from, is_new).await {
+                Ok(Some(told)) => told,
+                Ok(None) => {
+                    self.is_starved = true;
+                    return self.wait_for_room().await;
+                }
                 Err(status) => return self.end(status).await.map(|()| false),
             }
         };
@@ -361,6 +356,33 @@ impl<B: Backend> Session<B> {
                 Ok(true)
             }
         }
+    }
+
+    /// Reads the changes in the ranges of the due watchers. `None`: the response budget has no room for them.
+    async fn read_store(
+        &self,
+        from: i64,
+        is_new: bool,
+    ) -> Result<Option<Result<Changes, CompactedAt>>, Status> {
+        let (group, budget) = (self.group, self.gate.answers().clone());
+        let mut wanted = IntervalTree::default();
+        for (_, watcher) in self.watchers.due(from, self.position) {
+            wanted.insert(watcher.filter.range(), ());
+        }
+        let read = move |machine: &KvMachine| {
+            let (mut bytes, mut has_room) = (0, true);
+            let mut wants = |_, key: &_, size| {
+                if !has_room || wanted.iter_overlaps(&ranges::single(key)).next().is_none() {
+                    return false;
+                }
+                bytes += size;
+                has_room = budget.room_for(group, bytes).is_some();
+                has_room
+            };
+            let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut wants)?;
+            Ok(has_room.then_some(read))
+        };
+        self.gate.ask_on(Lane::Watches, group, read).await
     }
 
     /// Other clients of the group have to read their answers first.
