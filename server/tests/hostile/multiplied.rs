@@ -10,6 +10,7 @@ use multiraft_proto::etcdserverpb::auth_client::AuthClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::request_op::Request as Op;
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+use multiraft_proto::etcdserverpb::watch_create_request::FilterType;
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
@@ -96,7 +97,7 @@ async fn is_throttled(node: &Process) -> bool {
     busiest.iter().any(|load| load.is_throttled)
 }
 
-/// The puts alone stay below the rate.
+/// Each put wakes them, and their filter drops it. The puts alone stay below the rate.
 #[tokio::test]
 async fn watchers_that_are_told_nothing_count_against_the_rate() {
     let cluster = start(&["--group-rate-of=2=100"]).await;
@@ -104,7 +105,8 @@ async fn watchers_that_are_told_nothing_count_against_the_rate() {
     let (channel, mut idle) = (node.channel().await, Vec::new());
     let create = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-            key: "unused".into(),
+            key: "k".into(),
+            filters: vec![FilterType::Noput.into()],
             ..WatchCreateRequest::default()
         })),
     };

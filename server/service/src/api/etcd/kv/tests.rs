@@ -510,6 +510,7 @@ async fn a_transaction_that_would_hold_up_the_others_is_not_proposed() {
 async fn a_list_is_charged_to_no_other_lane() {
     let backend = GroupOfOne::new();
     *backend.rate.lock().unwrap() = 1;
+    backend.machine.load(GROUPS[0]).unwrap();
     let gate = Gate::new(backend);
     let (from, tenant) = (Credentials::None, gate.tenant(GROUPS[0]));
     let permit = gate.ticket(GROUPS[0], &from, Kind::Scan, 0).await.unwrap();

@@ -31,6 +31,8 @@ use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 use crate::groups::outage::Outage;
 
+/// A change takes room twice while it is encoded. With room for less, a session would read it again and again in vain.
+const COPIES: usize = 2;
 /// The longest pause of a session whose group has no room for answers.
 const ROOM_PAUSE: Duration = Duration::from_secs(1);
 /// The id of answers that concern no watcher, or all.
@@ -329,7 +331,13 @@ impl<B: Backend> Session<B> {
         };
         let told = if let Some(told) = now {
             told
-        } else if self.is_starved && self.gate.answers().room_for(group, CHUNK_BYTES).is_none() {
+        } else if self.is_starved
+            && self
+                .gate
+                .answers()
+                .room_for(group, COPIES * CHUNK_BYTES)
+                .is_none()
+        {
             return self.wait_for_room().await;
         } else {
             match self.read_store(from, is_new).await {
@@ -376,7 +384,7 @@ impl<B: Backend> Session<B> {
                     return false;
                 }
                 bytes += size;
-                has_room = budget.room_for(group, bytes).is_some();
+                has_room = budget.room_for(group, COPIES * bytes).is_some();
                 has_room
             };
             let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut wants)?;
