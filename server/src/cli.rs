@@ -7,7 +7,6 @@
 
 mod aliases;
 mod backup_verbs;
-mod bench_args;
 mod certs_args;
 mod client_args;
 mod create_verb;
@@ -38,11 +37,6 @@ mod upkeep_verbs;
 mod version_verb;
 mod watch_verb;
 
-pub use bench_args::{
-    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, BenchPlaceArgs, CompactBenchArgs,
-    GroupsBenchArgs, GroupsCommand, GroupsWorkload, LoadArgs, LoadBenchArgs, LogWorkload,
-    ReadBenchArgs, RecoverBenchArgs, Variant, WritesArg,
-};
 pub use certs_args::{
     CertsArgs, CertsCommand, ClientCertArgs, InitCertsArgs, NodeCertArgs, RevokeArgs,
 };
@@ -61,6 +55,11 @@ pub use kv_args::{
 };
 pub use log_args::{LogArgs, LogCommand, LogDirArgs, LogDumpArgs, Quarantine, RepairArgs};
 pub use logging::{Logging, start_logging};
+pub use multiraft_server_bench::args::{
+    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, BenchPlaceArgs, CompactBenchArgs,
+    GroupsBenchArgs, GroupsCommand, GroupsWorkload, LoadArgs, LoadBenchArgs, LogWorkload,
+    ReadBenchArgs, RecoverBenchArgs, Variant, WritesArg,
+};
 pub use multiraft_server_client::ANSWER_BYTES;
 pub use multiraft_server_client::event::{EventText, Tone, describe};
 pub use multiraft_server_client::text::escape;

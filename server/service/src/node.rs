@@ -1,6 +1,5 @@
 //! One running node: log, state, transport, host and services, wired together.
 
-use crate::config::Tuning;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -8,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use multiraft_engine::config::Config as EngineConfig;
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::host::{Host, Parts};
@@ -36,7 +36,7 @@ use crate::api::console::ConsoleService;
 use crate::api::http::metrics;
 use crate::api::http::metrics::Metrics;
 use crate::api::router::{Telemetry, serve};
-use crate::config::{Config, PeerIdentity};
+use crate::config::{Config, PeerIdentity, Tuning};
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
@@ -148,12 +148,23 @@ impl Node {
     /// The same with further settings.
     pub async fn start_tuned(config: &Config, tuning: Tuning) -> Result<Self, NodeError> {
         let disk = FsDisk::new(&log_dir(config), multiraft_logdb::Access::ReadWrite);
-        Self::assemble(Arc::new(disk), config, tuning).await
+        Self::assemble_here(Arc::new(disk), config, tuning).await
     }
 
     /// As [`Self::start`], with the log's segments on another disk.
     pub async fn start_on(disk: Arc<dyn Disk>, config: &Config) -> Result<Self, NodeError> {
-        Self::assemble(disk, config, Tuning::default()).await
+        Self::assemble_here(disk, config, Tuning::default()).await
+    }
+
+    /// A bare future is compiled in the crate that awaits it, together with all generic code that it reaches: here, the whole
+    /// request path. The box keeps that code in this crate and at its optimisation level, so an edit of the command line is cheap.
+    #[inline(never)]
+    fn assemble_here(
+        disk: Arc<dyn Disk>,
+        config: &Config,
+        tuning: Tuning,
+    ) -> BoxFuture<'_, Result<Self, NodeError>> {
+        Box::pin(Self::assemble(disk, config, tuning))
     }
 
     async fn assemble(

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand, ValueEnum};
-
 use multiraft_logdb::Writes;
 
-use crate::bench::MAX_PAYLOAD_BYTES;
+use crate::MAX_PAYLOAD_BYTES;
 
 /// The most threads that append.
 const MAX_WRITERS: i64 = 4096;

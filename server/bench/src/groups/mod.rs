@@ -29,7 +29,8 @@ use self::window::{Sample, resident_kib};
 use super::BenchError;
 use super::measure::{Figure, Latency, MIB, count_f64, for_each_file};
 use super::work_dir::{MARGIN_BYTES, WorkDir};
-use crate::cli::{GroupsBenchArgs, GroupsWorkload};
+use crate::Issuer;
+use crate::args::{GroupsBenchArgs, GroupsWorkload};
 
 /// The magic number of a file system in memory.
 const TMPFS: i64 = 0x0102_1994;
@@ -60,13 +61,14 @@ pub(super) struct Plan {
     seconds: Duration,
     entries: u64,
     shards: Option<u32>,
-    tls: bool,
+    tls: Option<Issuer>,
 }
 
 /// Runs one workload; gives its figures, and a line for people.
 pub(super) async fn run(
     workload: GroupsWorkload,
     args: &GroupsBenchArgs,
+    issuer: Issuer,
 ) -> Result<(Value, String), BenchError> {
     let first = |numbers: &[u32]| numbers.first().copied().unwrap_or(1);
     let plan = Plan {
@@ -82,7 +84,7 @@ pub(super) async fn run(
         }),
         entries: args.entries,
         shards: args.shards,
-        tls: args.tls,
+        tls: args.tls.then_some(issuer),
     };
     let mut fields = Fields::new();
     put(&mut fields, "workload", &workload.name());
@@ -94,7 +96,7 @@ pub(super) async fn run(
     let config = json!({
         "groups": plan.groups, "payload": plan.payload, "inflight": plan.inflight, "shards": plan.shards,
         "seconds": plan.seconds.as_secs_f64(), "warmup": plan.warmup.as_secs_f64(), "entries": plan.entries,
-        "tls": plan.tls, "chunk": plan.chunk, "victim": plan.victim,
+        "tls": plan.tls.is_some(), "chunk": plan.chunk, "victim": plan.victim,
     });
     put(&mut fields, "config", &config);
     let written_bytes = match workload {

@@ -9,8 +9,9 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::BenchError;
 use multiraft_kv::disk_space::free_bytes;
+
+use super::BenchError;
 
 /// What a log needs beside its data: segments made ahead of need, and its reserve.
 pub(super) const MARGIN_BYTES: u64 = 768 << 20;

@@ -11,20 +11,20 @@ use serde_json::Value;
 use super::super::page::{Axis, Curve, figures};
 use super::super::work_dir::WorkDir;
 use super::super::{BenchError, Stop, stored};
-use crate::cli::{GroupsBenchArgs, GroupsWorkload};
+use crate::args::{GroupsBenchArgs, GroupsWorkload};
 
 /// A figure of a run: how it is called, where it is in its object, what it is divided by.
 type Column = (&'static str, &'static str, f64);
 
 /// What was measured, by groups, then by operations in flight.
-pub(in crate::bench) struct Cells {
+pub(crate) struct Cells {
     workload: GroupsWorkload,
     pub runs: Vec<Value>,
 }
 
 /// Runs the workload for each number of groups with each number of operations in flight, and tells each run. What was measured
 /// before a failure is given with it.
-pub(in crate::bench) fn sweep(
+pub(crate) fn sweep(
     workload: GroupsWorkload,
     args: &GroupsBenchArgs,
     stop: &Stop,
@@ -192,7 +192,7 @@ fn number(run: &Value, at: &str, unit: f64) -> f64 {
 }
 
 /// Three figures that matter.
-pub(in crate::bench) fn readable(number: f64) -> String {
+pub(crate) fn readable(number: f64) -> String {
     match number {
         _ if number.is_nan() => String::new(),
         _ if number >= 100.0 => format!("{number:.0}"),

@@ -11,7 +11,6 @@ use multiraft_engine::config::Config;
 use multiraft_engine::events::{EventSink, GroupEvent};
 use multiraft_engine::host::Host;
 use multiraft_engine::types::GroupId;
-use multiraft_server_service::config::CLUSTER_ID;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -20,8 +19,6 @@ use tokio::time::{sleep, timeout};
 use super::super::BenchError;
 use super::window::resident_kib;
 use super::{Plan, node_dir};
-use crate::certs;
-use crate::cli::Failure;
 
 pub(super) const NODES: usize = 3;
 /// How long all groups together may take to elect.
@@ -107,19 +104,6 @@ pub(super) struct Setup {
     pub resident_kib: u64,
 }
 
-/// Those of a node, made at its first start.
-fn certificates(dir: &Path, node: u32) -> Result<Authentication, Failure> {
-    let dir = dir.join("certs");
-    if !dir.exists() {
-        certs::make_authorities(&dir, CLUSTER_ID)?;
-    }
-    let files = certs::peer_files(&dir, node);
-    if !files.certificate.path.exists() {
-        certs::make_node(&dir, node, &[], 1)?;
-    }
-    Ok(Authentication::Certificates(files))
-}
-
 type BenchNode = Node<InMemory<Tally>>;
 pub(super) type BenchHost = Host<InMemory<Tally>>;
 
@@ -151,8 +135,8 @@ impl Cluster {
         for (at, id) in (1..).take(NODES).enumerate() {
             let port_file = node_dir(dir, at).join("port"); // the others know it by that one
             let port = std::fs::read_to_string(&port_file).unwrap_or_else(|_| "0".to_owned());
-            let authentication = if plan.tls {
-                certificates(dir, id).map_err(|error| BenchError::Node(error.to_string()))?
+            let authentication = if let Some(issue) = plan.tls {
+                issue(dir, id).map_err(BenchError::Node)?
             } else {
                 Authentication::None
             };

@@ -13,7 +13,11 @@
 //! Invariant: a benchmark works in a directory of its own (`work_dir.rs`) and removes it, also when it is stopped or fails,
 //! unless the data is to be kept.
 
+#![forbid(unsafe_code)]
+
 mod append;
+pub mod args;
+mod command_error;
 mod error;
 mod groups;
 mod log_store;
@@ -34,47 +38,61 @@ mod work_dir;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
+use std::pin::Pin;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
-use serde::Serialize;
-use serde_json::{Value, json};
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::spawn_blocking;
-
-use crate::cli::{
-    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, Failure, GroupsCommand, GroupsWorkload,
-    LogWorkload, Variant, print_line,
-};
-
+use append::{Compaction, Plan};
+pub use command_error::CommandError;
 pub use error::BenchError;
+use indicatif::{ProgressBar, ProgressStyle};
+use log_store::LogStore;
 pub use measure::{Figure, Latency};
+use measure::{Spent, disk_usage, max_rss_mib};
+use multiraft::Authentication;
 pub use payload::MAX_PAYLOAD_BYTES;
+use raw::Raw;
+use report::Process;
 pub use report::{
     AppendReport, CompactReport, LoadFields, RawAppend, RawRecovery, ReadReport, RecoverReport,
 };
-pub use stop::Stop;
-
-use append::{Compaction, Plan};
-use log_store::LogStore;
-use measure::{Spent, disk_usage, max_rss_mib};
-use raw::Raw;
-use report::Process;
+use serde::Serialize;
+use serde_json::{Value, json};
 use shards::Shards;
+pub use stop::Stop;
 use store::Store;
 use sync_counter::NEW_LOG_SYNCS;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::spawn_blocking;
 use work_dir::{MARGIN_BYTES, WorkDir};
+
+use crate::args::{
+    AppendBenchArgs, BenchArgs, BenchCommand, BenchLogArgs, GroupsCommand, GroupsWorkload,
+    LogWorkload, Variant,
+};
 
 const WHAT: &str = "bench log";
 /// The operations in flight of `--latency-curve`.
 const LATENCY_CURVE: [u32; 6] = [1, 8, 64, 512, 4096, 32_768];
 
+/// Gives the peer certificates of a node for `--tls`, and creates them in this directory at the first call.
+pub type Issuer = fn(&Path, u32) -> Result<Authentication, String>;
+
 /// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
-pub async fn run(args: BenchArgs) -> Result<(), Failure> {
+///
+/// The box has the future compiled here. A bare one would be compiled in the caller's crate, at that crate's optimisation level.
+#[inline(never)]
+pub fn run(
+    args: BenchArgs,
+    issuer: Issuer,
+) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send>> {
+    Box::pin(run_until_stopped(args, issuer))
+}
+
+async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), CommandError> {
     let mut terminate = signal(SignalKind::terminate())?;
     let args = match args.command {
         BenchCommand::Log(args) => args,
-        BenchCommand::Groups(command) => return run_groups(command, terminate).await,
+        BenchCommand::Groups(command) => return run_groups(command, issuer, terminate).await,
     };
     check(&args.workload)?;
     let stop = Stop::default();
@@ -83,17 +101,22 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
         spawn_blocking(move || work(&args, &stop))
     };
     tokio::select! {
-        done = &mut work => return done.map_err(|error| Failure::node(WHAT, error))?,
+        done = &mut work => return done.map_err(|error| CommandError::failed(WHAT, error))?,
         interrupted = tokio::signal::ctrl_c() => interrupted?,
         _ = terminate.recv() => {}
     }
     stop.set();
-    work.await.map_err(|error| Failure::node(WHAT, error))?
+    work.await
+        .map_err(|error| CommandError::failed(WHAT, error))?
 }
 
 /// Groups on three nodes: one run in this process, or many, each in its own.
-async fn run_groups(command: GroupsCommand, terminate: Signal) -> Result<(), Failure> {
-    let failed = |error: BenchError| Failure::node("bench", error);
+async fn run_groups(
+    command: GroupsCommand,
+    issuer: Issuer,
+    terminate: Signal,
+) -> Result<(), CommandError> {
+    let failed = |error: BenchError| CommandError::failed("bench", error);
     let (workload, mut args) = command.split();
     let form = match (args.json_pretty, args.json) {
         (true, _) => Form::PrettyJson,
@@ -103,7 +126,7 @@ async fn run_groups(command: GroupsCommand, terminate: Signal) -> Result<(), Fai
     if args.latency_curve {
         if !matches!(workload, GroupsWorkload::Replicate | GroupsWorkload::Read) {
             let message = "use --latency-curve with `replicate` or `read`".to_owned();
-            return Err(Failure::Usage { message });
+            return Err(CommandError::Usage { message });
         }
         args.inflight = LATENCY_CURVE.into();
     }
@@ -111,7 +134,7 @@ async fn run_groups(command: GroupsCommand, terminate: Signal) -> Result<(), Fai
     if is_one && args.html.is_some() {
         let message = "--html needs several --groups or --inflight (1,10,100), or --latency-curve";
         let message = message.to_owned();
-        return Err(Failure::Usage { message });
+        return Err(CommandError::Usage { message });
     }
     if let Some(path) = &args.html {
         check_new(path)?;
@@ -119,7 +142,7 @@ async fn run_groups(command: GroupsCommand, terminate: Signal) -> Result<(), Fai
     if is_one {
         let limit = args.limit.unwrap_or(Duration::MAX);
         let done = tokio::select! {
-            done = groups::run(workload, &args) => done,
+            done = groups::run(workload, &args, issuer) => done,
             () = tokio::time::sleep(limit) => Err(BenchError::Limit),
             () = told_to_stop(terminate) => Err(BenchError::Stopped),
         };
@@ -152,7 +175,7 @@ async fn run_groups(command: GroupsCommand, terminate: Signal) -> Result<(), Fai
             work.await
         }
     };
-    let (cells, done) = cells.map_err(|error| Failure::node("bench", error))?;
+    let (cells, done) = cells.map_err(|error| CommandError::failed("bench", error))?;
     if form == Form::Text && !cells.runs.is_empty() {
         print_line(&cells.table())?;
     }
@@ -172,20 +195,20 @@ async fn told_to_stop(mut terminate: Signal) {
 }
 
 /// Refuses a page that is there already, before anything is measured.
-fn check_new(path: &Path) -> Result<(), Failure> {
+fn check_new(path: &Path) -> Result<(), CommandError> {
     if path.exists() {
         let path = path.display();
         let message = format!("{path} is there already: remove it or name another");
-        return Err(Failure::Usage { message });
+        return Err(CommandError::Usage { message });
     }
     Ok(())
 }
 
 /// What clap cannot see.
-fn check(workload: &LogWorkload) -> Result<(), Failure> {
+fn check(workload: &LogWorkload) -> Result<(), CommandError> {
     let refused = |message: &str| {
         let message = message.to_owned();
-        Err(Failure::Usage { message })
+        Err(CommandError::Usage { message })
     };
     let load = match workload {
         LogWorkload::Append(args) if args.sweep => {
@@ -226,8 +249,8 @@ enum Form {
     PrettyJson,
 }
 
-fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Failure> {
-    let failed = |error: BenchError| Failure::node(WHAT, error);
+fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), CommandError> {
+    let failed = |error: BenchError| CommandError::failed(WHAT, error);
     let form = if args.json { Form::Json } else { Form::Text };
     match &args.workload {
         LogWorkload::Append(args) if args.sweep => append_sweep(args, form, stop),
@@ -254,21 +277,25 @@ fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Failure> {
     }
 }
 
-fn print(form: Form, report: &impl Serialize, summary: &str) -> Result<(), Failure> {
+fn print(form: Form, report: &impl Serialize, summary: &str) -> Result<(), CommandError> {
     let json = match form {
         Form::Text => return print_line(summary),
         Form::Json => serde_json::to_string(report),
         Form::PrettyJson => serde_json::to_string_pretty(report),
     };
-    print_line(&json.map_err(|source| Failure::Json { what: WHAT, source })?)
+    print_line(&json.map_err(|source| CommandError::Json { what: WHAT, source })?)
+}
+
+fn print_line(text: &str) -> Result<(), CommandError> {
+    Ok(writeln!(std::io::stdout(), "{text}")?)
 }
 
 /// Fails if what was read is not what was written.
-fn check_held(is_held: bool) -> Result<(), Failure> {
+fn check_held(is_held: bool) -> Result<(), CommandError> {
     if is_held {
         return Ok(());
     }
-    Err(Failure::Refused {
+    Err(CommandError::Refused {
         what: WHAT,
         message: "the log does not hold what was written".to_owned(),
     })
@@ -312,8 +339,8 @@ fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, Benc
 }
 
 /// Many cells: a table and curves, or an object for each cell, and a page if one is asked for.
-fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), Failure> {
-    let failed = |error: BenchError| Failure::node(WHAT, error);
+fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), CommandError> {
+    let failed = |error: BenchError| CommandError::failed(WHAT, error);
     let plan = plan(args, Duration::from_millis(200), Duration::from_secs(1));
     let sweep = sweep::run(args, &plan, stop).map_err(failed)?;
     match form {
@@ -330,9 +357,9 @@ fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), F
     Ok(())
 }
 
-fn write_page(path: &Path, page: &str) -> Result<(), Failure> {
+fn write_page(path: &Path, page: &str) -> Result<(), CommandError> {
     let file = File::create_new(path).and_then(|mut file| file.write_all(page.as_bytes()));
-    file.map_err(|source| Failure::File {
+    file.map_err(|source| CommandError::File {
         path: path.to_owned(),
         source,
     })

@@ -20,7 +20,7 @@ use super::report::{CompactReport, LoadFields, RawRecovery, ReadReport, RecoverR
 use super::store::{Append, Store};
 use super::work_dir::{MARGIN_BYTES, WorkDir};
 use super::{BenchError, Stop, raw};
-use crate::cli::{CompactBenchArgs, LoadArgs, LoadBenchArgs, ReadBenchArgs, RecoverBenchArgs};
+use crate::args::{CompactBenchArgs, LoadArgs, LoadBenchArgs, ReadBenchArgs, RecoverBenchArgs};
 
 const LOG: &str = "log";
 const RAW: &str = "raw.log";

@@ -9,7 +9,7 @@ use super::report::AppendReport;
 use super::store::Store;
 use super::work_dir::{MARGIN_BYTES, WorkDir};
 use super::{BenchError, Stop, append_to_log};
-use crate::cli::AppendBenchArgs;
+use crate::args::AppendBenchArgs;
 
 /// What a bare file takes from so many threads.
 #[derive(Debug, Clone, Copy)]
