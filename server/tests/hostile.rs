@@ -9,8 +9,6 @@ mod unpaid;
 use std::future::poll_fn;
 use std::time::Duration;
 
-use crate::support::cli::done;
-use crate::support::{Cluster, PATIENCE, Process, all, put};
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
@@ -21,6 +19,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::{Code, Status};
+
+use crate::support::cli::done;
+use crate::support::{Cluster, PATIENCE, Process, all, put};
 
 const MOST_MIB: u64 = 512;
 /// The preface of HTTP/2, and empty settings.
@@ -249,6 +250,8 @@ async fn idle_streams_have_a_budget_of_their_own() {
         assert_eq!(refusal.code(), Code::ResourceExhausted);
         idle.push((client, streams));
     }
+    let backup = node.data_dir.with_extension("db");
+    done(&[node], &["group", "export", "1", backup.to_str().unwrap()]);
     serves(node).await;
 }
 

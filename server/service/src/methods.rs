@@ -301,6 +301,12 @@ impl Method {
         matches!(self.kind, Keys | Lease | Recipe | Auth) && self.shape == Shape::Unary
     }
 
+    /// Whether it stays open until its client ends it, as a watch does. An export or a streamed range ends by itself.
+    pub fn is_long_lived(self) -> bool {
+        self.shape == Shape::Duplex
+            || (self.shape == Shape::Responses && matches!(self.kind, Recipe | Node(_) | Local))
+    }
+
     /// Whether the client may send more than one message.
     pub fn has_request_stream(self) -> bool {
         matches!(self.shape, Shape::Upload | Shape::Duplex)

@@ -2,7 +2,6 @@
 //!
 //! A call counts from its first header until the last byte of its answer has left. So does its request's memory.
 
-use crate::methods::Shape;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -23,6 +22,7 @@ use tonic::body::Body;
 use super::address::{FrameCredit, Outcome};
 use super::budget::{Budget, Reservation, keeping};
 use super::responses::ResponseReservation;
+use crate::methods::Method;
 
 /// Bytes a second that a client must read while an answer has waited for a whole period.
 const SLOWEST_READER: u64 = 16 << 10;
@@ -106,19 +106,19 @@ impl ConnectionBudgets {
 
 impl ConnectionUsage {
     /// One more call, with a place if there is one.
-    pub fn open(self: &Arc<Self>, shape: Shape) -> Arc<OpenCall> {
+    pub fn open(self: &Arc<Self>, method: Method) -> Arc<OpenCall> {
         self.calls.fetch_add(1, Relaxed);
         if Arc::strong_count(&self.refusals) > MOST_REFUSALS {
             self.flooded.notify_one();
         }
-        let place = if shape == Shape::Unary {
+        let place = if method.is_long_lived() {
+            let own = self.streams.take((), 1);
+            own.and_then(|own| Some((self.budgets.streams.take(self.from, 1)?, Some(own))))
+        } else {
             self.budgets
                 .calls
                 .take(self.from, 1)
                 .map(|call| (call, None))
-        } else {
-            let own = self.streams.take((), 1);
-            own.and_then(|own| Some((self.budgets.streams.take(self.from, 1)?, Some(own))))
         };
         let place = place.ok_or_else(|| Arc::clone(&self.refusals));
         Arc::new(OpenCall {
@@ -289,7 +289,7 @@ mod tests {
             let account = ConnectionBudgets::new(8, 8, 1 << 20).account([127, 0, 0, 1].into());
             let mut judged =
                 pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
-            let call = account.open(Shape::Unary);
+            let call = account.open(Method::of("/"));
             tokio::time::timeout(Duration::from_millis(200), &mut judged)
                 .await
                 .unwrap_err();

@@ -18,8 +18,8 @@
 //! | Before decoding | Frames, failed calls, decompression | rate | connection, address | `address::FrameLimiter` | `net::listener` |
 //! | | Bursts of frames, stream resets | batch size | connection | `pacing` | `net::listener` |
 //! | | Calls of one connection | HTTP/2 setting | connection | `Admission::limits` | `net::dispatch` |
-//! | | Open unary calls | budget | address | `Admission::connections` | `request_body` |
-//! | | Open streams | budget | connection, address | `Admission::connections` | `request_body` |
+//! | | Open calls | budget | address | `Admission::connections` | `request_body` |
+//! | | Open long-lived streams | budget | connection, address | `Admission::connections` | `request_body` |
 //! | | Request bytes | budget | connection, address | `Admission::connections` | `request_body` |
 //! | | Arrival of a message | deadline | call | | `request_body` |
 //! | Before the handler | Audited calls of a tenant | concurrency | group | `Admission::audited_calls` | `api::guard` |
@@ -53,14 +53,12 @@ pub mod responses;
 mod tenant;
 mod tenants;
 
-use crate::config::Tuning;
-use crate::telemetry::process;
-use multiraft_engine::types::GroupId;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread::available_parallelism;
 
 pub use cost::Cost;
+use multiraft_engine::types::GroupId;
 use multiraft_transport::pending::Pending;
 pub use rate::{Lane, RateLimit};
 pub use tenant::{PendingCost, Tenant, WatchCount};
@@ -70,7 +68,8 @@ use self::budget::{Budget, Reservation};
 use self::concurrency::ConcurrencyLimit;
 use self::connection::ConnectionBudgets;
 use self::responses::ResponseBudget;
-use crate::config::ClientLimits;
+use crate::config::{ClientLimits, Tuning};
+use crate::telemetry::process;
 
 /// Connections of one port that may be in their handshake at a time.
 const MOST_HANDSHAKES: usize = 4096;

@@ -67,13 +67,14 @@ pub struct LimitArgs {
         help_heading = heading::LIMITS
     )]
     pub max_concurrent_streams: u32,
-    /// The maximum number of open unary calls of all clients together.
+    /// The maximum number of open calls of all clients together, apart from those of --max-streams.
     ///
-    /// One client address can take at most three quarters of them. One connection can have that many streams too.
+    /// One client address can take at most three quarters of them. One connection can also have up to --max-calls
+    /// open streams.
     #[arg(long, env = "MULTIRAFT_MAX_CALLS", value_name = "CALLS", default_value_t = ClientLimits::default().calls,
         help_heading = heading::LIMITS)]
     pub max_calls: usize,
-    /// The maximum number of open streams of all clients together, such as watches and lease keep-alives.
+    /// The maximum number of open streams of all clients together: watches, lease keep-alives and election observers.
     ///
     /// One client address can take at most three quarters of them. The default is one stream for each 128 KiB of the
     /// machine's or cgroup's memory, and at least --max-calls.

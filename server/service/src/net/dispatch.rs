@@ -86,7 +86,7 @@ where
     fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
-        let open = client.account.open(method.shape);
+        let open = client.account.open(method);
         let known = self.identify(&mut request, method, client);
         let path = request.uri().path();
         let is_call = is_grpc(&request);

@@ -13,6 +13,7 @@ mod dispatcher;
 mod encoding;
 mod filter;
 mod index;
+mod newcomers;
 mod ranges;
 mod session;
 #[cfg(test)]

@@ -16,6 +16,7 @@ use tokio::task::AbortHandle;
 
 use super::CHUNK_BYTES;
 use super::index::{Inbox, Index, Wait};
+use super::newcomers::Newcomers;
 use super::ranges::KeyRange;
 use crate::admission::{Cost, Lane, PendingCost};
 use crate::groups::{Backend, Gate};
@@ -43,8 +44,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     current: Index,
-    /// Watchers that start in the past. They share one scan for their first matches.
-    newcomers: Index,
+    newcomers: Newcomers,
     serial: u64,
 }
 
@@ -105,7 +105,7 @@ impl Dispatcher {
     ) -> Option<u64> {
         let mut state = self.shared.state.lock();
         (next > *self.shared.position.borrow()).then(|| {
-            let wait = state.new_wait(watch_id, next);
+            let wait = state.new_wait(watch_id, next, false);
             state.current.insert(range, wait, inbox);
             wait.serial
         })
@@ -114,17 +114,17 @@ impl Dispatcher {
     /// The same for a revision in the past. This wait also ends when the scan has reached the present.
     pub fn search(&self, range: KeyRange, watch_id: i64, next: i64, inbox: &Arc<Inbox>) -> u64 {
         let mut state = self.shared.state.lock();
-        let wait = state.new_wait(watch_id, next);
-        state.newcomers.insert(range, wait, inbox);
+        let wait = state.new_wait(watch_id, next, true);
+        state.newcomers.insert(range, wait, Arc::clone(inbox));
         self.shared.has_newcomers.notify_one();
         wait.serial
     }
 
-    /// Gives up a wait. It may still end, if its scan has begun.
+    /// Gives up a wait.
     pub fn forget(&self, range: &KeyRange, serial: u64) {
         let mut state = self.shared.state.lock();
         state.current.remove(range, serial);
-        state.newcomers.remove(range, serial);
+        state.newcomers.remove(serial);
     }
 
     /// Returns when the group has left this node.
@@ -134,12 +134,13 @@ impl Dispatcher {
 }
 
 impl State {
-    fn new_wait(&mut self, watch_id: i64, next: i64) -> Wait {
+    fn new_wait(&mut self, watch_id: i64, next: i64, is_new: bool) -> Wait {
         self.serial += 1;
         Wait {
             serial: self.serial,
             watch_id,
             next,
+            is_new,
         }
     }
 }
@@ -213,24 +214,30 @@ impl Shared {
         from < next && next <= newest
     }
 
+    /// Serves the least and the most behind in turn, one chunk each. A resuming client thus never waits for a long scan.
     async fn scan_for_newcomers<B: Backend>(&self, reader: &mut Reader<'_, B>) {
-        loop {
-            self.has_newcomers.notified().await;
-            let mut newcomers = std::mem::take(&mut self.state.lock().newcomers);
-            let Some(mut from) = newcomers.first() else {
+        for is_newest in [true, false].into_iter().cycle() {
+            let from = self.state.lock().newcomers.next_scan(is_newest);
+            let Some(from) = from else {
+                self.has_newcomers.notified().await;
                 continue;
             };
             let present = *self.position.borrow();
-            while let Some(Keys { changed, next }) = reader.read(from, true).await {
-                for (revision, key) in &changed {
-                    newcomers.wake(*revision, key);
-                }
-                let is_stuck = std::mem::replace(&mut from, next) == next;
-                if is_stuck || next > present || newcomers.is_empty() {
-                    break;
-                }
+            if let Some(keys) = reader
+                .read(from, true)
+                .await
+                .filter(|keys| keys.next > from)
+            {
+                let waits =
+                    self.state
+                        .lock()
+                        .newcomers
+                        .scan(from, &keys.changed, keys.next, present);
+                reader.charge(Cost::of_waking(waits)).await;
+            } else {
+                self.state.lock().newcomers.give_up(from);
             }
-            newcomers.wake_all(from);
+            tokio::task::yield_now().await;
         }
     }
 }
@@ -276,9 +283,11 @@ impl<B: Backend> Reader<'_, B> {
             });
             read.await.ok()??
         };
-        self.unpaid
-            .add(&gate.tenant(group), Cost::of_waking(keys.changed.len()))
-            .await;
+        self.charge(Cost::of_waking(keys.changed.len())).await;
         Some(keys)
+    }
+
+    async fn charge(&mut self, cost: Cost) {
+        self.unpaid.add(&self.gate.tenant(self.group), cost).await;
     }
 }

@@ -18,6 +18,8 @@ pub(super) struct Wait {
     pub watch_id: i64,
     /// The watcher has had all its events before this revision.
     pub next: i64,
+    /// Nobody has found that revision in the history yet, so it may be compacted.
+    pub is_new: bool,
 }
 
 /// The waits of one session that have ended.
@@ -32,6 +34,13 @@ type Waits = BTreeMap<u64, (Wait, Arc<Inbox>)>;
 /// A wait leaves the index when it ends, so a batch of changes visits each watcher at most once.
 #[derive(Debug, Default)]
 pub(super) struct Index(IntervalTree<Edge, Waits>);
+
+impl Inbox {
+    pub fn end(&self, wait: Wait) {
+        self.ended.lock().push(wait);
+        self.notify.notify_one();
+    }
+}
 
 impl Index {
     pub fn is_empty(&self) -> bool {
@@ -52,10 +61,13 @@ impl Index {
         }
     }
 
-    /// The lowest revision that a watcher waits for.
-    pub fn first(&self) -> Option<i64> {
-        let waits = self.0.iter().flat_map(|(_, waits)| waits.values());
-        waits.map(|(wait, _)| wait.next).min()
+    /// The waits that have not ended.
+    pub fn into_waits(self) -> impl Iterator<Item = (KeyRange, Wait, Arc<Inbox>)> {
+        self.0.into_iter().flat_map(|(range, waits)| {
+            waits
+                .into_values()
+                .map(move |(wait, inbox)| (range.clone(), wait, inbox))
+        })
     }
 
     /// Ends the waits for a key, which has changed at this revision. Keys come in the order of their changes.
@@ -78,7 +90,6 @@ impl Index {
 fn end(waits: Waits, revision: i64) {
     for (wait, inbox) in waits.into_values() {
         let next = wait.next.max(revision);
-        inbox.ended.lock().push(Wait { next, ..wait });
-        inbox.notify.notify_one();
+        inbox.end(Wait { next, ..wait });
     }
 }

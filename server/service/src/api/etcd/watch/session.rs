@@ -59,6 +59,8 @@ pub(super) struct Session<B> {
     positions: watch::Receiver<i64>,
     /// The client has asked for a progress notification, which must not be below this revision.
     asked: Option<i64>,
+    /// A watcher has asked for periodic progress notifications.
+    wants_progress: bool,
     /// The last events have found no room.
     is_starved: bool,
     outage: Outage,
@@ -92,6 +94,7 @@ impl<B: Backend> Session<B> {
             next_id: 0,
             newest: 0,
             asked: None,
+            wants_progress: false,
             is_starved: false,
             outage: Outage::default(),
         }
@@ -127,7 +130,7 @@ impl<B: Backend> Session<B> {
                 () = self.watchers.woken() => Ok(()),
                 _ = self.positions.changed(), if self.asked.is_some() || self.watchers.has_due() => Ok(()),
                 () = alarm.notified() => self.look().await,
-                _ = look.tick() => self.tell_progress().await,
+                _ = look.tick(), if self.wants_progress => self.tell_progress().await,
                 () = ready(()), if has_more => Ok(()),
             };
             if done.is_err() {
@@ -186,6 +189,7 @@ impl<B: Backend> Session<B> {
         response.canceled = refusal.is_some();
         response.cancel_reason = refusal.unwrap_or_default();
         if !response.canceled {
+            self.wants_progress |= watcher.wants_progress;
             self.watchers.insert(id, watcher);
         }
         self.answer(response).await
@@ -368,15 +372,17 @@ impl<B: Backend> Session<B> {
 
     /// Reads the changes in the ranges of the due watchers. `None`: the response budget has no room for them.
     async fn read_store(
-        &self,
+        &mut self,
         from: i64,
         is_new: bool,
     ) -> Result<Option<Result<Changes, CompactedAt>>, Status> {
         let (group, budget) = (self.group, self.gate.answers().clone());
-        let mut wanted = IntervalTree::default();
+        let (mut wanted, mut due) = (IntervalTree::default(), 0);
         for (_, watcher) in self.watchers.due(from, self.position) {
             wanted.insert(watcher.filter.range(), ());
+            due += 1;
         }
+        self.pay(Cost::of_waking(due)).await;
         let read = move |machine: &KvMachine| {
             let (mut bytes, mut has_room) = (0, true);
             let mut wants = |_, key: &_, size| {
@@ -441,6 +447,7 @@ impl<B: Backend> Session<B> {
 
     /// Tells quiet watchers how far they are.
     async fn tell_progress(&mut self) -> Result<(), Ended> {
+        self.pay(Cost::of_looking(self.watchers.len())).await;
         self.refresh().await?;
         let (now, interval) = (
             Instant::now(),
@@ -459,6 +466,7 @@ impl<B: Backend> Session<B> {
             if let Some(watcher) = self.watchers.get_mut(id) {
                 watcher.last_response = now;
             }
+            self.pay(Cost::MESSAGE).await;
             self.answer(self.response(id, self.position)).await?;
         }
         Ok(())

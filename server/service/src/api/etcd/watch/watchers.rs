@@ -174,7 +174,7 @@ impl Watchers {
             if let Some(watcher) = self.all.get_mut(&wait.watch_id)
                 && matches!(watcher.state, State::Waiting(serial) | State::Searching(serial) if serial == wait.serial)
             {
-                watcher.is_new &= watcher.next == wait.next;
+                watcher.is_new = wait.is_new;
                 (watcher.next, watcher.state) = (wait.next, State::Due);
                 self.due.insert((wait.next, wait.watch_id));
             }

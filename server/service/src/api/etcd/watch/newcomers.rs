@@ -1,0 +1,143 @@
+//! Watchers that start in the past. One scan finds the first matches of all that it passes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::index::{Inbox, Index, Wait};
+use super::ranges::KeyRange;
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct Newcomers {
+    /// By the revision that each has reached, and its serial number.
+    waits: BTreeMap<(i64, u64), (KeyRange, Wait, Arc<Inbox>)>,
+    revisions: HashMap<u64, i64>,
+}
+
+impl Newcomers {
+    pub fn insert(&mut self, range: KeyRange, wait: Wait, inbox: Arc<Inbox>) {
+        self.revisions.insert(wait.serial, wait.next);
+        self.waits
+            .insert((wait.next, wait.serial), (range, wait, inbox));
+    }
+
+    pub fn remove(&mut self, serial: u64) {
+        if let Some(next) = self.revisions.remove(&serial) {
+            self.waits.remove(&(next, serial));
+        }
+    }
+
+    /// The revision of the watcher that is least behind, or of the one that is most behind.
+    pub fn next_scan(&self, is_newest: bool) -> Option<i64> {
+        let mut revisions = self.waits.keys().map(|(next, _)| *next);
+        if is_newest {
+            revisions.next_back()
+        } else {
+            revisions.next()
+        }
+    }
+
+    /// Removes the first wait at one of these revisions.
+    fn pop(&mut self, first: i64, last: i64) -> Option<(KeyRange, Wait, Arc<Inbox>)> {
+        let (&key, _) = self
+            .waits
+            .range((first, 0)..)
+            .next()
+            .filter(|((next, _), _)| *next <= last)?;
+        self.revisions.remove(&key.1);
+        self.waits.remove(&key)
+    }
+
+    /// The history cannot be read from this revision. Each session that waits there meets the cause itself.
+    pub fn give_up(&mut self, from: i64) {
+        while let Some((_, wait, inbox)) = self.pop(from, from) {
+            inbox.end(wait);
+        }
+    }
+
+    /// Matches the keys of the revisions `from..next`, and returns the number of waits that took part.
+    ///
+    /// A wait ends at its first match, or when it has passed the revision `present`.
+    pub fn scan(&mut self, from: i64, changed: &[(i64, Bytes)], next: i64, present: i64) -> usize {
+        let (mut passing, mut count) = (Index::default(), 0);
+        let keys = changed.iter().map(|(revision, key)| (*revision, Some(key)));
+        for (revision, key) in keys.chain([(next - 1, None)]) {
+            while let Some((range, wait, inbox)) = self.pop(from, revision) {
+                passing.insert(
+                    range,
+                    Wait {
+                        is_new: false,
+                        ..wait
+                    },
+                    &inbox,
+                );
+                count += 1;
+            }
+            if let Some(key) = key {
+                passing.wake(revision, key);
+            }
+        }
+        if next > present {
+            passing.wake_all(next);
+        } else {
+            for (range, wait, inbox) in passing.into_waits() {
+                self.insert(range, Wait { next, ..wait }, inbox);
+            }
+        }
+        count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::etcd::watch::ranges::single;
+
+    #[test]
+    fn a_scan_serves_the_waits_that_it_passes_and_no_others() {
+        let (mut newcomers, inbox) = (Newcomers::default(), Arc::<Inbox>::default());
+        let starts = [
+            ("a", 1),
+            ("a", 10),
+            ("a", 12),
+            ("b", 11),
+            ("b", 13),
+            ("a", 90),
+        ];
+        for (serial, (key, next)) in (0..).zip(starts) {
+            let wait = Wait {
+                serial,
+                watch_id: 0,
+                next,
+                is_new: true,
+            };
+            newcomers.insert(single(&key.into()), wait, Arc::clone(&inbox));
+        }
+        let ended = || -> Vec<_> {
+            let ended = std::mem::take(&mut *inbox.ended.lock());
+            ended
+                .iter()
+                .map(|wait| (wait.serial, wait.next, wait.is_new))
+                .collect()
+        };
+        newcomers.remove(4);
+        let changed = [(11, "a".into()), (14, "a".into())];
+        assert_eq!(newcomers.scan(10, &changed, 20, 99), 3);
+        assert_eq!(ended(), [(1, 11, false), (2, 14, false)]);
+
+        // The newest one need not wait for the oldest.
+        assert_eq!(
+            [true, false].map(|is_newest| newcomers.next_scan(is_newest)),
+            [Some(90), Some(1)]
+        );
+        newcomers.scan(90, &[], 100, 99);
+        newcomers.give_up(1);
+        assert_eq!(ended(), [(5, 100, false), (0, 1, true)]);
+
+        assert_eq!(newcomers.next_scan(false), Some(20));
+        newcomers.remove(3);
+        assert_eq!(newcomers.next_scan(false), None);
+    }
+}
