@@ -53,8 +53,8 @@ fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
     make_authorities(dir, *cluster)?;
     let shown = dir.display();
     print_line(&format!(
-        "{shown} has the authorities of cluster {cluster}. Now make certificates for each node and for those who command \
-         them:\n  \
+        "{shown} has the authorities of cluster {cluster}. Now make certificates for each node and for the \
+         operator:\n  \
          multiraft certs node --dir {shown} --node 1 --host NAME-OR-ADDRESS\n  \
          multiraft certs client --dir {shown} --name {OPERATOR}"
     ))
@@ -150,7 +150,7 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     save(dir, &[clients.sign(name.clone(), &params)?])?;
     print_line(&format!(
-        "the verbs use it with:\n--cacert {} --cert {} --key {}",
+        "Pass these flags to client subcommands:\n--cacert {} --cert {} --key {}",
         path(dir, CLIENTS, "pem").display(),
         path(dir, &name, "pem").display(),
         path(dir, &name, "key").display(),

@@ -90,6 +90,7 @@ pub use watch_verb::WatchArgs;
         replicated key-value store that every etcd v3 client can use.",
     after_help = "Examples:\n  \
         multiraft dev                        runs a local cluster of three nodes\n  \
+        export MULTIRAFT_ENDPOINT=127.0.0.1:7401\n  \
         multiraft group create orders        creates a group, which acts as a separate etcd\n  \
         multiraft kv put --group orders a 1  stores a value in the group\n  \
         multiraft kv get --group orders a    reads the value\n  \
@@ -138,7 +139,7 @@ pub enum ClientCommand {
     /// Show, watch, drain and decommission nodes.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Show the state of the whole cluster.
+    /// Show the versions of the cluster's nodes.
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Show the cluster's health until Ctrl-C.

@@ -181,7 +181,7 @@ pub(crate) struct BumpArgs {
         conflicts_with = "follow"
     )]
     bump_revision: u64,
-    /// A compaction mark on the new revision, which makes watchers list again.
+    /// Mark the new revision as compacted, so that watchers list again.
     ///
     /// The flag requires --bump-revision.
     #[arg(long, conflicts_with = "follow")]

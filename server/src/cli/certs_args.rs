@@ -91,7 +91,7 @@ pub struct ClientCertArgs {
     pub dir: PathBuf,
     /// The name of the client.
     ///
-    /// The name is a user in the groups, or an operator of the nodes (`serve --operator`).
+    /// It is the etcd user name in a group, and selects the role on a node (`serve --operator`, `--writer`, `--reader`).
     #[arg(long, value_name = "NAME", value_parser = parse_file_name)]
     pub name: String,
     /// The host name of a group, such as orders.localhost.

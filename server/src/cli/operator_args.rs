@@ -124,8 +124,8 @@ impl From<RoleName> for Role {
 /// The arguments of `multiraft group add`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_long_help = "This subcommand works like `group join`, but gets the member list from a node of the group, and \
-    the new node's identity from the new node. It returns when the new node has its role, so raise \
+    after_long_help = "The node joins as a learner, catches up and then takes its role. Unlike `group join`, this subcommand \
+    asks the nodes for the member list and the new node's identity. It returns when the new node has its role, so raise \
     --timeout for a large group. It is safe to repeat.\n\n\
     Example:\n  multiraft group add 7 --new d:8080 --endpoint a:8080"
 )]
@@ -240,7 +240,8 @@ pub struct ExportArgs {
     second Ctrl-C aborts and leaves the group incomplete.\n\n\
     Examples:\n  \
     multiraft group import orders orders.db --endpoint a:8080,b:8080,c:8080\n  \
-    multiraft group import orders orders.db.gz --bump-revision 1000000000 --mark-compacted --endpoint a:8080\n  \
+    multiraft group import orders orders.db.gz --bump-revision 1000000000 --mark-compacted \\\n    \
+    --endpoint a:8080,b:8080,c:8080\n  \
     multiraft group import orders --from http://old:2379 --follow --endpoint a:8080,b:8080,c:8080"
 )]
 pub struct ImportArgs {
@@ -256,7 +257,7 @@ pub struct ImportArgs {
     /// The live etcd to import instead of a file.
     #[command(flatten)]
     pub source: SourceArgs,
-    /// Continuous replication of the etcd's writes until Ctrl-C.
+    /// Keep copying the etcd's writes until Ctrl-C.
     #[arg(long, requires = "from")]
     pub follow: bool,
     /// How to reach the nodes that host the new group.
