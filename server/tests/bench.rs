@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::MACHINE;
 use crate::support::skip;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_multiraft");
@@ -48,6 +49,7 @@ fn names(dir: &Path) -> Vec<String> {
 /// Each workload on groups, with the fields that the peers' programs have too.
 #[test]
 fn groups_are_measured_and_nothing_is_left() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let run = |workload: &str, fields: &[&str]| {
         let mut command = Command::new(PROGRAM);
@@ -90,6 +92,7 @@ fn groups_are_measured_and_nothing_is_left() {
 
 #[test]
 fn a_latency_curve_has_six_loads_a_floor_and_a_page() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("curve.html");
     let mut command = Command::new(PROGRAM);
@@ -110,6 +113,7 @@ fn a_latency_curve_has_six_loads_a_floor_and_a_page() {
 
 #[test]
 fn a_run_beyond_its_limit_reports_an_error() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(PROGRAM);
     command.args(["bench", "idle", "--allow-tmpfs", "--json-pretty"]);
@@ -122,6 +126,7 @@ fn a_run_beyond_its_limit_reports_an_error() {
 
 #[test]
 fn shards_append_asynchronously() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let flags = ["append", "--shards", "3", "--depth", "50", "--no-raw"];
     let report = figures(dir.path(), &[&flags[..], &SHORT].concat());
@@ -132,6 +137,7 @@ fn shards_append_asynchronously() {
 
 #[test]
 fn groups_are_measured_in_a_table() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(PROGRAM);
     command.args(["bench", "replicate", "--allow-tmpfs", "--groups", "1,3"]);
@@ -144,6 +150,7 @@ fn groups_are_measured_in_a_table() {
 
 #[test]
 fn append_prints_the_fields_of_its_peers_and_the_bare_file_beside_them() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let flags = [
         "append",
@@ -200,6 +207,7 @@ fn append_prints_the_fields_of_its_peers_and_the_bare_file_beside_them() {
 
 #[test]
 fn groups_that_compact_their_logs_are_measured_too() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let flags = [
         "append",
@@ -219,6 +227,8 @@ fn groups_that_compact_their_logs_are_measured_too() {
 
 #[test]
 fn loaded_data_is_recovered_read_and_compacted() {
+    // The benchmark stops waiting for free space after a second without a change, which a busy disk exceeds.
+    let _alone = MACHINE.blocking_write();
     let dir = tempfile::tempdir().unwrap();
     let load = ["--groups", "10", "--entries", "20003"];
     let report = figures(dir.path(), &[&["recover", "--crash"], &load[..]].concat());
@@ -253,6 +263,7 @@ fn loaded_data_is_recovered_read_and_compacted() {
 
 #[test]
 fn a_sweep_prints_a_table_and_writes_a_page_of_its_own() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("page.html");
     let cells = [
@@ -300,6 +311,7 @@ fn a_sweep_prints_a_table_and_writes_a_page_of_its_own() {
 
 #[test]
 fn wrong_directories_are_named_and_left_alone() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     std::fs::write(&file, "precious").unwrap();
@@ -366,6 +378,7 @@ fn holds(dir: &Path, file: &str) -> bool {
 
 #[test]
 fn ctrl_c_leaves_nothing_behind() {
+    let _shared = MACHINE.blocking_read();
     const FIRST: &str = "0000000000000001.seg";
     interrupt(&["log", "append", "--seconds", "600"], FIRST);
     let groups = ["replicate", "--allow-tmpfs", "--seconds", "600", "--groups"];
@@ -432,6 +445,7 @@ fn traced_syncs(dir: &Path, arguments: &[&str]) -> Option<(u64, Value)> {
 
 #[test]
 fn every_sync_is_counted() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let log = [
         "append",
@@ -474,6 +488,7 @@ fn faulty(dir: &Path, inject: &str, flags: &[&str]) -> Option<Output> {
 
 #[test]
 fn interrupted_and_short_writes_are_made_again_and_failed_ones_end_the_log() {
+    let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let interrupted = "inject=pwrite64,fsync,fdatasync:error=EINTR:when=2+3";
     let Some(output) = faulty(dir.path(), interrupted, &["--seconds", "0.5"]) else {

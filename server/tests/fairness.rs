@@ -4,11 +4,11 @@
 //! its usual value: `cargo test --release --test quiet fairness:: -- --nocapture`. The results are in
 //! `docs/benchmarks/service.md`.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, PATIENCE, Process, all, overview, put, to_group};
 use multiraft_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
@@ -16,6 +16,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::transport::Channel;
+
+use crate::MACHINE;
+use crate::support::{Cluster, PATIENCE, Process, all, overview, put, to_group};
 
 const ABUSER: u32 = 100;
 /// The quiet groups have stalls of their own, which decide single rounds.
@@ -112,6 +115,7 @@ fn abuse(node: &Process, kind: Abuse, served: &Arc<AtomicU64>) -> JoinSet<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_group_at_full_load_is_throttled_for_the_sake_of_the_others() {
+    let _alone = MACHINE.write().await;
     let cluster = Cluster::start(3);
     cluster.bootstrap_on(&[1, 2, 3], 1..=ABUSER).await;
     let node = &cluster.nodes[0];

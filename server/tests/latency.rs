@@ -3,7 +3,6 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, PATIENCE};
 use h2::client::SendRequest;
 use h2::{Ping, PingPong};
 use multiraft_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
@@ -14,6 +13,9 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
+use crate::MACHINE;
+use crate::support::{Cluster, PATIENCE};
+
 const GROUP: u32 = 1;
 /// Requests of each kind to each node.
 const ROUNDS: u32 = 101;
@@ -23,6 +25,7 @@ const AT_MOST: u32 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lone_request_costs_at_most_ten_times_its_sync_and_an_empty_call() {
+    let _alone = MACHINE.write().await;
     let cluster = Cluster::start(3);
     cluster.bootstrap(GROUP).await;
     let mut disk = tempfile::tempfile_in(&cluster.nodes[0].data_dir).unwrap();
