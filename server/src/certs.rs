@@ -150,7 +150,7 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     save(dir, &[clients.sign(name.clone(), &params)?])?;
     print_line(&format!(
-        "Pass these flags to client subcommands:\n--cacert {} --cert {} --key {}",
+        "client subcommands use it with:\n--cacert {} --cert {} --key {}",
         path(dir, CLIENTS, "pem").display(),
         path(dir, &name, "pem").display(),
         path(dir, &name, "key").display(),

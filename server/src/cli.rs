@@ -90,11 +90,11 @@ pub use watch_verb::WatchArgs;
         replicated key-value store that every etcd v3 client can use.",
     after_help = "Examples:\n  \
         multiraft dev                        runs a local cluster of three nodes\n  \
-        export MULTIRAFT_ENDPOINT=127.0.0.1:7401\n  \
         multiraft group create orders        creates a group, which acts as a separate etcd\n  \
         multiraft kv put --group orders a 1  stores a value in the group\n  \
         multiraft kv get --group orders a    reads the value\n  \
-        multiraft node status                shows the status of a node"
+        multiraft node status                shows the status of a node\n\n\
+        With `dev`, set MULTIRAFT_ENDPOINT=127.0.0.1:7401 for the other commands."
 )]
 pub struct Cli {
     /// The subcommand.

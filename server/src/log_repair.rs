@@ -12,7 +12,7 @@ use prost_types::Timestamp;
 use serde::Serialize;
 
 use crate::cli::{Failure, Quarantine, RepairArgs, print_line};
-use crate::log_tool::{log_dir, place, print_json};
+use crate::log_files::{log_dir, place, print_json};
 
 const WHAT: &str = "log repair";
 

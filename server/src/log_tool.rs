@@ -1,6 +1,6 @@
 //! Looks into the log of a stopped node.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
@@ -8,10 +8,11 @@ use indicatif::HumanBytes;
 use multiraft_engine::block::{Block, Entry, EntryKind};
 use multiraft_engine::traits::StoredGroup;
 use multiraft_engine::types::{GroupId, Index};
-use multiraft_logdb::{Problem, Report, StoppedLog, VerifyReport, inspect, verify};
+use multiraft_logdb::{Report, StoppedLog, VerifyReport, inspect, verify};
 use serde::Serialize;
 
 use crate::cli::{Failure, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, escape, print_line};
+use crate::log_files::{log_dir, place, print_json};
 use crate::log_repair;
 
 /// Bytes of entries that a dump reads at a time.
@@ -47,15 +48,6 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
         }
         LogCommand::Dump(args) => dump(&args),
     }
-}
-
-/// The log in a node's data directory, or the directory itself.
-pub(crate) fn log_dir(dir: &Path) -> PathBuf {
-    let inner = dir.join("log");
-    if inner.is_dir() && !dir.join("IDENTITY").exists() {
-        return inner;
-    }
-    dir.to_owned()
 }
 
 /// One entry in JSON.
@@ -130,14 +122,6 @@ fn print_entry(group: GroupId, entry: &Entry, json: bool) -> Result<(), Failure>
     ))
 }
 
-pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
-    let json = serde_json::to_string(report);
-    print_line(&json.map_err(|source| Failure::Json {
-        what: "log",
-        source,
-    })?)
-}
-
 fn verdict(report: &VerifyReport) -> String {
     let mut lines = vec![format!(
         "checked {} bytes: {} batches, {} entry blocks in {} segments; no batch is in {} more bytes",
@@ -159,20 +143,6 @@ fn verdict(report: &VerifyReport) -> String {
         lines.push("ok: no damage".to_owned());
     }
     lines.join("\n")
-}
-
-pub(crate) fn place(problem: &Problem) -> String {
-    let Problem {
-        segment,
-        offset,
-        what,
-        groups,
-    } = problem;
-    let groups = match groups.as_slice() {
-        [] => String::new(),
-        groups => format!(", groups {groups:?}"),
-    };
-    format!("segment {segment} offset {offset}: {what}{groups}")
 }
 
 fn tables(report: &Report) -> String {

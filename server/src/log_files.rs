@@ -1,0 +1,39 @@
+//! What the `log` subcommands share: finding the log, and printing what they found in it.
+
+use std::path::{Path, PathBuf};
+
+use multiraft_logdb::Problem;
+use serde::Serialize;
+
+use crate::cli::{Failure, print_line};
+
+/// The log in a node's data directory, or the directory itself.
+pub(crate) fn log_dir(dir: &Path) -> PathBuf {
+    let inner = dir.join("log");
+    if inner.is_dir() && !dir.join("IDENTITY").exists() {
+        return inner;
+    }
+    dir.to_owned()
+}
+
+pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
+    let json = serde_json::to_string(report);
+    print_line(&json.map_err(|source| Failure::Json {
+        what: "log",
+        source,
+    })?)
+}
+
+pub(crate) fn place(problem: &Problem) -> String {
+    let Problem {
+        segment,
+        offset,
+        what,
+        groups,
+    } = problem;
+    let groups = match groups.as_slice() {
+        [] => String::new(),
+        groups => format!(", groups {groups:?}"),
+    };
+    format!("segment {segment} offset {offset}: {what}{groups}")
+}
