@@ -311,7 +311,10 @@ async fn accept_forever(shared: Arc<Shared>, listener: TcpListener) {
             let Err(error) = result else {
                 return;
             };
-            if let Some(refused) = warnings.pass() {
+            if matches!(error, Error::Io(_) | Error::Closed) {
+                // A probe, or a peer that was killed meanwhile.
+                tracing::debug!(%from, %error, "a connection has ended early");
+            } else if let Some(refused) = warnings.pass() {
                 tracing::warn!(%from, %error, refused, "refused a connection");
             }
             shared.common.metrics.refused.inc();
