@@ -1,7 +1,5 @@
 //! Looks into the log of a stopped node.
 
-use std::path::Path;
-
 use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use indicatif::HumanBytes;
