@@ -378,8 +378,8 @@ fn holds(dir: &Path, file: &str) -> bool {
 
 #[test]
 fn ctrl_c_leaves_nothing_behind() {
-    let _shared = MACHINE.blocking_read();
     const FIRST: &str = "0000000000000001.seg";
+    let _shared = MACHINE.blocking_read();
     interrupt(&["log", "append", "--seconds", "600"], FIRST);
     let groups = ["replicate", "--allow-tmpfs", "--seconds", "600", "--groups"];
     interrupt(&[&groups[..], &["4"]].concat(), FIRST);
