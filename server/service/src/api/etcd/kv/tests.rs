@@ -510,10 +510,12 @@ async fn a_transaction_that_would_hold_up_the_others_is_not_proposed() {
 async fn a_list_is_charged_to_no_other_lane() {
     let backend = GroupOfOne::new();
     *backend.rate.lock().unwrap() = 1;
-    backend.machine.load(GROUPS[0]).unwrap();
-    let gate = Gate::new(backend);
-    let (from, tenant) = (Credentials::None, gate.tenant(GROUPS[0]));
+    // In a group that the state machine has never seen, each sender is charged as a stranger.
+    let _news = backend.machine.news(GROUPS[0]);
+    let (gate, from) = (Gate::new(backend), Credentials::CommonName("root".into()));
+    let tenant = gate.tenant(GROUPS[0]);
     let permit = gate.ticket(GROUPS[0], &from, Kind::Scan, 0).await.unwrap();
+    assert_eq!(permit.lane, Lane::Scans);
     let slow = gate.read_on(permit.lane, GROUPS[0], &from, |_, _, _| {
         std::thread::sleep(Duration::from_millis(5));
         Ok(())
