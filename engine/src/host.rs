@@ -111,6 +111,8 @@ struct Inner<M: StateMachine> {
     shards: Vec<ShardBox<M>>,
     places: Places,
     worked: Vec<Worked>,
+    /// For each shard, the logs to shorten at its next tick.
+    long_logs: Vec<Mutex<Vec<(GroupId, u64)>>>,
     appliers: Vec<ApplyStage<M>>,
     /// Work on snapshots, of all shards.
     snapshot_tasks: TaskQueue<Work>,
@@ -141,6 +143,7 @@ impl<M: StateMachine> Host<M> {
             begin: Instant::now(),
             shards: (0..count).map(|_| Mailbox::default()).collect(),
             places: Places::default(),
+            long_logs: (0..count).map(|_| Mutex::default()).collect(),
             worked: (0..count).map(|_| Worked::default()).collect(),
             appliers: (0..count)
                 .map(|_| ApplyStage::new(&parts.machine))
@@ -250,6 +253,17 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
+    /// Asks for [`Shard::shorten_log`]. A group that is moving or making a snapshot ignores the request.
+    pub fn shorten_log(&self, group: GroupId, kept: u64) {
+        let long_logs = &self.inner.long_logs[self.inner.shard_of(group)];
+        long_logs.lock().push((group, kept));
+    }
+
+    /// For how long each shard and its apply stage have worked since the start.
+    pub fn shard_times(&self) -> Vec<Duration> {
+        self.inner.worked.iter().map(Worked::total).collect()
+    }
+
     /// Forgets the log's entries of a group up to `index`, as far as the state here has them durably, in a snapshot
     /// ([`Host::make_snapshot`]) or by itself: a peer that lacks one of them is sent a snapshot. Whether it did shows in the group's status and events.
     pub fn compact(&self, group: GroupId, index: Index) {
@@ -299,7 +313,7 @@ impl<M: StateMachine> Host<M> {
                 tracing::error!("a thread of the host panicked");
             }
         }
-        self.inner.parts.machine.flush()
+        self.inner.parts.machine.flush_before_stop()
     }
 }
 
@@ -391,6 +405,9 @@ impl<M: StateMachine> Inner<M> {
             if now >= next_tick {
                 inputs.push(ShardInput::Tick);
                 inputs.shrink_to(IDLE_ITEMS);
+                for (group, kept) in std::mem::take(&mut *self.long_logs[at].lock()) {
+                    shard.shorten_log(group, kept);
+                }
                 timelines.tend();
                 self.shards[at].tend();
                 self.appliers[at].mailbox.tend();

@@ -305,7 +305,7 @@ impl SnapshotTask {
                     }
                 }
                 // The log is compacted behind it next: a restart should not need the file.
-                machine.flush()?;
+                machine.flush_group(group)?;
                 let removed = remove_older(store, group, snapshot.index);
                 Ok(SnapshotDone::Saved { snapshot, removed })
             }
@@ -314,8 +314,7 @@ impl SnapshotTask {
                 // later; after, for a state may fail that was not written yet.
                 let is_there = || machine.applied(group).is_ok_and(|applied| index <= applied);
                 let was_there = is_there();
-                machine.flush()?;
-                if !was_there || !is_there() {
+                if !machine.flush_group(group)? || !was_there || !is_there() {
                     return Ok(SnapshotDone::NotSaved);
                 }
                 let removed = remove_older(store, group, begin);

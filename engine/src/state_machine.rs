@@ -35,6 +35,18 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Makes everything applied so far durable.
     fn flush(&self) -> Result<(), Self::Error>;
 
+    /// Makes everything applied so far of one group durable. False: that is not possible now, and the engine keeps the
+    /// group's log.
+    fn flush_group(&self, group: GroupId) -> Result<bool, Self::Error> {
+        let _ = group;
+        self.flush().map(|()| true)
+    }
+
+    /// The host stops. A machine may leave out what is cheaper to apply again at the next start.
+    fn flush_before_stop(&self) -> Result<(), Self::Error> {
+        self.flush()
+    }
+
     /// Whether all that was flushed is here again after a crash. Then the log is compacted behind a flush, and a snapshot
     /// is written only for a peer or an operator who needs one. Else the log is compacted behind a snapshot, made each
     /// [`crate::config::Config::snapshot_entries`]: the right thing for a machine that lives in memory.

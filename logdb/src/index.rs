@@ -79,6 +79,8 @@ pub(crate) struct Group {
     hard_state_at: Held,
     compacted_at: Held,
     spans: VecDeque<Span>,
+    /// The sum over the spans.
+    entry_bytes: u64,
     /// The newest batch in which a block of the group has died.
     died_in: u64,
     /// The last entry of which compaction has left nothing.
@@ -88,6 +90,10 @@ pub(crate) struct Group {
 impl Group {
     pub(crate) fn last(&self) -> LogIndex {
         self.spans.back().map_or(self.state.compacted.0, |s| s.last)
+    }
+
+    pub(crate) fn entry_bytes(&self) -> u64 {
+        self.entry_bytes
     }
 
     pub(crate) fn spans(&self) -> impl Iterator<Item = &Span> {
@@ -155,9 +161,8 @@ impl Group {
     /// Bytes of all entries, and all bytes that count in batches up to this sequence.
     pub(crate) fn needed_bytes(&self, through: Option<u64>) -> (u64, u64) {
         let is_old = |sequence: u64| through.is_some_and(|through| sequence <= through);
-        let all = self.spans.iter().map(span_bytes).sum();
         let old = self.held().filter(|(sequence, _)| is_old(*sequence));
-        (all, old.map(|(_, bytes)| bytes).sum())
+        (self.entry_bytes, old.map(|(_, bytes)| bytes).sum())
     }
 
     fn meta_bytes(&self) -> u64 {
@@ -191,6 +196,7 @@ impl Group {
 
     fn release(&mut self, span: &Span, killer: u64, table: &mut SegmentTable) {
         self.died_in = self.died_in.max(span.at.sequence);
+        self.entry_bytes -= span_bytes(span);
         table.remove_live(span.at.sequence, span_bytes(span), killer);
     }
 
@@ -206,6 +212,7 @@ impl Group {
 
     /// Puts a span into its place in index order, and takes out what lay there.
     fn insert(&mut self, span: Span, killer: u64, table: &mut SegmentTable) {
+        self.entry_bytes += span_bytes(&span);
         if self.last() < span.first {
             table.add_live(span.at.sequence, span_bytes(&span));
             if self.spans.len() < FEW_SPANS {

@@ -283,6 +283,17 @@ impl LogDb {
         groups.map(|(id, _)| id).collect()
     }
 
+    /// Each group with the number of its entries and their stored bytes.
+    pub fn sizes(&self) -> Vec<(GroupId, u64, u64)> {
+        let state = self.shared.state.lock();
+        let groups = state.index.groups_from(GroupId(0));
+        let entries =
+            |group: &index::Group| group.last().0.saturating_sub(group.state.compacted.0.0);
+        groups
+            .map(|(id, group)| (id, entries(group), group.entry_bytes()))
+            .collect()
+    }
+
     /// What is kept of each group beside its entries, as it was when the log was opened. Nothing once the engine has taken
     /// the groups over.
     pub fn descriptions(&self) -> Vec<(GroupId, bytes::Bytes)> {

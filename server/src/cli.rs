@@ -31,6 +31,7 @@ mod recover_verb;
 mod source;
 mod status_table;
 mod status_verbs;
+mod store;
 mod top_verb;
 mod txn_verb;
 mod upkeep_verbs;

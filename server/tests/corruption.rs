@@ -3,10 +3,6 @@
 
 use std::time::Instant;
 
-use crate::support::cli::{add, done, multiraft, until};
-use crate::support::load::{LOOK, read};
-use crate::support::pages::until_page;
-use crate::support::{Cluster, PATIENCE, Process, all, group_status, put, to_group};
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -15,25 +11,28 @@ use multiraft_proto::etcdserverpb::{
 };
 use tonic::{Code, Status};
 
+use crate::support::cli::{add, done, multiraft, until};
+use crate::support::damage::rot_store;
+use crate::support::load::{LOOK, read};
+use crate::support::pages::until_page;
+use crate::support::{Cluster, PATIENCE, Process, all, group_status, put, to_group};
+
 const GROUP: u32 = 1;
 const KEY: &str = "a key that is not written again";
 const SOUND: &str = "a sound value";
 const ROTTEN: &str = "a wrong value";
 
-fn store(node: &Process) -> Database {
-    Database::builder(node.data_dir.join("kv")).open().unwrap()
-}
-
-/// Makes a stopped node's store look like one of a version without digests: the next start believes its rows.
-fn forget_digests(node: &Process) {
-    let database = store(node);
-    let guard = database.keyspace("keys", KeyspaceCreateOptions::default);
-    database.delete_keyspace(guard.unwrap()).unwrap();
-}
-
-/// Changes a value in a stopped node's store, into another one that can be read as well.
+/// Changes a value in a stopped node's files. The checksum of its block no longer fits.
 fn rot(node: &Process) {
-    let database = store(node);
+    rot_store(node, GROUP, SOUND);
+}
+
+/// Changes a value into another one that can be read as well. The earlier format has no digests, so the next start
+/// believes its rows.
+fn forge(node: &Process) {
+    let dir = node.data_dir.join("kv");
+    multiraft_kv::downgrade(&dir).unwrap();
+    let database = Database::builder(dir).open().unwrap();
     let revisions = database.keyspace("revisions", KeyspaceCreateOptions::default);
     let revisions = revisions.unwrap();
     let mut hurt = 0;
@@ -77,10 +76,7 @@ fn damage(cluster: &mut Cluster, damage: impl FnOnce(&Process)) {
 /// The last node has another value than the others, and a digest that fits it. The group is not written again.
 async fn rotten(size: u32) -> Cluster {
     let mut cluster = written(size).await;
-    damage(&mut cluster, |node| {
-        rot(node);
-        forget_digests(node);
-    });
+    damage(&mut cluster, forge);
     cluster
 }
 
@@ -115,11 +111,7 @@ async fn a_damaged_replica_is_refilled_from_its_log_its_snapshot_or_a_peer() {
         });
         let hurt = cluster.nodes.last().unwrap();
         assert_eq!(read(hurt, GROUP).await[KEY], SOUND, "{size} nodes");
-        assert!(
-            hurt.log().contains("do not match its digest"),
-            "{}",
-            hurt.log()
-        );
+        assert!(hurt.log().contains("ChecksumMismatch"), "{}", hurt.log());
     }
 }
 
@@ -127,7 +119,7 @@ async fn a_damaged_replica_is_refilled_from_its_log_its_snapshot_or_a_peer() {
 async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
     let lose_store = |node: &Process| std::fs::remove_dir_all(node.data_dir.join("kv")).unwrap();
     for (hurt, cause) in [
-        (rot as fn(&Process), "do not match its digest"),
+        (rot as fn(&Process), "ChecksumMismatch"),
         (lose_store, "the state is missing"),
     ] {
         let mut cluster = written(1).await;

@@ -4,18 +4,15 @@
 use std::fs;
 
 use crate::support::cli::bootstrap;
-use crate::support::damage::rot_log;
+use crate::support::damage::{rot_log, rot_store, tree_of};
 use crate::support::load::{put_soon, read};
 use crate::support::{Cluster, Process};
-use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 
 const GROUPS: u32 = 4;
 const KEYS: usize = 20;
 /// The row of one of its changes is damaged.
 const HURT_KEY: u32 = 2;
-/// The revision of that change.
-const HURT_REVISION: i64 = 9;
-/// Its own row is damaged.
+/// Its manifest is damaged.
 const HURT_GROUP: u32 = 3;
 /// An entry of its log is damaged.
 const HURT_LOG: u32 = 4;
@@ -24,37 +21,12 @@ fn value(group: u32, key: usize) -> String {
     format!("value {key:02} of group {group}")
 }
 
-/// Replaces rows of a stopped node's key-value store by bytes that are none.
-fn damage_rows(node: &Process) {
-    let database = Database::builder(node.data_dir.join("kv")).open().unwrap();
-    let keyspace = |name| {
-        database
-            .keyspace(name, KeyspaceCreateOptions::default)
-            .unwrap()
-    };
-    let row = [
-        &HURT_KEY.to_be_bytes()[..],
-        &HURT_REVISION.to_be_bytes(),
-        &[0; 4],
-    ]
-    .concat();
-    assert!(keyspace("revisions").contains_key(&row).unwrap());
-    keyspace("revisions").insert(row, b"?").unwrap();
-    let row = HURT_GROUP.to_be_bytes();
-    assert!(keyspace("groups").contains_key(row).unwrap());
-    keyspace("groups").insert(row, b"?").unwrap();
-    database.persist(PersistMode::SyncAll).unwrap();
-}
-
-/// Flips a bit of each file without which a stopped node's key-value store cannot be opened.
-fn damage_store(node: &Process) {
-    let keyspaces = fs::read_dir(node.data_dir.join("kv/keyspaces")).unwrap();
-    for keyspace in keyspaces {
-        let path = keyspace.unwrap().path().join("current");
-        let mut bytes = fs::read(&path).unwrap();
-        bytes[0] ^= 1;
-        fs::write(path, bytes).unwrap();
-    }
+/// Flips a bit of the file without which a group's tree cannot be opened.
+fn damage_manifest(node: &Process, group: u32) {
+    let path = tree_of(node, group).join("current");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[0] ^= 1;
+    fs::write(path, bytes).unwrap();
 }
 
 /// A node has all of every group: `extra` keys beside those of the beginning.
@@ -80,7 +52,8 @@ async fn damage_on_a_disk_hurts_its_group_alone_and_heals_without_a_hand() {
     assert_whole(c, 0).await;
 
     assert_eq!(cluster.nodes[2].stop(), Some(0));
-    damage_rows(&cluster.nodes[2]);
+    rot_store(&cluster.nodes[2], HURT_KEY, "of group");
+    damage_manifest(&cluster.nodes[2], HURT_GROUP);
     cluster.nodes[2].start();
     let [a, _, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
     assert_eq!(read(c, 1).await.len(), KEYS, "a group that is whole");
@@ -92,17 +65,13 @@ async fn damage_on_a_disk_hurts_its_group_alone_and_heals_without_a_hand() {
     assert_whole(c, 1).await;
     assert_eq!(read(c, HURT_KEY).await, read(a, HURT_KEY).await);
 
-    // Its store cannot be opened, so that the node applies its log from the beginning, and cannot read all of it.
+    // No tree can be opened, so that the node applies its log from the beginning, and cannot read all of it.
     assert_eq!(cluster.nodes[2].stop(), Some(0));
     rot_log(&cluster.nodes[2], &value(HURT_LOG, 11));
-    damage_store(&cluster.nodes[2]);
+    (1..=GROUPS).for_each(|group| damage_manifest(&cluster.nodes[2], group));
     cluster.nodes[2].start();
     let [a, _, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
     assert_whole(c, 1).await;
-    assert!(
-        c.data_dir.join("kv.damaged-1").is_dir(),
-        "the old one stays"
-    );
     for group in 1..=GROUPS {
         assert_eq!(read(c, group).await, read(a, group).await);
     }

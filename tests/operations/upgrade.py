@@ -95,6 +95,8 @@ def test(older):
     def roll(program, *chosen):
         for node in chosen:
             node.stop()
+            if program == older:
+                run(PROGRAM, "store", "downgrade", node.data)
             node.start(program)
             progress(writers)
             check_data(nodes, writers)

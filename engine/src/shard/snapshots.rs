@@ -47,6 +47,8 @@ pub(super) struct Snapshots {
     held: u32,
     /// A peer needs one that covers this entry.
     wanted: Index,
+    /// The log is to be compacted now, and to keep so many entries.
+    shorten_to: Option<u64>,
     /// The last work was to flush the state: a snapshot that a peer needs is next.
     was_kept: bool,
     /// The state machine is taking one over.
@@ -190,6 +192,7 @@ impl<P, R> Replica<P, R> {
         // The only one with data has flushed its state while there were others. What is left when that fails is a snapshot.
         let is_bare = self.snapshots.index() < self.raft.log().first().prev() && !self.has_heirs();
         let is_due = is_bare
+            || self.snapshots.shorten_to.is_some()
             || applying.0.saturating_sub(covered.0) >= turn.config.snapshot_entries
             || bytes >= turn.config.snapshot_bytes
             || (covered < unreadable && unreadable <= applying);
@@ -201,6 +204,22 @@ impl<P, R> Replica<P, R> {
             self.keep(turn);
         } else if is_due || is_wanted {
             self.save(turn);
+        }
+    }
+
+    /// Compacts the log before its thresholds, down to so many entries.
+    fn shorten_log(&mut self, turn: &mut Turn<P, R>, kept: u64) {
+        let log = self.raft.log();
+        let is_durable = self.snapshots.index() >= log.applying();
+        if self.is_witness {
+            self.compact(turn, Index(log.applied().0.saturating_sub(kept)));
+        } else if !self.snapshots.is_making {
+            self.snapshots.shorten_to = Some(kept.min(turn.config.retain_entries));
+            if is_durable && !(turn.keeps_state && self.has_heirs()) {
+                self.compact_behind(turn, self.snapshots.index());
+            } else {
+                self.maybe_save(turn);
+            }
         }
     }
 
@@ -220,7 +239,12 @@ impl<P, R> Replica<P, R> {
         };
         self.snapshots.is_making = true;
         self.snapshots.bytes = 0;
-        let begin = self.raft.log().first().prev();
+        let mut begin = self.raft.log().first().prev();
+        if let Some(kept) = self.snapshots.shorten_to {
+            // Older snapshot files go at once: the group may have no further flush.
+            let end = Index(index.0.saturating_sub(kept));
+            begin = begin.max(end.min(self.raft.needed_by_peers()));
+        }
         let task = ApplyTask::Keep(self.group, index, begin);
         turn.out.apply.push(task);
     }
@@ -291,7 +315,8 @@ impl<P, R> Replica<P, R> {
     /// back. Else: 1. a peer gets a large snapshot, for minutes; 2. the log goes on, and is compacted behind it; 3. the
     /// peer needs another one, each time anew. But a peer that falls ever farther behind cannot keep the log for good.
     fn compact_behind(&mut self, turn: &mut Turn<P, R>, index: Index) {
-        let mut end = Index(index.0.saturating_sub(turn.config.retain_entries));
+        let kept = self.snapshots.shorten_to.take();
+        let mut end = Index((index.0).saturating_sub(kept.unwrap_or(turn.config.retain_entries)));
         let needed = self.raft.needed_by_peers();
         let held = &mut self.snapshots.held;
         if needed < end && *held < MOST_HELD {
@@ -468,6 +493,12 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
+    /// Has a group make its state durable, and keep at most so many applied entries in its log. Entries that a live peer
+    /// still needs stay for a while. The next turn gives the effects.
+    pub fn shorten_log(&mut self, group: GroupId, kept: u64) {
+        self.with(group, |replica, turn| replica.shorten_log(turn, kept));
+    }
+
     pub(super) fn on_begin_save(&mut self, group: GroupId) {
         let turn = &mut self.turn;
         let replica = self.groups.get_mut(&group);

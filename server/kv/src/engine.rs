@@ -1,5 +1,4 @@
-//! The machine as the engine drives it. While its disk is full, calls wait until there is room, but for those that find
-//! all that they need in memory.
+//! The machine as the engine drives it. While its disk is full, entries are applied in memory until that is full too.
 
 use std::io::{self, ErrorKind};
 
@@ -28,7 +27,7 @@ impl StateMachine for KvMachine {
     type Error = KvError;
 
     fn applied(&self, group: GroupId) -> Result<Index, StateError<KvError>> {
-        Ok(self.insist(|| KvMachine::applied(self, group))?)
+        Ok(KvMachine::applied(self, group)?)
     }
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
@@ -36,7 +35,15 @@ impl StateMachine for KvMachine {
     }
 
     fn flush(&self) -> Result<(), KvError> {
-        self.insist(|| KvMachine::flush(self))
+        KvMachine::flush(self)
+    }
+
+    fn flush_group(&self, group: GroupId) -> Result<bool, KvError> {
+        KvMachine::flush_group(self, group)
+    }
+
+    fn flush_before_stop(&self) -> Result<(), KvError> {
+        self.flush_edits()
     }
 
     fn keeps_state(&self) -> bool {
@@ -44,7 +51,7 @@ impl StateMachine for KvMachine {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
-        let view = self.insist(|| self.snapshot_group(group))?;
+        let view = self.snapshot_group(group)?;
         if self.is_corrupt(group) {
             return Ok(Box::new(Withheld));
         }
@@ -62,8 +69,7 @@ impl StateMachine for KvMachine {
         match self.restore_group(group, index, term, from) {
             // What was read of the snapshot cannot be read again.
             Err(RestoreError::Machine(KvError::Store(error))) if error.passes() => {
-                let removed = self.insist(|| self.remove_group(group));
-                removed.map_err(StateError::from)?;
+                self.wait_for_reserve().map_err(StateError::from)?;
                 Err(RestoreError::Snapshot(io::Error::from(
                     ErrorKind::StorageFull,
                 )))
@@ -73,7 +79,7 @@ impl StateMachine for KvMachine {
     }
 
     fn prepare_snapshot(&self, group: GroupId) {
-        if let Err(error) = self.load(group) {
+        if let Err(error) = self.revision(group) {
             tracing::debug!(%group, %error, "a snapshot will say the same");
         }
     }
@@ -83,6 +89,6 @@ impl StateMachine for KvMachine {
     }
 
     fn remove(&self, group: GroupId) -> Result<(), StateError<KvError>> {
-        Ok(self.insist(|| self.remove_group(group))?)
+        Ok(self.remove_group(group)?)
     }
 }

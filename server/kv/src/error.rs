@@ -108,21 +108,18 @@ pub enum Refusal {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// Reading or writing failed. After a failed write the store takes no more: restart the node
-    /// when the disk is mended, the log has all that was applied.
+    /// Reading or writing failed. The log has all that was applied.
     #[error("key-value store: {0}")]
     Storage(#[source] fjall::Error),
     /// The disk was full: the store goes on by itself when there is room.
     #[error("key-value store: the disk of this node is full; make room, or ask another node")]
     Full,
-    /// A write has failed before, for whatever reason, and the store is not open again yet. It goes on by itself,
-    /// or the node's log says why not.
+    /// The database of an earlier release has stopped after a failed write.
     #[error(
         "key-value store: it is opened anew after a write that failed; try again later, or ask another node"
     )]
     Stopped,
-    /// Its files were damaged, and were moved aside. The node fills a new store from its snapshots, its log and its
-    /// peers when it is restarted.
+    /// Not returned any more: damage concerns one group.
     #[error("key-value store: it was damaged and is now in {}; restart this node", .0.display())]
     Ruined(PathBuf),
     /// Its directory cannot be made or looked into: free space, or look at the permissions.
@@ -134,7 +131,7 @@ pub enum StoreError {
     Damaged {
         /// Whose row.
         group: GroupId,
-        /// Where: `revisions`, `settings` or `groups`.
+        /// Where, such as `revisions` or `settings`.
         keyspace: &'static str,
     },
     /// A group's rows are not those that were written: the disk has lost, kept or changed some. The replica is
@@ -152,8 +149,7 @@ impl StoreError {
         matches!(self, Self::Full | Self::Stopped)
     }
 
-    /// Whether the disk has lost or changed bytes: of the groups whose rows were read or, where the store cannot be
-    /// opened or merged, of all.
+    /// Whether the disk has lost or changed bytes: of one group, or of a store that is to be migrated.
     pub(super) fn is_damage(&self) -> bool {
         use fjall::{Error, LsmError};
         match self {
@@ -180,6 +176,7 @@ impl StoreError {
                             | LsmError::InvalidTag(_)
                             | LsmError::InvalidTrailer
                             | LsmError::InvalidHeader(_)
+                            | LsmError::InvalidVersion(_)
                             | LsmError::Unrecoverable
                             | LsmError::Utf8(_)
                     )

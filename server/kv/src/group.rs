@@ -8,6 +8,7 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::ResponseHeader;
 use multiraft_proto::mvccpb::KeyValue;
 
+use self::unstored::Unstored;
 use super::auth::Auth;
 use super::change::Change;
 use super::digest::{Digest, Sum};
@@ -15,11 +16,12 @@ use super::error::StoreError;
 use super::keys::{Dropped, Key, Keys};
 use super::lease::Leases;
 use super::recent::Recent;
-use super::rows::{GroupRow, GroupState, Revision, checksum};
+use super::rows::{GroupState, Revision, Summary, checksum};
 use super::settings::Settings;
 use super::store::Store;
 
-pub(crate) mod load;
+mod load;
+pub(crate) mod unstored;
 
 /// Keys that one step of a sweep looks at: readers and the apply stage wait for it.
 const STEP_KEYS: usize = 2_000;
@@ -47,6 +49,11 @@ impl OwnCached {
         self.all.0.fetch_add(change.bytes(), Ordering::Relaxed);
     }
 
+    fn clear(&mut self) {
+        let bytes = std::mem::take(&mut self.bytes);
+        self.all.0.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
     fn subtract(&mut self, change: &Change) {
         self.bytes -= change.bytes();
         self.all.0.fetch_sub(change.bytes(), Ordering::Relaxed);
@@ -55,7 +62,7 @@ impl OwnCached {
 
 impl Drop for OwnCached {
     fn drop(&mut self) {
-        self.all.0.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.clear();
     }
 }
 
@@ -74,14 +81,16 @@ pub(crate) struct Group {
     /// Members whose data is not that of the others.
     pub corrupt: BTreeSet<u64>,
     pub recent: Recent,
-    /// Bytes of changes that the keeper was not told of yet.
-    pub new_bytes: usize,
+    /// What the next checkpoint has to store.
+    pub unstored: Unstored,
     /// Leases, name, users and alarms as rows.
     pub settings: Settings,
     /// Changes that nobody can read any more. Each stays here until the store has deleted its row.
     pub dropped: Vec<Dropped>,
     /// The last key that the compaction under way has looked at; `None`: it is at its beginning.
     sweep: Option<Box<[u8]>>,
+    /// The compaction with which that sweep began.
+    sweeping: i64,
     /// Up to which revision the keys are compacted.
     swept: i64,
     /// The last key whose value was let go.
@@ -107,10 +116,11 @@ impl Group {
             auth: Auth::default(),
             corrupt: BTreeSet::new(),
             recent: Recent::behind(state.revision),
-            new_bytes: 0,
+            unstored: Unstored::behind(state.applied),
             settings: Settings::default(),
             dropped: Vec::new(),
             sweep: None,
+            sweeping: 0,
             swept: 0,
             evicted: None,
             cached: OwnCached {
@@ -156,7 +166,7 @@ impl Group {
             self.leases.detach(lease, name);
             self.leases.attach(change.kv.lease, name);
         }
-        self.new_bytes += self.recent.push(change, before);
+        self.recent.push(change, before);
     }
 
     /// A change, if it is in memory. `name` is its key.
@@ -184,13 +194,13 @@ impl Group {
     /// A change of which the index says that it is there. May wait for the disk.
     pub fn fetch(
         &self,
-        store: &Arc<Store>,
+        store: &Store,
         name: &[u8],
         revision: Revision,
     ) -> Result<Arc<Change>, StoreError> {
         match self.in_memory(name, revision) {
             Some(change) => Ok(Arc::clone(change)),
-            None => store.insist_look(|| store.view().expect_change(self.id, revision)),
+            None => store.view(self.id)?.expect_change(revision),
         }
     }
 
@@ -222,12 +232,24 @@ impl Group {
         }
     }
 
+    /// The summary that the store has once it has all that is new.
+    pub fn summary(&self) -> Summary {
+        Summary {
+            state: self.state,
+            digest: self.digest(),
+            changes: self.keys.changes(),
+            bytes: self.keys.bytes(),
+            swept: self.swept,
+        }
+    }
+
     /// The number that is equal on all members after the same entry, however far each has swept. During a sweep this
     /// looks at each key that the sweep has not passed.
     pub fn fingerprint(&self) -> u32 {
         let mut digest = self.digest();
         if self.is_unswept() {
-            let (start, compacted) = (self.sweep.as_deref(), self.state.compacted);
+            let compacted = self.state.compacted;
+            let start = self.sweep.as_deref().filter(|_| self.sweeping == compacted);
             digest.changes = self.keys.sum_when_compacted(start, compacted);
         }
         digest.fingerprint(self.state)
@@ -268,20 +290,28 @@ impl Group {
         self.swept != self.state.compacted
     }
 
-    /// One step of that.
+    /// Whether all changes are dropped that a compaction at this revision made obsolete.
+    pub fn is_swept_to(&self, compacted: i64) -> bool {
+        self.swept >= compacted.min(self.state.compacted)
+    }
+
+    /// One step of the sweep.
     pub fn sweep(&mut self) {
         let (start, compacted) = (self.sweep.take(), self.state.compacted);
+        if start.is_none() {
+            self.sweeping = compacted;
+        }
+        self.unstored.note_edit();
         let dropped = &mut self.dropped;
         self.sweep = (self.keys).compact(start.as_deref(), STEP_KEYS, compacted, dropped);
         if self.sweep.is_none() {
-            self.swept = compacted;
+            self.swept = self.sweeping;
         }
     }
 
-    /// History begins later from now on: keys that are behind the sweep are looked at again.
+    /// History begins later from now on. A sweep under way goes on, so frequent compactions cannot starve it.
     pub fn compact(&mut self, revision: i64) {
         self.state.compacted = revision;
-        self.sweep = None;
     }
 
     /// Whether values of its keys are in memory.
@@ -299,13 +329,6 @@ impl Group {
         self.evicted = last.filter(|_| self.has_values());
         self.evicted.is_none()
     }
-}
-
-/// What the store has of a group.
-pub(crate) enum Loaded {
-    Present(Box<Group>),
-    /// Its other rows mean nothing.
-    Absent(GroupRow),
 }
 
 /// The header of an answer, without who answers.

@@ -11,7 +11,7 @@ use multiraft_proto::mvccpb::KeyValue;
 
 use super::change::Change;
 use super::digest::Sum;
-use super::rows::Revision;
+use super::rows::{Revision, Summary};
 use super::span::Span;
 
 /// A key of a group, deleted ones included as long as history is kept.
@@ -224,9 +224,35 @@ pub(crate) struct Keys {
     bytes: u64,
     /// The digest's sum over the same changes.
     sum: Sum,
+    /// Their number.
+    changes: u64,
+    /// Bytes of the keys' names.
+    name_bytes: usize,
 }
 
 impl Keys {
+    /// The totals of an index that is not in memory. It has no keys.
+    pub fn unloaded(summary: Summary) -> Self {
+        Self {
+            bytes: summary.bytes,
+            sum: summary.digest.changes,
+            changes: summary.changes,
+            ..Self::default()
+        }
+    }
+
+    /// The number of changes that are kept.
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// Estimates the memory of a loaded index. The nodes of its B-tree are little more than half full.
+    pub fn memory_bytes(&self) -> usize {
+        let per_key = 2 * size_of::<(Box<[u8]>, Key)>();
+        let changes = usize::try_from(self.changes).unwrap_or(usize::MAX);
+        self.name_bytes + self.by_name.len() * per_key + changes * size_of::<Past>()
+    }
+
     /// The digest's sum over all changes in the index.
     pub fn sum(&self) -> Sum {
         self.sum
@@ -276,8 +302,10 @@ impl Keys {
     ///
     /// The key is looked for once: among ten thousand that costs more than all else that a put does to them.
     pub fn record(&mut self, name: &[u8], make: impl FnOnce(Option<&Key>) -> Key) -> Option<Key> {
+        self.changes += 1;
         let Some(key) = self.by_name.get_mut(name) else {
             let new = make(None);
+            self.name_bytes += name.len();
             self.bytes += u64::from(new.bytes);
             self.sum += new.newest().term();
             self.by_name.insert(name.into(), new);
@@ -304,7 +332,7 @@ impl Keys {
         dropped: &mut Vec<Dropped>,
     ) -> Option<Box<[u8]>> {
         let mut forgotten = Vec::new();
-        let (mut last, mut bytes) = (None, 0);
+        let (mut last, mut bytes, known) = (None, 0, dropped.len());
         for (at, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))
@@ -323,7 +351,9 @@ impl Keys {
         }
         for name in forgotten {
             self.by_name.remove(&name);
+            self.name_bytes -= name.len();
         }
+        self.changes -= (dropped.len() - known) as u64;
         self.bytes -= bytes;
         last
     }

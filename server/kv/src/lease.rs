@@ -127,6 +127,13 @@ impl Leases {
         }
     }
 
+    /// Forgets which keys the leases have, until the index is loaded again.
+    pub fn detach_all(&mut self) {
+        for lease in self.all.values_mut() {
+            (lease.keys, lease.key_bytes) = (BTreeSet::new(), 0);
+        }
+    }
+
     /// Nobody has spoken for so long.
     #[cfg(test)]
     pub fn pass(&mut self, time: Duration) {

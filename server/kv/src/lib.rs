@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! committed entries ─▶ machine ─▶ txn ─▶ the group's memory: index of keys, leases, newest changes ─▶ reads, watchers
-//!                                             └─ keeper, a thread: what is new, in large batches ─▶ store (fjall)
+//!                                             └─ rare checkpoints ─▶ store: one LSM tree for each group
 //! ```
-//! The Raft log is the journal: an entry is applied in memory, and the store gets it a little later. After a crash the
+//! The Raft log is the journal: an entry is applied in memory, and the store gets it with the next checkpoint. After a crash the
 //! engine applies the rest again.
 //!
 //! Files in reading order: [`error`] what is refused; [`check`] what is checked before a proposal;
@@ -13,7 +13,8 @@
 //! `group` all of it for one group; `txn` how requests change it; `read` ranges; [`machine`] the groups of a node:
 //! `machine/apply` entries in, `machine/look` reads, `machine/reach` what is too much for one entry, `machine/access` who asks, `machine/history` what watchers are told,
 //! `machine/corruption` and [`compare`] whether members have the same,
-//! `machine/keeper` into the store, `machine/replace` groups that are restored or removed; `snapshot` a group's state as
+//! `machine/load` the index in and out of memory, `machine/checkpoint` into the store, `machine/keeper` background work,
+//! `machine/replace` groups that are restored or removed; `snapshot` a group's state as
 //! one stream; `store` the embedded store; [`backup`] a group as a file of etcd, and `bolt` the bytes of such a file.
 //!
 //! Invariants:
@@ -62,6 +63,7 @@ pub use auth::Credentials;
 pub use change::Change;
 pub use contain::is_contained;
 pub use error::{KvError, Refusal, StoreError};
-pub use machine::{ApplyOutcome, KvConfig, KvMachine, Response};
+pub use machine::{ApplyOutcome, KvConfig, KvMachine, Response, Usage};
 pub use read::is_in_key_order;
+pub use store::downgrade;
 pub use work::Work;

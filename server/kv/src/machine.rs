@@ -4,45 +4,49 @@
 //! may block, but for those that say otherwise. Entries of one group come in index order; a call may hold many groups.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, JoinHandle};
 
+use budget::Budget;
+pub use budget::Usage;
+pub use consult::Consultation;
+pub use corruption::AppliedCheck;
+use corruption::MOST_CHECKS;
+pub use hash::{Hash, HashedPart, Part};
+pub use history::{Changes, CompactedAt};
+use jobs::Jobs;
+use keeper::Keeper;
+use leases::Ending;
+pub use leases::{LeaseInfo, LeaseTime};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::{
     AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse,
     LeaseKeepAliveResponse, LeaseRevokeResponse, PutResponse, ResponseHeader, TxnResponse,
 };
 use multiraft_proto::kv_command::HistoryCheck;
+use names::Names;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{broadcast, watch};
-
-use super::auth::TokenKey;
-use super::error::{KvError, Refusal, StoreError};
-use super::group::load::check_settings;
-use super::group::{Cached, Group};
-use super::rows::GroupRow;
-use super::store::{Store, give_up_if_damaged};
-pub use consult::Consultation;
-pub use corruption::AppliedCheck;
-use corruption::MOST_CHECKS;
-pub use hash::{Hash, HashedPart, Part};
-pub use history::{Changes, CompactedAt};
-use keeper::Queue;
-use leases::Ending;
-pub use leases::{LeaseInfo, LeaseTime};
-use load::{Late, Wanted};
-use names::{Found, Names};
 pub use reach::Reach;
 use replace::Claims;
+use slot::{Memory, Slot};
+use tokio::sync::broadcast;
+
+use super::error::{KvError, Refusal, StoreError};
+use super::group::{Cached, Group};
+use super::store::Store;
 
 mod access;
 mod apply;
+mod budget;
+mod checkpoint;
 mod consult;
 mod corruption;
 mod hash;
 mod history;
+mod jobs;
 mod keeper;
 mod leases;
 mod load;
@@ -51,6 +55,11 @@ mod names;
 mod reach;
 mod replace;
 mod room;
+mod slot;
+mod tidy;
+
+/// The memory of a machine that is opened with a [`KvConfig`].
+const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 
 /// Limits of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,166 +127,134 @@ pub enum Response {
 /// The key-value machine of a node.
 pub struct KvMachine {
     inner: Arc<Inner>,
-    /// The keeper, which carries what is new into the store, and the loader.
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// The keeper and the pools.
+    threads: Vec<JoinHandle<()>>,
 }
 
 struct Inner {
-    store: Arc<Store>,
+    store: Store,
     slots: RwLock<BTreeMap<GroupId, Arc<Slot>>>,
     /// Groups that are being replaced or removed.
     claims: Claims,
-    queue: Queue,
-    wanted: Wanted,
+    keeper: Keeper,
+    /// Groups whose entries wait for their index.
+    loads: Jobs,
+    budget: Budget,
     cached: Arc<Cached>,
-    cached_limit: usize,
+    /// The sum over all slots.
+    unstored_bytes: Arc<AtomicUsize>,
     member: u64,
     /// What members tell of their history.
     checks: broadcast::Sender<AppliedCheck>,
-    /// Groups with leases that nobody has used since the start.
-    leased: Mutex<BTreeSet<GroupId>>,
     /// The ends of leases that were proposed lately, by group and id.
     ending: Mutex<BTreeMap<(GroupId, i64), Ending>>,
     names: Names,
 }
 
-/// One group's memory.
-struct Slot {
-    memory: RwLock<Memory>,
-    /// Locked after the memory, or without it.
-    late: Mutex<Late>,
-    /// Looked at without its lock, as those below.
-    is_loaded: AtomicBool,
-    /// The newest revision, for watchers. Whoever borrows it does not wait for the memory meanwhile.
-    news: watch::Sender<i64>,
-    /// Its bytes, if it is in memory: asked before each write, and not to wait for one that is applied.
-    bytes: AtomicU64,
-    /// Its keys, in the same way.
-    keys: AtomicU64,
-    /// Whether it has values in memory that can be let go.
-    has_values: AtomicBool,
-    /// Whether it is in memory and does not ask for users.
-    is_open: AtomicBool,
-    /// The key of its tokens, if it is in memory and asks for users.
-    token_key: Mutex<Option<TokenKey>>,
-    /// The member that this node is.
-    member: u64,
-    /// Whether it is in memory, and that member's data known to be wrong.
-    is_corrupt: AtomicBool,
-    /// Whether it is in memory, and has changed since it was last compared with the other members.
-    is_uncompared: AtomicBool,
-    /// Whether it is in memory, and was not compared since it was loaded.
-    is_unverified: AtomicBool,
-    /// Whether it is in memory, and any member has the alarm CORRUPT.
-    has_alarm: AtomicBool,
-}
-
-enum Memory {
-    /// Not used yet.
-    Unknown,
-    Loaded(Box<Group>),
-    /// An entry has left it half done: the engine replaces the group's state.
-    Broken,
-}
-
 impl KvMachine {
-    /// Opens the store in `dir` (for a node: `<data_dir>/kv`), or creates it, also in the place of one whose files
-    /// cannot be used. Finishes removals that a crash cut short; a group whose snapshot was being taken over waits
-    /// for another try. A store in which the old rows of such a group cannot be read is replaced too: the group could
-    /// never be refilled there.
+    /// Opens the store in `dir` (for a node: `<data_dir>/kv`), or creates it. A store of an earlier release is migrated
+    /// first. No group's keys are loaded.
     pub fn open(dir: &Path, config: KvConfig) -> Result<Arc<Self>, KvError> {
-        match Self::open_as_it_is(dir, config) {
-            Err(KvError::Store(error)) => {
-                give_up_if_damaged(dir, error)?;
-                Self::open_as_it_is(dir, config)
-            }
-            opened => opened,
-        }
+        let values = usize::try_from(config.cache_bytes).unwrap_or(usize::MAX);
+        let budget = Budget {
+            values,
+            blocks: values / 8,
+            ..Budget::of(DEFAULT_MEMORY_BYTES)
+        };
+        Self::open_with(dir, config.member, budget)
     }
 
-    fn open_as_it_is(dir: &Path, config: KvConfig) -> Result<Arc<Self>, KvError> {
-        let store = Arc::new(Store::open(dir, config.cache_bytes / 8)?);
-        let view = store.view();
-        let groups = view.groups()?;
-        let Found { leased, names } = match Found::look(&view) {
-            Err(error) if error.is_damage() => Found {
-                leased: groups.iter().map(|(group, _)| *group).collect(),
-                names: Names::default(),
-            },
-            found => found?,
-        };
+    /// As [`Self::open`], with one limit for indexes, caches and unstored changes together.
+    ///
+    /// Groups that are in use keep their indexes, also beyond the limit.
+    pub fn open_within(dir: &Path, member: u64, memory_bytes: u64) -> Result<Arc<Self>, KvError> {
+        Self::open_with(dir, member, Budget::of(memory_bytes))
+    }
+
+    fn open_with(dir: &Path, member: u64, budget: Budget) -> Result<Arc<Self>, KvError> {
         let inner = Arc::new(Inner {
+            store: Store::open(dir, budget.blocks as u64)?,
             slots: RwLock::default(),
             claims: Claims::default(),
-            queue: Queue::default(),
-            wanted: Wanted::default(),
+            keeper: Keeper::new(budget.checkpoint_threshold(0)),
+            loads: Jobs::default(),
+            budget,
             cached: Arc::default(),
-            cached_limit: usize::try_from(config.cache_bytes).unwrap_or(usize::MAX),
-            member: config.member,
+            unstored_bytes: Arc::default(),
+            member,
             checks: broadcast::Sender::new(MOST_CHECKS),
-            leased: Mutex::new(leased),
             ending: Mutex::default(),
-            names,
-            store,
+            names: Names::default(),
         });
-        for (group, row) in groups {
-            let Some(row) = row else { continue };
-            inner.finish(group, row)?;
-        }
-        let keeper = inner.spawn_keeper().map_err(StoreError::from)?;
-        let machine = Self {
-            threads: Mutex::new(vec![keeper]),
+        jobs::for_each(&inner.store.groups(), |id| inner.open_stored(id))?;
+        let mut machine = Self {
             inner,
+            threads: Vec::new(),
         };
-        let loader = machine.inner.spawn_loader().map_err(StoreError::from)?;
-        machine.threads.lock().push(loader);
+        let cores = thread::available_parallelism().map_or(1, NonZero::get);
+        machine.spawn("kv-keeper", 1, Inner::keep)?;
+        machine.spawn("kv-loader", cores.clamp(2, 8), |inner| {
+            inner.loads.run(|id| inner.load_job(id));
+        })?;
+        machine.spawn("kv-flusher", cores.clamp(2, 16), |inner| {
+            inner.keeper.flushes.run(|id| inner.flush_job(id));
+        })?;
+        machine.spawn("kv-tidier", (cores / 2).clamp(2, 8), |inner| {
+            inner.keeper.tidies.run(|id| inner.tidy_job(id));
+        })?;
         Ok(Arc::new(machine))
+    }
+
+    fn spawn(&mut self, name: &str, count: usize, run: fn(&Inner)) -> Result<(), StoreError> {
+        for _ in 0..count {
+            let inner = Arc::clone(&self.inner);
+            let thread = thread::Builder::new().name(name.to_owned());
+            self.threads.push(thread.spawn(move || run(&inner))?);
+        }
+        Ok(())
     }
 
     /// The groups that have state here, damaged or not, by id. One that the log does not know was removed from the
     /// log just before a crash: call [`Self::remove_group`], or a new group of that id would take
     /// over old keys.
     pub fn groups(&self) -> Result<Vec<GroupId>, KvError> {
-        let is_begun = |slot: &Slot| match &*slot.memory.read() {
-            Memory::Loaded(group) => group.state.applied > Index::ZERO,
-            Memory::Unknown | Memory::Broken => false,
+        let is_begun = |slot: &Slot| {
+            let memory = slot.memory.read();
+            memory
+                .known()
+                .is_some_and(|group| group.state.applied > Index::ZERO)
         };
         let slots = self.inner.all_slots().into_iter();
         let begun = slots.filter(|(_, slot)| is_begun(slot)).map(|(id, _)| id);
-        let mut groups: BTreeSet<GroupId> = begun.collect();
-        let stored = self.inner.store.view().groups()?;
-        groups.extend(stored.into_iter().map(|(group, _)| group));
+        let groups: BTreeSet<GroupId> = begun.chain(self.inner.store.groups()).collect();
         Ok(groups.into_iter().collect())
     }
 
     /// The last entry of the group that is applied; zero if none is, or while a snapshot is being
     /// taken over. Where a replay starts after.
     pub fn applied(&self, group: GroupId) -> Result<Index, KvError> {
-        let slot = self.inner.slots.read().get(&group).map(Arc::clone);
-        if let Some(slot) = slot
-            && let Memory::Loaded(group) = &*slot.memory.read()
-        {
-            return Ok(group.state.applied);
-        }
-        let view = self.inner.store.view();
-        match view.group(group)? {
-            Some(GroupRow::Present(state)) => {
-                check_settings(group, &view, state)?;
-                Ok(state.applied)
+        if let Some(slot) = self.inner.find(group) {
+            match &*slot.memory.read() {
+                Memory::Damaged => return Err(damaged(group)),
+                memory => {
+                    if let Some(group) = memory.known() {
+                        return Ok(group.state.applied);
+                    }
+                }
             }
-            None | Some(GroupRow::Restoring | GroupRow::Emptied) => Ok(Index::ZERO),
-            Some(GroupRow::Removing) => Err(KvError::BeingRemoved(group)),
         }
+        let stored = self.inner.read_stored(group)?;
+        Ok(stored.map_or(Index::ZERO, |group| group.state.applied))
     }
 }
 
 impl Drop for KvMachine {
     /// What the store lacks is in the log.
     fn drop(&mut self) {
-        self.inner.queue.close();
-        self.inner.wanted.close();
-        self.inner.store.stop_waiting();
-        for thread in self.threads.lock().drain(..) {
+        self.inner.keeper.close();
+        self.inner.loads.close();
+        self.stop_waiting();
+        for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a thread of the key-value machine panicked");
             }
@@ -285,63 +262,16 @@ impl Drop for KvMachine {
     }
 }
 
-impl Slot {
-    /// The memory has changed.
-    fn note(&self, memory: &Memory) {
-        let (bytes, keys, is_open, is_corrupt) = match memory {
-            Memory::Loaded(group) => {
-                let is_open = !group.auth.is_enabled();
-                let is_corrupt = group.corrupt.contains(&self.member);
-                (group.bytes(), group.keys.count(), is_open, is_corrupt)
-            }
-            Memory::Unknown | Memory::Broken => (0, 0, false, false),
-        };
-        *self.token_key.lock() = match memory {
-            Memory::Loaded(group) => group.auth.token_key(),
-            Memory::Unknown | Memory::Broken => None,
-        };
-        let is_loaded = matches!(memory, Memory::Loaded(_));
-        let has_values = matches!(memory, Memory::Loaded(group) if group.has_values());
-        let is_uncompared = matches!(memory, Memory::Loaded(group) if group.is_uncompared());
-        let has_alarm = matches!(memory, Memory::Loaded(group) if !group.corrupt.is_empty());
-        let is_unverified = matches!(memory, Memory::Loaded(group) if group.is_unverified());
-        self.is_unverified.store(is_unverified, Ordering::Relaxed);
-        self.has_alarm.store(has_alarm, Ordering::Relaxed);
-        self.is_uncompared.store(is_uncompared, Ordering::Relaxed);
-        self.has_values.store(has_values, Ordering::Relaxed);
-        self.is_loaded.store(is_loaded, Ordering::Relaxed);
-        self.bytes.store(bytes, Ordering::Relaxed);
-        self.keys.store(keys, Ordering::Relaxed);
-        self.is_open.store(is_open, Ordering::Relaxed);
-        self.is_corrupt.store(is_corrupt, Ordering::Relaxed);
-    }
-}
-
 impl Inner {
+    fn find(&self, group: GroupId) -> Option<Arc<Slot>> {
+        self.slots.read().get(&group).map(Arc::clone)
+    }
+
     fn slot(&self, group: GroupId) -> Arc<Slot> {
-        if let Some(slot) = self.slots.read().get(&group) {
-            return Arc::clone(slot);
-        }
-        let mut slots = self.slots.write();
-        let new = || {
-            Arc::new(Slot {
-                memory: RwLock::new(Memory::Unknown),
-                late: Mutex::default(),
-                is_loaded: AtomicBool::new(false),
-                news: watch::Sender::new(0),
-                bytes: AtomicU64::new(0),
-                keys: AtomicU64::new(0),
-                has_values: AtomicBool::new(false),
-                is_open: AtomicBool::new(false),
-                token_key: Mutex::default(),
-                member: self.member,
-                is_corrupt: AtomicBool::new(false),
-                is_uncompared: AtomicBool::new(false),
-                is_unverified: AtomicBool::new(false),
-                has_alarm: AtomicBool::new(false),
-            })
-        };
-        Arc::clone(slots.entry(group).or_insert_with(new))
+        self.find(group).unwrap_or_else(|| {
+            let new = || Arc::new(Slot::new(self.member, Arc::clone(&self.unstored_bytes)));
+            Arc::clone(self.slots.write().entry(group).or_insert_with(new))
+        })
     }
 
     /// All of them. Nobody waits for a group while the map is locked: whoever has the group may need another one.
@@ -353,30 +283,36 @@ impl Inner {
             .collect()
     }
 
-    /// Changes what is beside a group's state, if the group is in memory. Does not wait for one that is being built.
+    fn all_groups(&self) -> Vec<GroupId> {
+        self.slots.read().keys().copied().collect()
+    }
+
+    fn is_loaded(&self, id: GroupId) -> bool {
+        let slots = self.slots.read();
+        let slot = slots.get(&id);
+        slot.is_some_and(|slot| slot.is_loaded.load(Ordering::Relaxed))
+    }
+
+    /// Changes what is beside a group's state, if its index is in memory. Does not wait for one that is being loaded.
     fn with_loaded<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
-        let slot = self.slots.read().get(&id).map(Arc::clone)?;
+        let slot = self.find(id)?;
         if !slot.is_loaded.load(Ordering::Relaxed) {
             return None;
         }
         let mut memory = slot.memory.write();
-        let done = match &mut *memory {
-            Memory::Loaded(group) => Some(work(group)),
-            Memory::Unknown | Memory::Broken => None,
+        let Memory::Loaded(group) = &mut *memory else {
+            return None;
         };
+        let done = work(group);
         slot.note(&memory);
-        done
+        Some(done)
     }
 }
 
-/// Why there is nothing to look at, where a group has this row.
-fn absent(group: GroupId, row: GroupRow) -> KvError {
-    match row {
-        GroupRow::Removing => KvError::BeingRemoved(group),
-        GroupRow::Present(_) | GroupRow::Restoring | GroupRow::Emptied => {
-            KvError::BeingRestored(group)
-        }
-    }
+/// The error of a group in [`Memory::Damaged`].
+fn damaged(group: GroupId) -> KvError {
+    let keyspace = "its tables";
+    StoreError::Damaged { group, keyspace }.into()
 }
 
 #[cfg(test)]

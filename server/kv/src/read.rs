@@ -73,7 +73,8 @@ pub(crate) struct Selected {
 /// A key at the revision read: its change, or where to fetch it.
 enum Found {
     Here(Arc<Change>),
-    Stored(Revision),
+    /// With the bytes of its row.
+    Stored(Revision, u64),
 }
 
 impl Found {
@@ -83,7 +84,7 @@ impl Found {
     ) -> Result<Arc<Change>, StoreError> {
         match self {
             Self::Here(change) => Ok(change),
-            Self::Stored(revision) => fetch(revision),
+            Self::Stored(revision, _) => fetch(revision),
         }
     }
 }
@@ -138,11 +139,23 @@ impl Selected {
                 self.found
                     .push(match group.in_memory_of(Some(key), revision) {
                         Some(change) => Found::Here(Arc::clone(change)),
-                        None => Found::Stored(revision),
+                        None => Found::Stored(revision, key.bytes_at(self.at).unwrap_or(0)),
                     });
             }
         }
         true
+    }
+
+    /// A lower bound for the answer's size, from the index. Zero if only the values tell.
+    pub fn least_bytes(&self, request: &RangeRequest) -> usize {
+        if request.keys_only || needs_all(request) || needs_values(request) {
+            return 0;
+        }
+        let bytes = self.found.iter().map(|found| match found {
+            Found::Here(change) => change.row().len(),
+            Found::Stored(_, bytes) => usize::try_from(*bytes).unwrap_or(0),
+        });
+        bytes.sum()
     }
 
     /// Whether the history that is read is still there.

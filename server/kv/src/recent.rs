@@ -14,6 +14,10 @@ pub(crate) struct Recent {
     stored: usize,
     /// Of the stored ones.
     stored_bytes: usize,
+    /// Of the others.
+    unstored_bytes: usize,
+    /// The newest changes at the last two calls of [`Self::age`], the earlier one first.
+    marks: [Revision; 2],
     /// All changes behind this one are here.
     floor: Revision,
 }
@@ -40,6 +44,8 @@ impl Recent {
             changes: VecDeque::new(),
             stored: 0,
             stored_bytes: 0,
+            unstored_bytes: 0,
+            marks: Default::default(),
             floor: Revision {
                 main,
                 sub: u32::MAX,
@@ -47,12 +53,42 @@ impl Recent {
         }
     }
 
-    /// Gives the bytes that both take.
-    pub fn push(&mut self, change: Arc<Change>, before: Option<Arc<Change>>) -> usize {
+    pub fn push(&mut self, change: Arc<Change>, before: Option<Arc<Change>>) {
         let recorded = Recorded { change, before };
-        let bytes = recorded.bytes();
+        self.unstored_bytes += recorded.bytes();
         self.changes.push_back(recorded);
-        bytes
+    }
+
+    /// The memory that only a checkpoint can free.
+    pub fn unstored_bytes(&self) -> usize {
+        self.unstored_bytes
+    }
+
+    /// The memory of the stored changes.
+    pub fn stored_bytes(&self) -> usize {
+        self.stored_bytes
+    }
+
+    /// Whether [`Self::age`] has work left.
+    pub fn is_young(&self) -> bool {
+        let newest = self.changes.back();
+        newest.is_some_and(|newest| newest.change.revision > self.marks[0])
+    }
+
+    /// Drops the previous values of the changes from before the last call. Watchers that keep up have sent those.
+    pub fn age(&mut self) {
+        let up_to = |mark| (self.changes).partition_point(|at| at.change.revision <= mark);
+        let (first, end) = (up_to(self.marks[0]), up_to(self.marks[1]));
+        for (at, recorded) in (first..).zip(self.changes.range_mut(first..end)) {
+            let bytes = recorded.before.take().map_or(0, |before| before.bytes());
+            if at < self.stored {
+                self.stored_bytes -= bytes;
+            } else {
+                self.unstored_bytes -= bytes;
+            }
+        }
+        let newest = self.changes.back().map(|newest| newest.change.revision);
+        self.marks = [self.marks[1], newest.unwrap_or(self.marks[1])];
     }
 
     pub fn get(&self, revision: Revision) -> Option<&Arc<Change>> {
@@ -79,7 +115,9 @@ impl Recent {
     /// The store has `count` more.
     pub fn on_stored(&mut self, count: usize) {
         let new = self.changes.range(self.stored..self.stored + count);
-        self.stored_bytes += new.map(Recorded::bytes).sum::<usize>();
+        let bytes = new.map(Recorded::bytes).sum::<usize>();
+        self.stored_bytes += bytes;
+        self.unstored_bytes -= bytes;
         self.stored += count;
     }
 
@@ -127,6 +165,24 @@ mod tests {
             ..KeyValue::default()
         };
         Change::new(Revision { main, sub: 0 }, Revision::default(), &kv)
+    }
+
+    #[test]
+    fn previous_values_are_dropped_at_the_second_aging() {
+        let mut recent = Recent::behind(1);
+        let at = |main| Revision { main, sub: 0 };
+        recent.push(change(2), Some(change(1)));
+        recent.age();
+        recent.push(change(3), Some(change(2)));
+        assert_eq!(recent.unstored_bytes(), 4 * change(2).bytes());
+        recent.age();
+        assert!(recent.before(at(2)).is_none() && recent.before(at(3)).is_some());
+        recent.on_stored(2);
+        assert!(recent.is_young());
+        recent.age();
+        assert!(!recent.is_young());
+        let bytes = (recent.unstored_bytes(), recent.stored_bytes());
+        assert_eq!(bytes, (0, 2 * change(2).bytes()));
     }
 
     #[test]

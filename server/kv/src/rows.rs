@@ -1,27 +1,26 @@
 //! The bytes of rows; the only file that knows them.
 //!
 //! ```text
-//! keyspace   key (big endian: sorted)              value (little endian)
-//! groups     group u32                             state u8 = 1, applied u64, term u64, revision u64, compacted u64
-//!                                                  or state u8 = 2: being removed, 3: being
-//!                                                  restored, 4: emptied
-//! revisions  group u32, main u64, sub u32          kind u8, previous main u64, sub u32, KeyValue
-//!                                                  or kind u8 = 3: a long change without its value (`head`)
-//! values     as in revisions                       the value of a long change
-//! settings   group u32, kind u8, name              what the kind says: 1 leases, 2 to 4 users and roles (`auth/rows.rs`)
-//! digests    group u32                             the row of `groups`, sum of changes u64, sum of settings u64
-//!                                                  or the row of `groups` alone: not computed yet
+//! key (big endian: sorted)    value (little endian)
+//! 1, main u64, sub u32, 0     a change: kind u8, previous main u64, sub u32, KeyValue
+//!                             or kind u8 = 3: a long change without its value (`head`)
+//! 1, main u64, sub u32, 1     the value of a long change
+//! 2, kind u8, name            a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the name, 6 alarms
+//! 3                           the last lease checkpoint
+//! 4                           the summary: 1 u8, applied u64, term u64, revision u64, compacted u64,
+//!                             sum of changes u64, sum of settings u64, changes u64, their bytes u64, swept u64
+//! 5                           deleted bytes u64
 //! ```
 //! A group's history is one row for each change, in the order of the changes. Each row points to the change before of
 //! the same key, zero at the first. A deletion is a tombstone of kind 2. Where each key stands is not stored: the
 //! index in memory is built from these rows (`load`).
 //!
-//! A snapshot carries the rows of `revisions` and `settings` as they are here, without the group in front:
-//! a change of their bytes is a new version of `snapshot.rs` too.
+//! A snapshot carries whole changes and settings as they are here: a change of their bytes is a new version of
+//! `snapshot.rs` too.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::MAX_BLOCK_BYTES;
-use multiraft_engine::types::{GroupId, Index, Term};
+use multiraft_engine::types::{Index, Term};
 use multiraft_proto::mvccpb::KeyValue;
 use prost::Message;
 
@@ -30,20 +29,18 @@ use super::digest::{Digest, Sum};
 use super::name::check_name;
 
 pub(crate) mod head;
+pub(crate) mod key;
 
 const STATE_PRESENT: u8 = 1;
-const STATE_REMOVING: u8 = 2;
-const STATE_RESTORING: u8 = 3;
-const STATE_EMPTIED: u8 = 4;
 const KIND_PUT: u8 = 1;
 const KIND_TOMBSTONE: u8 = 2;
 
 /// Bytes of a revision row before its `KeyValue`.
 pub(crate) const REVISION_HEADER_BYTES: usize = 13;
-/// Bytes of a present group's row, and of one from before there was compaction.
+/// Bytes of a group's state, and of one from before there was compaction.
 const GROUP_ROW_BYTES: usize = 33;
 const OLD_GROUP_ROW_BYTES: usize = 25;
-/// Bytes of the key of a row of `revisions`, without the group.
+/// Bytes of a revision as a key.
 const REVISION_BYTES: usize = 12;
 
 /// The longest value of a row, bytes: a row comes of one log entry, and adds a few numbers to it.
@@ -90,87 +87,88 @@ impl GroupState {
 
     /// Whether the newest change that is stored can be of revision `last`. Compaction never takes the newest one; but
     /// `etcdutl` may raise the revision of a backup, which is compacted there.
-    pub fn fits(self, last: i64) -> bool {
-        last == self.revision || self.revision <= self.compacted.max(FIRST_REVISION)
+    pub fn fits(self, last: Option<Revision>) -> bool {
+        last.is_some_and(|last| last.main == self.revision)
+            || self.revision <= self.compacted.max(FIRST_REVISION)
     }
-}
 
-/// A row of `groups`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GroupRow {
-    /// The group is here.
-    Present(GroupState),
-    /// Its other rows are being deleted, and mean nothing. So will this one be.
-    Removing,
-    /// Its other rows are being replaced by those of a snapshot, and mean nothing until then.
-    Restoring,
-    /// It has no other rows, for the snapshot that was to bring them was not taken over. Nothing is
-    /// applied; but what the group knew is elsewhere, so that reading it as empty would be wrong.
-    Emptied,
-}
-
-impl GroupRow {
     pub fn encode(self) -> Vec<u8> {
-        match self {
-            Self::Removing => vec![STATE_REMOVING],
-            Self::Restoring => vec![STATE_RESTORING],
-            Self::Emptied => vec![STATE_EMPTIED],
-            Self::Present(state) => {
-                let mut bytes = Vec::with_capacity(GROUP_ROW_BYTES);
-                bytes.put_u8(STATE_PRESENT);
-                bytes.put_u64_le(state.applied.0);
-                bytes.put_u64_le(state.term.0);
-                bytes.put_i64_le(state.revision);
-                bytes.put_i64_le(state.compacted);
-                bytes
-            }
-        }
+        let mut bytes = Vec::with_capacity(GROUP_ROW_BYTES);
+        bytes.put_u8(STATE_PRESENT);
+        bytes.put_u64_le(self.applied.0);
+        bytes.put_u64_le(self.term.0);
+        bytes.put_i64_le(self.revision);
+        bytes.put_i64_le(self.compacted);
+        bytes
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        match (bytes.first()?, bytes.len()) {
-            (&STATE_REMOVING, 1) => Some(Self::Removing),
-            (&STATE_RESTORING, 1) => Some(Self::Restoring),
-            (&STATE_EMPTIED, 1) => Some(Self::Emptied),
-            (&STATE_PRESENT, GROUP_ROW_BYTES | OLD_GROUP_ROW_BYTES) => {
-                let state = GroupState {
-                    applied: Index(u64_at(bytes, 1)?),
-                    term: Term(u64_at(bytes, 9)?),
-                    revision: i64_at(bytes, 17)?,
-                    compacted: i64_at(bytes, 25).unwrap_or(0),
-                };
-                state.is_sound().then_some(Self::Present(state))
-            }
-            _ => None,
+        let state = Self {
+            applied: Index(u64_at(bytes, 1)?),
+            term: Term(u64_at(bytes, 9)?),
+            revision: i64_at(bytes, 17)?,
+            compacted: i64_at(bytes, 25).unwrap_or(0),
+        };
+        let is_whole = matches!(bytes.len(), GROUP_ROW_BYTES | OLD_GROUP_ROW_BYTES);
+        (bytes[0] == STATE_PRESENT && is_whole && state.is_sound()).then_some(state)
+    }
+}
+
+/// What is known of a group without its changes. Each checkpoint stores it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Summary {
+    pub state: GroupState,
+    pub digest: Digest,
+    /// The number of stored changes.
+    pub changes: u64,
+    /// Their bytes.
+    pub bytes: u64,
+    /// The compaction whose obsolete changes are all deleted.
+    pub swept: i64,
+}
+
+impl Summary {
+    /// The start for [`Self::add`]. Rows that come from elsewhere may be unswept.
+    pub fn without_rows(state: GroupState) -> Self {
+        Self {
+            state,
+            digest: Digest::default(),
+            changes: 0,
+            bytes: 0,
+            swept: 0,
         }
     }
-}
 
-/// Encodes a row of `digests`. It repeats the group's state, so that neither row is taken without the other.
-pub(crate) fn encode_digest(state: GroupState, digest: Option<Digest>) -> Vec<u8> {
-    let mut bytes = GroupRow::Present(state).encode();
-    if let Some(Digest { changes, settings }) = digest {
-        bytes.put_u64_le(changes.0);
-        bytes.put_u64_le(settings.0);
+    /// Counts a whole change.
+    pub fn add(&mut self, revision: Revision, row: &[u8]) {
+        self.digest.changes += Sum::of_change(revision, checksum(row));
+        self.changes += 1;
+        self.bytes += row.len() as u64;
     }
-    bytes
-}
 
-/// Decodes a row of `digests`: the state that it is of, and the digest if it was computed.
-pub(crate) fn decode_digest(bytes: &[u8]) -> Option<(GroupState, Option<Digest>)> {
-    let (row, sums) = bytes.split_at_checked(GROUP_ROW_BYTES)?;
-    let GroupRow::Present(state) = GroupRow::decode(row)? else {
-        return None;
-    };
-    let digest = match sums.len() {
-        0 => None,
-        16 => Some(Digest {
-            changes: Sum(u64_at(sums, 0)?),
-            settings: Sum(u64_at(sums, 8)?),
-        }),
-        _ => return None,
-    };
-    Some((state, digest))
+    pub fn encode(self) -> Vec<u8> {
+        let mut bytes = self.state.encode();
+        bytes.put_u64_le(self.digest.changes.0);
+        bytes.put_u64_le(self.digest.settings.0);
+        bytes.put_u64_le(self.changes);
+        bytes.put_u64_le(self.bytes);
+        bytes.put_i64_le(self.swept);
+        bytes
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (state, rest) = bytes.split_at_checked(GROUP_ROW_BYTES)?;
+        Some(Self {
+            state: GroupState::decode(state)?,
+            digest: Digest {
+                changes: Sum(u64_at(rest, 0)?),
+                settings: Sum(u64_at(rest, 8)?),
+            },
+            changes: u64_at(rest, 16)?,
+            bytes: u64_at(rest, 24)?,
+            swept: i64_at(rest, 32)?,
+        })
+    }
 }
 
 /// The checksum of a whole row of `revisions`, value included.
@@ -329,37 +327,15 @@ impl Setting {
     }
 }
 
-/// The prefix of all rows of a group, in each keyspace; whole in `groups`.
-pub(crate) fn group_key(group: GroupId) -> [u8; 4] {
-    group.0.to_be_bytes()
-}
-
-/// The group of a row, of any keyspace.
-pub(crate) fn group_of(row_key: &[u8]) -> Option<GroupId> {
-    let bytes = row_key.get(..4)?.try_into().ok()?;
-    Some(GroupId(u32::from_be_bytes(bytes)))
-}
-
-/// A row's whole key, of the group and what follows it.
-pub(crate) fn row_key(group: GroupId, key: &[u8]) -> Vec<u8> {
-    [&group_key(group), key].concat()
-}
-
-/// What follows the group in a row's whole key.
-pub(crate) fn without_group(row_key: &[u8]) -> &[u8] {
-    row_key.get(4..).unwrap_or_default()
-}
-
-/// The key of a row of `revisions`.
-pub(crate) fn revision_key(group: GroupId, revision: Revision) -> [u8; 16] {
-    let mut key = [0; 16];
-    key[..4].copy_from_slice(&group_key(group));
-    key[4..12].copy_from_slice(&revision.main.to_be_bytes());
-    key[12..].copy_from_slice(&revision.sub.to_be_bytes());
+/// A revision as a key that sorts.
+pub(crate) fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
+    let mut key = [0; REVISION_BYTES];
+    key[..8].copy_from_slice(&revision.main.to_be_bytes());
+    key[8..].copy_from_slice(&revision.sub.to_be_bytes());
     key
 }
 
-/// The revision of a row of `revisions`, from its key without the group.
+/// The reverse of [`revision_key`].
 pub(crate) fn revision_of(key: &[u8]) -> Option<Revision> {
     let bytes: [u8; REVISION_BYTES] = key.try_into().ok()?;
     let (main, sub) = bytes.split_at(8);
@@ -405,14 +381,10 @@ mod tests {
             revision: 7,
             compacted: 3,
         };
-        for row in [
-            GroupRow::Removing,
-            GroupRow::Restoring,
-            GroupRow::Emptied,
-            GroupRow::Present(state),
-        ] {
-            assert_eq!(GroupRow::decode(&row.encode()), Some(row));
-        }
+        let mut summary = Summary::without_rows(state);
+        summary.add(Revision::default(), b"row");
+        (summary.digest.settings, summary.swept) = (Sum(5), 2);
+        assert_eq!(Summary::decode(&summary.encode()), Some(summary));
         let previous = Revision { main: 7, sub: 3 };
         for version in [0, 2] {
             let row = encode_change(previous, &kv(version, 8));
@@ -447,9 +419,9 @@ mod tests {
             revision: 7,
             compacted: 0,
         };
-        let row = GroupRow::Present(state).encode();
+        let row = state.encode();
         let old = &row[..OLD_GROUP_ROW_BYTES];
-        assert_eq!(GroupRow::decode(old), Some(GroupRow::Present(state)));
+        assert_eq!(GroupState::decode(old), Some(state));
     }
 
     #[test]
@@ -460,7 +432,7 @@ mod tests {
                 compacted,
                 ..GroupState::EMPTY
             };
-            let row = GroupRow::decode(&GroupRow::Present(state).encode());
+            let row = GroupState::decode(&state.encode());
             assert_eq!(row.is_some(), is_sound, "{compacted}");
         }
     }
@@ -471,12 +443,10 @@ mod tests {
             &[][..],
             &[5],
             &[STATE_PRESENT, 1],
-            &[STATE_REMOVING, 0],
-            &[STATE_RESTORING, 0],
-            &[STATE_EMPTIED, 0],
+            &[2; GROUP_ROW_BYTES],
             &[STATE_PRESENT; GROUP_ROW_BYTES - 1],
         ] {
-            assert_eq!(GroupRow::decode(bytes), None, "{bytes:?}");
+            assert_eq!(GroupState::decode(bytes), None, "{bytes:?}");
             assert_eq!(decode_change(&Bytes::from_static(bytes)), None, "{bytes:?}");
         }
         // A kind that contradicts the version, and a change of no key.
@@ -503,7 +473,7 @@ mod tests {
 
     #[test]
     fn sound_rows_fit_their_group() {
-        let key = |main, sub| revision_key(GroupId(0), Revision { main, sub })[4..].to_vec();
+        let key = |main, sub| revision_key(Revision { main, sub });
         let previous = Revision { main: 6, sub: 4 };
         let row = |mod_revision| encode_change(previous, &kv(1, mod_revision));
         for (key, value, want) in [
@@ -521,8 +491,8 @@ mod tests {
 
     #[test]
     fn revisions_sort_by_main_then_sub() {
-        let key = |main, sub| revision_key(GroupId(1), Revision { main, sub });
+        let key = |main, sub| key::change(Revision { main, sub }, key::Part::Value);
         assert!(key(1, 256) < key(256, 0) && key(256, 0) < key(256, 1));
-        assert!(key(i64::MAX, u32::MAX) < revision_key(GroupId(2), Revision::default()));
+        assert!(key(i64::MAX, u32::MAX)[..] < key::setting(&[])[..]);
     }
 }

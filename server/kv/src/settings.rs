@@ -47,11 +47,6 @@ impl Settings {
         self.unstored.insert(key);
     }
 
-    /// Whether a row has changed since it was last stored.
-    pub fn is_unstored(&self, key: &[u8]) -> bool {
-        self.unstored.contains(key)
-    }
-
     /// The rows to write to the store; `None` deletes a row.
     pub fn take_unstored(&mut self) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
         let with_value = |key: Vec<u8>| {

@@ -27,15 +27,12 @@ use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
 use multiraft_engine::types::{GroupId, Index, Term};
 
 use super::change::Change;
-use super::digest::{Digest, Sum};
+use super::digest::Sum;
 use super::error::StoreError;
 use super::group::Group;
-use super::rows::{
-    GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, checksum, revision_key, revision_of,
-    without_group,
-};
+use super::rows::{GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, checksum, revision_key};
 use super::settings::Rows;
-use super::store::{View, damaged_row};
+use super::store::View;
 
 const MAGIC: [u8; 8] = *b"MRKVSNAP";
 /// The version written; all before are read.
@@ -100,30 +97,13 @@ impl GroupView {
     ) -> io::Result<()> {
         let dropped: BTreeSet<&Revision> = self.dropped.iter().collect();
         let mut sum = Sum::default();
-        let mut take = |revision: Revision, key: &[u8], row: &[u8]| {
-            if dropped.contains(&revision) {
-                return Ok(());
+        let stored = self.view.changes(Revision::default(), self.end);
+        for change in stored.chain(self.unstored.iter().cloned().map(Ok)) {
+            let change = change.map_err(unreadable)?;
+            if !dropped.contains(&change.revision) {
+                sum += Sum::of_change(change.revision, checksum(change.row()));
+                take(&revision_key(change.revision), change.row())?;
             }
-            sum += Sum::of_change(revision, checksum(row));
-            take(key, row)
-        };
-        let damaged = || unreadable(damaged_row(self.group, RowKind::Revision));
-        for row in self.view.rows(self.group, RowKind::Revision) {
-            let (row_key, value) = row.map_err(unreadable)?;
-            let key = without_group(&row_key);
-            let revision = revision_of(key).ok_or_else(damaged)?;
-            if revision >= self.end {
-                break;
-            }
-            // Damage here must not travel to the peers.
-            if !RowKind::Revision.is_sound(key, &value, self.state.revision) {
-                return Err(damaged());
-            }
-            take(revision, key, &value)?;
-        }
-        for change in &self.unstored {
-            let row_key = revision_key(self.group, change.revision);
-            take(change.revision, without_group(&row_key), change.row())?;
         }
         if sum != self.sum {
             return Err(unreadable(StoreError::Mismatch { group: self.group }));
@@ -233,7 +213,6 @@ pub(crate) struct Reader<'a> {
     counts: [u64; RowKind::ALL.len()],
     /// Rows of kind 1, in the first version.
     old_keys: Option<u64>,
-    digest: Digest,
 }
 
 impl<'a> Reader<'a> {
@@ -265,18 +244,12 @@ impl<'a> Reader<'a> {
             key_before: Vec::new(),
             counts: [0; RowKind::ALL.len()],
             old_keys: (version == 1).then_some(0),
-            digest: Digest::default(),
         })
     }
 
     /// How far the group was.
     pub fn state(&self) -> GroupState {
         self.state
-    }
-
-    /// The digest of the rows read so far.
-    pub fn digest(&self) -> Digest {
-        self.digest
     }
 
     /// The next row; after the last one checks the end and that nothing follows, then `None`.
@@ -302,13 +275,6 @@ impl<'a> Reader<'a> {
         }
         if !kind.is_sound(&self.key, &self.value, self.state.revision) {
             return Err(invalid("a row does not decode"));
-        }
-        match kind {
-            RowKind::Revision => {
-                let revision = revision_of(&self.key).expect("the row is sound");
-                self.digest.changes += Sum::of_change(revision, checksum(&self.value));
-            }
-            RowKind::Setting => self.digest.settings += Sum::of_setting(&self.key, &self.value),
         }
         self.last = Some(kind);
         self.counts[kind as usize] += 1;

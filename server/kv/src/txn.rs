@@ -6,7 +6,6 @@
 //! memory is given up, and the replica gets its state anew.
 
 use std::cmp::Ordering;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use multiraft_engine::types::{Index, Term};
@@ -30,7 +29,7 @@ use super::store::Store;
 /// One entry at work on a group.
 pub(crate) struct Writer<'a> {
     pub group: &'a mut Group,
-    pub store: &'a Arc<Store>,
+    pub store: &'a Store,
     /// The entry.
     pub index: Index,
     /// Its term.
@@ -200,7 +199,7 @@ impl Writer<'_> {
         }
         let selected = read::select(self.group, request, self.revision())?;
         let (store, id) = (self.store, self.group.id);
-        let fetch = |at| store.insist_look(|| store.view().expect_change(id, at));
+        let fetch = |at| store.view(id)?.expect_change(at);
         let header = self.header();
         Ok(selected.answer_within(&mut self.room, request, header, fetch)?)
     }

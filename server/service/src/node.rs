@@ -16,7 +16,7 @@ use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::command::FORMAT;
-use multiraft_kv::{KvConfig, KvError, KvMachine};
+use multiraft_kv::{KvError, KvMachine};
 use multiraft_logdb::{Disk, FsDisk, LogDb, SnapshotDir};
 use multiraft_transport::certificates::CertificateError;
 use multiraft_transport::{Authentication, PemFile, Secret, SnapshotLimits, TcpTransport};
@@ -36,13 +36,18 @@ use crate::api::console::ConsoleService;
 use crate::api::http::metrics;
 use crate::api::http::metrics::Metrics;
 use crate::api::router::{Telemetry, serve};
+use crate::config::memory::MemoryShares;
 use crate::config::{Config, PeerIdentity, Tuning};
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
-use crate::groups::{Backend, Gate, NodeInfo, NodeParts, auto_compaction, condition, corruption};
+use crate::groups::{
+    Backend, Gate, NodeInfo, NodeParts, auto_compaction, condition, corruption, log_size,
+    saturation,
+};
 use crate::net::listener::{Listener, files_for_clients};
 use crate::telemetry::calls::CallMetrics;
+use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
 
 /// How long a node that stops waits for the next leaders of what it leads.
@@ -172,7 +177,8 @@ impl Node {
         config: &Config,
         tuning: Tuning,
     ) -> Result<Self, NodeError> {
-        let (log, machine) = open(disk, config).await?;
+        let memory = MemoryShares::of(config, tuning, process::memory_limit());
+        let (log, machine) = open(disk, config, memory.machine).await?;
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
         check_exposure(config, &api)?;
@@ -198,13 +204,13 @@ impl Node {
             connections: events.clone(),
         };
         let host = Arc::new(Host::start(
-            engine_config(config, log.incarnation()),
+            engine_config(config, log.incarnation(), &memory),
             parts,
         )?);
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.with_transport(transport.clone());
-        let gate = Gate::tuned(Arc::new(backend), &config.limits, tuning);
+        let gate = Gate::tuned(Arc::new(backend), &memory.clients, tuning);
         let parts = NodeParts {
             about,
             host,
@@ -347,6 +353,13 @@ fn watch(
     }
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.tenants().tend().await });
+    let (gate, is_saturated) = (
+        node.gate.clone(),
+        saturation::probe(node.host.clone(), &node.log),
+    );
+    tasks.spawn(async move { gate.tenants().share_fairly(is_saturated).await });
+    let (host, log, events) = (node.host.clone(), node.log.clone(), node.events.clone());
+    tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.backend().keep_directory().await });
     tasks.spawn(corruption::watch(
@@ -398,15 +411,14 @@ fn log_dir(config: &Config) -> PathBuf {
 async fn open(
     disk: Arc<dyn Disk>,
     config: &Config,
+    memory_bytes: u64,
 ) -> Result<(Arc<LogDb>, Arc<KvMachine>), NodeError> {
     let (options, data_dir) = (config.log_options(log_dir(config)), config.data_dir.clone());
-    let kv = KvConfig {
-        member: u64::from(config.node.get()),
-        ..KvConfig::default()
-    };
+    let member = u64::from(config.node.get());
     tokio::task::spawn_blocking(move || {
         let log = LogDb::open_with(disk, options)?;
-        let machine = KvMachine::open(&data_dir.join("kv"), kv);
+        multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
+        let machine = KvMachine::open_within(&data_dir.join("kv"), member, memory_bytes);
         let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
         multiraft_logdb::create_private_dir(&data_dir.join("kv"))?;
         check_together(&machine, &log)?;
@@ -555,7 +567,7 @@ fn about(config: &Config, log: &LogDb, clients: &PeerAddress, raft: SocketAddr) 
     }
 }
 
-fn engine_config(config: &Config, incarnation: u64) -> EngineConfig {
+fn engine_config(config: &Config, incarnation: u64, memory: &MemoryShares) -> EngineConfig {
     let mut engine = EngineConfig::new(config.node);
     engine.incarnation = incarnation;
     engine.command_format = FORMAT;
@@ -563,7 +575,9 @@ fn engine_config(config: &Config, incarnation: u64) -> EngineConfig {
     engine.snapshot_bytes = config.snapshot_bytes;
     engine.retain_entries = config.compaction_retain_entries;
     engine.tick = config.heartbeat_period;
-    engine.queue_bytes = usize::try_from(config.queue_bytes).unwrap_or(usize::MAX);
+    engine.queue_bytes = memory.proposals;
+    engine.entry_cache_bytes = memory.entry_cache;
+    engine.apply_bytes = memory.applying;
     let ticks = config
         .election_timeout
         .as_nanos()

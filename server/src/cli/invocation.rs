@@ -6,6 +6,7 @@ use multiraft_server_service::config::spelling::with_usual_spellings;
 use super::aliases::Alias;
 use super::backup_verbs::{BumpArgs, announce, import_with};
 use super::documentation::Documentation;
+use super::store::Store;
 use super::{Cli, ClientCommand, Command, Failure, GroupCommand, ImportArgs};
 
 /// A parsed command line.
@@ -23,6 +24,7 @@ pub(crate) enum Extended {
     Import(ImportArgs, BumpArgs),
     Alias(Alias),
     Documentation(Documentation),
+    Store(Store),
 }
 
 impl Extended {
@@ -30,6 +32,7 @@ impl Extended {
         match self {
             Self::Import(args, bump) => import_with(args, bump, announce).await,
             Self::Alias(alias) => alias.run().await,
+            Self::Store(command) => command.run(),
             Self::Documentation(command) => command.run(Invocation::visible_command()),
         }
     }
@@ -44,11 +47,13 @@ impl Invocation {
             let flags = flags.get_arguments().cloned();
             import.args(flags.map(|flag| flag.display_order(None)))
         };
-        let documentation = Documentation::augment_subcommands(clap::Command::new("documentation"));
-        let documentation = documentation.get_subcommands().cloned();
+        let more = Documentation::augment_subcommands(Store::augment_subcommands(
+            clap::Command::new("more"),
+        ));
+        let more = more.get_subcommands().cloned();
         Cli::command()
             .mut_subcommand("group", |group| group.mut_subcommand("import", with_bump))
-            .subcommands(documentation.map(|command| command.display_order(None)))
+            .subcommands(more.map(|command| command.display_order(None)))
     }
 }
 
@@ -80,6 +85,9 @@ impl FromArgMatches for Invocation {
             return extended(Extended::Documentation(Documentation::from_arg_matches(
                 matches,
             )?));
+        }
+        if matches.subcommand_name().is_some_and(Store::has_subcommand) {
+            return extended(Extended::Store(Store::from_arg_matches(matches)?));
         }
         let group = matches.subcommand_matches("group");
         let import = group.and_then(|group| group.subcommand_matches("import"));

@@ -28,3 +28,33 @@ pub fn rot_log(node: &Process, value: &str) -> Vec<PathBuf> {
     assert!(!rotten.is_empty(), "the log does not hold {value}");
     rotten
 }
+
+/// The directory of a group's tree in a node's store.
+pub fn tree_of(node: &Process, group: u32) -> PathBuf {
+    let trees = fs::read_dir(node.data_dir.join("kv/groups")).unwrap();
+    let is_own = |tree: &fs::DirEntry| {
+        tree.file_name()
+            .to_str()
+            .unwrap()
+            .starts_with(&format!("{group}."))
+    };
+    trees.flatten().find(is_own).unwrap().path()
+}
+
+/// Flips a bit of this text in the tables of a stopped node's group.
+pub fn rot_store(node: &Process, group: u32, text: &str) {
+    let mut hurt = 0;
+    for table in fs::read_dir(tree_of(node, group).join("tables")).unwrap() {
+        let path = table.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes
+            .windows(text.len())
+            .position(|part| part == text.as_bytes())
+        {
+            bytes[at] ^= 1;
+            fs::write(path, bytes).unwrap();
+            hurt += 1;
+        }
+    }
+    assert!(hurt > 0, "no table has {text}");
+}

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
 use multiraft_engine::snapshot::SnapshotOut;
-use multiraft_engine::types::{GroupId, Index, Term};
+use multiraft_engine::types::{Index, Term};
 use multiraft_proto::etcdserverpb::PutRequest;
 use multiraft_proto::mvccpb::KeyValue;
 
@@ -13,8 +13,7 @@ use super::restore::invalid;
 use crate::check::MAX_REQUEST_BYTES;
 use crate::command::{Request, encode_command};
 use crate::rows::{
-    FIRST_REVISION, GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, SETTING_BYTES,
-    decode_change, revision_key, without_group,
+    GroupState, MAX_ROW_VALUE_BYTES, Revision, RowKind, SETTING_BYTES, decode_change, revision_key,
 };
 use crate::snapshot::Writer;
 
@@ -58,7 +57,7 @@ pub(super) struct StateWriter<'a> {
     writer: Writer<'a>,
     /// The state before the bump. The changes must fit this one.
     source: GroupState,
-    last_revision: i64,
+    last_revision: Option<Revision>,
     imported: Imported,
 }
 
@@ -80,7 +79,7 @@ impl<'a> StateWriter<'a> {
         Ok(Self {
             writer: Writer::begin(out, state)?,
             source,
-            last_revision: FIRST_REVISION,
+            last_revision: None,
             imported: Imported {
                 restored: Restored {
                     revision: state.revision,
@@ -94,8 +93,7 @@ impl<'a> StateWriter<'a> {
 
     /// Writes a row of `revisions`.
     pub fn change(&mut self, revision: Revision, row: &Bytes) -> io::Result<()> {
-        let row_key = revision_key(GroupId(0), revision);
-        let key = without_group(&row_key);
+        let key = &revision_key(revision);
         let is_sound = row.len() <= MAX_ROW_VALUE_BYTES
             && RowKind::Revision.is_sound(key, row, self.source.revision);
         let Some((_, kv)) = decode_change(row).filter(|_| is_sound) else {
@@ -109,7 +107,7 @@ impl<'a> StateWriter<'a> {
             self.imported.oversized.remove(&kv.key);
         }
         self.imported.restored.bytes += row.len() as u64;
-        self.last_revision = revision.main;
+        self.last_revision = Some(revision);
         self.writer.put(RowKind::Revision, key, row)
     }
 

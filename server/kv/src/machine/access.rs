@@ -16,7 +16,7 @@ use crate::group::Group;
 impl KvMachine {
     /// Who sends a request to a group. Nobody in particular where users are not asked for, or without credentials.
     pub fn caller(&self, group: GroupId, from: &Credentials) -> Result<Caller, KvError> {
-        let caller = self.inner.look(group, |group| group.auth.caller(from))?;
+        let caller = self.inner.peek(group, |group| group.auth.caller(from))?;
         Ok(caller.map_err(Refusal::from)?)
     }
 
@@ -26,10 +26,7 @@ impl KvMachine {
             return Some(Caller::default());
         }
         let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
-        match &*slot.memory.try_read()? {
-            Memory::Loaded(group) => group.auth.caller(from).ok(),
-            Memory::Unknown | Memory::Broken => None,
-        }
+        slot.memory.try_read()?.current()?.auth.caller(from).ok()
     }
 
     /// Whether a request seems to come from one of the group's users. Never waits: while an entry is applied, the signature of a
@@ -43,7 +40,7 @@ impl KvMachine {
             Credentials::None => false,
             Credentials::CommonName(_) => true,
             Credentials::Token(token) => {
-                if let Some(Memory::Loaded(group)) = slot.memory.try_read().as_deref() {
+                if let Some(group) = slot.memory.try_read().as_deref().and_then(Memory::current) {
                     return group.auth.caller(from).is_ok();
                 }
                 let key = slot.token_key.lock().clone();
@@ -99,7 +96,7 @@ impl KvMachine {
         name: &str,
         password: &str,
     ) -> Result<(ResponseHeader, String), KvError> {
-        let found = self.inner.look(group, |group| {
+        let found = self.inner.peek(group, |group| {
             check_applied(group, needed)?;
             Ok::<_, KvError>(group.auth.password_of(name).map_err(Refusal::from)?)
         });
@@ -107,7 +104,7 @@ impl KvMachine {
         if !password::is_right(password, &hash) {
             return Err(Refusal::from(AuthRefusal::AuthFailed).into());
         }
-        let given = self.inner.look(group, |group| {
+        let given = self.inner.peek(group, |group| {
             let token = group.auth.give_token(name, revision);
             token.map(|token| (group.header(), token))
         });
@@ -122,7 +119,7 @@ impl KvMachine {
         from: &Credentials,
         ask: impl FnOnce(&Auth, &Caller) -> Result<T, AuthRefusal>,
     ) -> Result<(ResponseHeader, T), KvError> {
-        self.inner.look(group, |group| {
+        self.inner.peek(group, |group| {
             check_applied(group, needed)?;
             let caller = group.auth.caller(from).map_err(Refusal::from)?;
             let told = ask(&group.auth, &caller).map_err(Refusal::from)?;

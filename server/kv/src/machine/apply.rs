@@ -13,22 +13,22 @@ use multiraft_proto::etcdserverpb::{
 use multiraft_proto::kv_command::{AuthChange, GroupName, LeaseExpiry};
 use parking_lot::RwLockWriteGuard;
 
-use super::{ApplyOutcome, Inner, KvMachine, Memory, Response, Slot, absent};
+use super::{ApplyOutcome, Inner, KvMachine, Memory, Response, Slot, damaged};
 use crate::auth::{Caller, Guard};
 use crate::check::{check_delete, check_lease, check_put, check_txn};
 use crate::command::{Request, decode};
 use crate::contain::contain;
 use crate::error::{KvError, Refusal};
-use crate::group::{Group, Loaded};
+use crate::group::Group;
 use crate::lease::checkpoint::Checkpoint;
 use crate::name::check_name;
 use crate::read::AnswerRoom;
-use crate::rows::{GroupRow, Setting};
+use crate::rows::Setting;
 use crate::txn::Writer;
 
 /// The most entries of a group between two looks of others at it.
 const RUN_ENTRIES: usize = 256;
-/// A run ends when it has made so many new bytes, so that the keeper can catch up: a small entry can copy large values.
+/// A run ends when it has made so many new bytes, so that checkpoints can catch up: a small entry can copy large values.
 const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 /// Bytes of what the entries of a group have read, of one call: all of it is in memory on each replica, and again when
 /// the entries are replayed. Tests have few keys.
@@ -105,10 +105,17 @@ impl Inner {
             outcomes.extend(run.iter().map(late).map(Ok));
             return Ok(());
         };
+        let progress = |memory: &Memory| {
+            let group = memory.known();
+            group.map_or((0, 0), |group| {
+                (group.recent.unstored_bytes(), group.unstored.edits())
+            })
+        };
+        let (bytes, edits) = progress(&memory);
         let mut apply = || {
             for (_, entry) in run {
                 outcomes.push(self.outcome(id, &mut memory, entry, room, halted)?);
-                if matches!(&*memory, Memory::Loaded(group) if group.new_bytes >= RUN_BYTES) {
+                if progress(&memory).0 >= bytes + RUN_BYTES {
                     break;
                 }
             }
@@ -118,21 +125,19 @@ impl Inner {
         if matches!(&*memory, Memory::Loaded(group) if group.state.applied == Index::ZERO) {
             *memory = Memory::Unknown; // not even begun
         }
+        if progress(&memory).1 != edits {
+            slot.touch();
+        }
         slot.note(&memory);
-        self.tell(id, &slot, memory);
+        Self::tell(&slot, memory);
         result
     }
 
-    /// The keeper and watchers are told of what was applied.
-    pub(super) fn tell(&self, id: GroupId, slot: &Slot, mut memory: RwLockWriteGuard<'_, Memory>) {
-        let Memory::Loaded(group) = &mut *memory else {
+    /// Watchers are told of what was applied.
+    pub(super) fn tell(slot: &Slot, memory: RwLockWriteGuard<'_, Memory>) {
+        let Some(group) = memory.current() else {
             return;
         };
-        self.queue.note(id, std::mem::take(&mut group.new_bytes));
-        self.sweep_soon(group);
-        if group.settings.is_unstored(&Setting::NAME_KEY) {
-            self.names.note(id, &group.name);
-        }
         let revision = group.state.revision;
         // Readers may come, but no other change: its news would be followed by these, and nobody be told of it.
         let memory = RwLockWriteGuard::downgrade(memory);
@@ -156,6 +161,9 @@ impl Inner {
             Ok(result) => {
                 if let Ok(Response::Checked(check)) = result {
                     self.tell_check(id, entry.index, check);
+                }
+                if let (Ok(Response::Named), Some(group)) = (&result, memory.known()) {
+                    self.note_name(group);
                 }
                 Ok(Ok(ApplyOutcome {
                     group: id,
@@ -182,11 +190,15 @@ impl Inner {
         entry: &Entry,
         room: &mut usize,
     ) -> Result<Result<Response, Refusal>, StateError<KvError>> {
-        if matches!(memory, Memory::Unknown) {
-            *memory = Memory::Loaded(self.begin(id)?);
+        if matches!(memory, Memory::Unknown | Memory::Loading(_)) {
+            self.begin(id, memory)?;
         }
-        let Memory::Loaded(group) = memory else {
-            return Err(KvError::BeingRestored(id).into());
+        let group = match memory {
+            Memory::Loaded(group) | Memory::Idle(group) => group,
+            Memory::Damaged => return Err(damaged(id).into()),
+            Memory::Unknown | Memory::Loading(_) | Memory::Broken => {
+                return Err(KvError::BeingRestored(id).into());
+            }
         };
         let mut writer = Writer {
             group,
@@ -222,16 +234,31 @@ impl Inner {
 
     /// The memory of a group that is applied to. One that has lost its state begins anew: the log has all entries, or
     /// the first one does not follow.
-    fn begin(&self, id: GroupId) -> Result<Box<Group>, KvError> {
-        match self.build(id)? {
-            Loaded::Present(group) => {
-                self.note_name(&group);
-                Ok(group)
+    fn begin(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
+        match self.build(id, memory) {
+            Err(KvError::BeingRestored(_)) => {
+                *memory = Memory::Loaded(Group::begin(id, &self.cached));
+                Ok(())
             }
-            Loaded::Absent(GroupRow::Emptied) => Ok(Group::begin(id, &self.cached)),
-            Loaded::Absent(row) => Err(absent(id, row)),
+            built => built,
         }
     }
+}
+
+/// Whether an idle group must be loaded for an entry. Elections, lease checkpoints and comparisons leave it idle.
+pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
+    let is_command = entry.kind == EntryKind::Normal;
+    match is_command.then(|| decode(entry.payload.clone())) {
+        Some(Ok(Some((_, request)))) => is_edit(&request) || group.is_unswept(),
+        Some(Ok(None) | Err(_)) | None => false,
+    }
+}
+
+fn is_edit(request: &Request) -> bool {
+    !matches!(
+        request,
+        Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. })
+    )
 }
 
 /// An outer error stops the group before the entry, an inner one is the entry's result.
@@ -289,6 +316,15 @@ fn apply_entry(
 impl Writer<'_> {
     fn request(&mut self, caller: &Caller, request: Request) -> Result<Response, KvError> {
         self.check_caller(caller, &request)?;
+        if is_edit(&request) {
+            self.group.unstored.note_edit();
+        }
+        if matches!(
+            request,
+            Request::Name(_) | Request::Auth(_) | Request::Alarm(_)
+        ) {
+            self.group.unstored.note_urgent();
+        }
         Ok(match request {
             Request::Put(request) => {
                 check_put(&request)?;
@@ -338,7 +374,7 @@ impl Writer<'_> {
         Ok(self.header())
     }
 
-    /// History below a revision is gone for readers at once; the work is done in steps, by the keeper.
+    /// History below a revision is gone for readers at once; the work is done in steps, in the background.
     fn compact(&mut self, request: &CompactionRequest) -> Result<CompactionResponse, Refusal> {
         let state = self.group.state;
         if request.revision <= state.compacted {

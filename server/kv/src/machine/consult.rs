@@ -158,7 +158,7 @@ impl Reader<'_> {
             ..RangeRequest::default()
         };
         let (search, view) = self.find(&request)?;
-        let fetch = |revision| view.expect_change(self.id, revision);
+        let fetch = |revision| view.expect_change(revision);
         Ok((search.selected).all(|kv| compares(compare, kv), fetch)?)
     }
 
@@ -171,7 +171,7 @@ impl Reader<'_> {
             return Err(Refusal::Compacted.into()); // alone it would read the newest
         }
         let (search, view) = self.find(request)?;
-        let fetch = |revision| view.expect_change(self.id, revision);
+        let fetch = |revision| view.expect_change(revision);
         let selected = search.selected;
         let fits = |change: &_, kept| (kept == 0 || self.room.take(change)) && goes_on(kept);
         let response = selected.answer_while(fits, request, self.header, fetch)?;
@@ -184,7 +184,7 @@ impl Reader<'_> {
     }
 
     fn find(&self, request: &RangeRequest) -> Result<(Search, View), Stop> {
-        self.inner.find(self.id, request, |group| {
+        self.inner.search(self.id, request, |group| {
             if group.build != self.build || group.state.compacted > self.header.revision {
                 return Err(Stop::Forgotten);
             }

@@ -40,14 +40,14 @@ impl KvMachine {
     /// Those of some groups that are in memory, each with its newest revision and whether a member has the alarm CORRUPT.
     /// A group that nobody has used since the start has not changed since then.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
-        let loaded = groups.iter().filter(|group| self.is_loaded(**group));
+        let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
         let look = |group: &Group| (group.id, group.state.revision, !group.corrupt.is_empty());
         loaded
-            .filter_map(|group| self.inner.look(*group, look).ok())
+            .filter_map(|group| self.inner.peek(*group, look).ok())
             .collect()
     }
 
-    /// The groups in memory that were loaded or changed since their last comparison of digests, or in which a member has the alarm
+    /// The groups that were opened, restored or changed since their last comparison of digests, or in which a member has the alarm
     /// CORRUPT. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
         let slots = self.inner.slots.read();
@@ -57,7 +57,7 @@ impl KvMachine {
         due.map(|(id, _)| *id).collect()
     }
 
-    /// Whether a group was not compared since it was loaded here. Its leader cannot know that. Never waits.
+    /// Whether a group was not compared since it was opened or restored here. Its leader cannot know that. Never waits.
     pub fn is_unverified(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
@@ -66,17 +66,17 @@ impl KvMachine {
 
     /// The members with the alarm CORRUPT.
     pub fn corrupt_members(&self, group: GroupId) -> Result<BTreeSet<u64>, KvError> {
-        self.inner.look(group, |group| group.corrupt.clone())
+        self.inner.peek(group, |group| group.corrupt.clone())
     }
 
-    /// Whether any member has that alarm. Never waits, and does not know of a group that is not in memory.
+    /// Whether any member has that alarm. Never waits.
     pub fn has_alarm(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
         slot.is_some_and(|slot| slot.has_alarm.load(Ordering::Relaxed))
     }
 
-    /// Whether this member has that alarm. Never waits, and does not know of a group that is not in memory.
+    /// Whether this member has that alarm. Never waits.
     pub fn is_corrupt(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);

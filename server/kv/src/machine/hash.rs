@@ -9,7 +9,6 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::ResponseHeader;
 
 use super::KvMachine;
-use super::history::stored_changes;
 use super::look::STEP_KEYS;
 use crate::change::Change;
 use crate::error::{KvError, Refusal, StoreError};
@@ -137,9 +136,7 @@ impl KvMachine {
             main: part.first,
             sub: 0,
         };
-        let end = source.end;
-        let stored = stored_changes(&source.view, id, first);
-        let stored = stored.take_while(|read| read.as_ref().map_or(true, |c| c.revision < end));
+        let stored = source.view.changes(first, source.end);
         let changes = stored.chain(source.unstored.into_iter().map(Ok));
         let is_within = |change: &Arc<Change>| change.revision.main <= part.last;
         let mut changes = changes
@@ -172,16 +169,19 @@ impl KvMachine {
         self.inner.look(id, |group| {
             let state = group.state;
             let is_here = state.compacted == part.compacted && state.revision >= part.last;
-            is_here.then(|| Source {
-                view: self.inner.store.view(),
+            if !is_here {
+                return Ok(None);
+            }
+            Ok(Some(Source {
+                view: self.inner.store.view(id)?,
                 unstored: (group.recent.unstored())
                     .filter(|change| change.revision.main >= part.first)
                     .cloned()
                     .collect(),
                 end: group.first_unstored(),
                 build: group.build,
-            })
-        })
+            }))
+        })?
     }
 
     /// Adds those of some changes that can be seen. False: the group was compacted meanwhile, or replaced.

@@ -6,13 +6,16 @@ use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use tokio::sync::watch;
 
-use super::{KvMachine, Memory};
+use super::KvMachine;
 use crate::change::Change;
-use crate::error::{KvError, StoreError};
+use crate::error::KvError;
 use crate::group::Group;
 use crate::rows::head::Head;
-use crate::rows::{Revision, RowKind, revision_of, without_group};
-use crate::store::{View, damaged_row};
+use crate::rows::{Revision, RowKind};
+use crate::store::damaged_row;
+
+/// About so many bytes of changes are told by a call that must not take long.
+const NOW_BYTES: usize = 4 << 20;
 
 /// Changes in their order, all of each revision.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -41,40 +44,33 @@ impl KvMachine {
 
     /// The newest revision of a group.
     pub fn revision(&self, group: GroupId) -> Result<i64, KvError> {
-        self.inner.look(group, |group| group.state.revision)
+        self.inner.peek(group, |group| group.state.revision)
     }
 
-    /// As [`Self::revision`], but never waits: `None` unless the group is in memory and not being changed.
+    /// As [`Self::revision`], but never waits: `None` while the group is being changed or loaded.
     pub fn revision_now(&self, id: GroupId) -> Option<i64> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
-        match &*slot.memory.try_read()? {
-            Memory::Loaded(group) => Some(group.state.revision),
-            Memory::Unknown | Memory::Broken => None,
-        }
+        Some(slot.memory.try_read()?.current()?.state.revision)
     }
 
-    /// The changes from a revision on, if they are all in memory. Never waits: `None` also while the group is being
+    /// The changes from a revision on, if they are all in memory; the first few MiB of them. Never waits: `None` also while the group is being
     /// changed.
     pub fn changes_now(&self, id: GroupId, from: i64) -> Option<Told> {
-        self.told_now(id, |group| begin(group, from))
+        self.told_now(id, |group| begin(group, from, NOW_BYTES))
     }
 
     /// As [`Self::changes_now`], for a watcher that was told all before: what was compacted meanwhile is told as long as it
     /// is in memory.
     pub fn rest_now(&self, id: GroupId, from: i64) -> Option<Told> {
-        self.told_now(id, |group| go_on(group, from))
+        self.told_now(id, |group| go_on(group, from, NOW_BYTES))
     }
 
     fn told_now(&self, id: GroupId, recent: impl Fn(&Group) -> Option<Told>) -> Option<Told> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
-        match &*slot.memory.try_read()? {
-            Memory::Loaded(group) => self
-                .inner
-                .check_sound(group)
-                .ok()
-                .and_then(|()| recent(group)),
-            Memory::Unknown | Memory::Broken => None,
-        }
+        let memory = slot.memory.try_read()?;
+        let group = memory.current()?;
+        self.inner.check_sound(group).ok()?;
+        recent(group)
     }
 
     /// The changes from a revision on, about so many bytes of them.
@@ -101,19 +97,24 @@ impl KvMachine {
     ) -> Result<Told, KvError> {
         let recent = if is_new { begin } else { go_on };
         let store = &self.inner.store;
-        // The view comes first: what it lacks is in memory then.
-        let (told, view, end) = self.inner.look(id, |group| {
+        let source = self.inner.peek(id, |group| {
             self.inner.check_sound(group)?;
-            Ok::<_, KvError>((recent(group, from), store.view(), group.first_unstored()))
+            Ok::<_, KvError>(match recent(group, from, most_bytes) {
+                Some(told) => Ok(told),
+                None => Err((store.view(id)?, group.first_unstored())),
+            })
         })??;
-        if let Some(mut told) = told {
-            if let Ok(Changes { changes, .. }) = &mut told {
-                changes.retain(|change| {
-                    wants(change.revision.main, &change.kv.key, change.row().len())
-                });
+        let (view, end) = match source {
+            Ok(mut told) => {
+                if let Ok(Changes { changes, .. }) = &mut told {
+                    changes.retain(|change| {
+                        wants(change.revision.main, &change.kv.key, change.row().len())
+                    });
+                }
+                return Ok(told);
             }
-            return Ok(told);
-        }
+            Err(stored) => stored,
+        };
         let mut told = Changes {
             changes: Vec::new(),
             next: from,
@@ -124,9 +125,8 @@ impl KvMachine {
             sub: 0,
         };
         let damaged = || damaged_row(id, RowKind::Revision);
-        for row in view.heads_from(id, start) {
-            let (row_key, row) = row?;
-            let revision = revision_of(without_group(&row_key)).ok_or_else(damaged)?;
+        for row in view.heads(start) {
+            let (revision, row) = row?;
             if revision >= end {
                 break;
             }
@@ -134,12 +134,11 @@ impl KvMachine {
                 return Ok(Ok(told));
             }
             told.next = revision.main + 1;
-            let head = Head::decode(&row.to_vec().into()).ok_or_else(damaged)?;
+            let head = Head::decode(&row).ok_or_else(damaged)?;
             if wants(revision.main, &head.kv.key, head.bytes) {
-                let whole = view.whole(&row_key, row)?.to_vec().into();
-                let change = Change::decode(revision, whole).ok_or_else(damaged)?;
+                let change = view.complete(revision, row)?;
                 bytes += change.bytes();
-                told.changes.push(Arc::new(change));
+                told.changes.push(change);
             } else {
                 bytes += size_of::<Head>() + row.len();
             }
@@ -155,9 +154,7 @@ impl KvMachine {
         }
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
-        let Memory::Loaded(group) = &*memory else {
-            return None;
-        };
+        let group = memory.current()?;
         if is_first(group, change) {
             return Some(None);
         }
@@ -185,14 +182,14 @@ impl KvMachine {
     fn previous(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
         let previous = change.previous;
         let store = &self.inner.store;
-        let found = self.inner.look(id, |group| match group.before(change) {
+        let found = self.inner.peek(id, |group| match group.before(change) {
             _ if is_first(group, change) => Ok(None),
             Some(before) => Ok(Some(Arc::clone(before))),
-            None => Err(store.view()),
+            None => Err(store.view(id)),
         })?;
         match found {
             Ok(known) => Ok(known),
-            Err(view) => Ok(view.change(id, previous)?),
+            Err(view) => Ok(view?.change(previous)?),
         }
     }
 }
@@ -203,30 +200,15 @@ fn is_first(group: &Group, change: &Change) -> bool {
     change.previous.main == 0 || change.revision.main <= group.state.compacted
 }
 
-/// The changes of a group that a view of the store shows, from a revision on.
-pub(super) fn stored_changes(
-    view: &View,
-    group: GroupId,
-    first: Revision,
-) -> impl Iterator<Item = Result<Arc<Change>, StoreError>> {
-    view.changes_from(group, first).map(move |row| {
-        let (key, value) = row?;
-        let revision = revision_of(without_group(&key));
-        let change = revision.and_then(|at| Change::decode(at, value.to_vec().into()));
-        let change = change.ok_or_else(|| damaged_row(group, RowKind::Revision))?;
-        Ok(Arc::new(change))
-    })
-}
-
 /// What a new watcher is told, which asks for a revision. `None`: only the store has it all.
-fn begin(group: &Group, from: i64) -> Option<Told> {
+fn begin(group: &Group, from: i64, most_bytes: usize) -> Option<Told> {
     let gone = gone(group, from).map(Err);
-    gone.or_else(|| recent(group, from).map(Ok))
+    gone.or_else(|| recent(group, from, most_bytes).map(Ok))
 }
 
 /// What a watcher under way is told. `None`: only the store has it all.
-fn go_on(group: &Group, from: i64) -> Option<Told> {
-    let recent = recent(group, from).map(Ok);
+fn go_on(group: &Group, from: i64, most_bytes: usize) -> Option<Told> {
+    let recent = recent(group, from, most_bytes).map(Ok);
     recent.or_else(|| gone(group, from).map(Err))
 }
 
@@ -236,13 +218,24 @@ fn gone(group: &Group, from: i64) -> Option<CompactedAt> {
 }
 
 /// `None`: not all of them are in memory.
-fn recent(group: &Group, from: i64) -> Option<Changes> {
+fn recent(group: &Group, from: i64, most_bytes: usize) -> Option<Changes> {
     let newest = group.state.revision;
-    let changes = if from > newest {
-        Vec::new()
-    } else {
-        group.recent.since(from)?.cloned().collect()
+    let mut told = Changes {
+        changes: Vec::new(),
+        next: from,
     };
-    let next = from.max(newest + 1);
-    Some(Changes { changes, next })
+    if from > newest {
+        return Some(told);
+    }
+    let mut bytes = 0;
+    for change in group.recent.since(from)? {
+        if bytes >= most_bytes.max(1) && change.revision.main >= told.next {
+            return Some(told);
+        }
+        bytes += change.bytes();
+        told.next = change.revision.main + 1;
+        told.changes.push(Arc::clone(change));
+    }
+    told.next = newest + 1;
+    Some(told)
 }

@@ -1,326 +1,241 @@
-//! The keeper: a thread that carries what is new in the groups' memory into the store.
+//! The keeper: a thread that decides which groups need background work. It does no I/O itself.
 //!
-//! ```text
-//! apply ─▶ queue of groups ─▶ keeper ── all that is new of a group, and how far it is applied, as one batch ─▶ store
-//!   ▲ waits while too much is new      └── then: forgets compacted history, and values beyond their limit
-//! ```
-//! Rows of one batch are never of half an entry: they are taken with the group locked.
+//! | Pool | Work | For a group that |
+//! |---|---|---|
+//! | flushers | a checkpoint, then perhaps unloading | holds the most unstored bytes, has new rules, or is idle |
+//! | tidiers | sweeping, merging, reclaiming space | was compacted, or has untidy files |
 //!
-//! Locks are taken in this order: the keeper's (`storing`), a group's memory, the queue's own. Whoever waits for room
-//! on the disk holds none of them, but for an apply call whose store is opened anew: it waits for that alone.
+//! Locks are taken in this order: a slot's `storing`, its memory, its late entries.
 
-use std::collections::BTreeSet;
-use std::io;
+use std::cmp::Reverse;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use multiraft_engine::types::{GroupId, Index};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use multiraft_engine::types::GroupId;
+use parking_lot::{Condvar, Mutex};
 
-use super::Inner;
-use crate::change::Change;
-use crate::digest::Digest;
-use crate::error::{KvError, StoreError};
+use super::jobs::Jobs;
+use super::{Inner, Memory, Slot};
+use crate::error::KvError;
 use crate::group::Group;
-use crate::keys::Dropped;
-use crate::lease::checkpoint::Checkpoint;
-use crate::rows::{GroupState, Revision};
-use crate::store::Batch;
 
-/// How long what is new may wait, so that many changes share a batch.
-const STORE_PERIOD: Duration = Duration::from_millis(100);
-/// New bytes that do not wait.
-const SOON_BYTES: usize = 4 << 20;
-/// New bytes with which the apply stage waits.
-const MOST_BYTES: usize = 64 << 20;
-/// Bytes of stored changes that stay in memory for watchers, of all groups together.
-const RECENT_BYTES: usize = 16 << 20;
-/// The same for one group at most.
-const MOST_RECENT_BYTES: usize = 1 << 20;
-/// Steps of tidying in one round.
-const TIDY_STEPS: usize = 64;
-/// Dropped changes of a group with which their rows are deleted before more are dropped.
-const MOST_DROPPED: usize = 16 << 10;
+/// Between two rounds, unless memory is short.
+const PERIOD: Duration = Duration::from_millis(500);
+const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
+/// How long a round waits for a group that is being applied.
+const PATIENCE: Duration = Duration::from_millis(2);
+/// A group that is unused for so long is unloaded.
+const IDLE_TIME: Duration = Duration::from_secs(120);
+/// The same while indexes exceed their budget. It outlasts the proposals that have found the group loaded.
+pub(super) const LEAST_IDLE_TIME: Duration = Duration::from_secs(10);
+/// Previous values stay for watchers for one to two of these periods.
+const AGING_PERIOD: Duration = Duration::from_secs(3);
+/// The pause after a failed checkpoint or merge.
+const RETRY_PERIOD: Duration = Duration::from_secs(5);
+/// Steps of eviction in one round.
+const EVICTION_STEPS: usize = 256;
 
-/// What the keeper has to do.
 #[derive(Default)]
-pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
-    news: Condvar,
-    room: Condvar,
-    /// One batch at a time; held also by whoever replaces a group's rows.
-    storing: Mutex<()>,
-    /// The last group whose values were let go.
+pub(super) struct Keeper {
+    pub flushes: Jobs,
+    pub tidies: Jobs,
+    is_woken: AtomicBool,
+    sleep: Mutex<()>,
+    alarm: Condvar,
+    checkpoint_threshold: AtomicUsize,
+    loaded_groups: AtomicUsize,
+    /// Groups that were last used before this moment are unloaded.
+    unload_before: Mutex<Option<Instant>>,
+    /// The last group whose values were evicted.
     evicted: Mutex<Option<GroupId>>,
 }
 
-#[derive(Default)]
-struct Waiting {
-    /// The groups of which something is new.
-    groups: BTreeSet<GroupId>,
-    bytes: usize,
-    /// The groups of which history is to be forgotten.
-    unswept: BTreeSet<GroupId>,
-    /// There are more values in memory than may be.
-    is_crowded: bool,
-    has_failed: bool,
-    is_closed: bool,
-}
+impl Keeper {
+    pub fn new(checkpoint_threshold: usize) -> Self {
+        Self {
+            checkpoint_threshold: checkpoint_threshold.into(),
+            ..Self::default()
+        }
+    }
 
-impl Waiting {
-    fn is_idle(&self) -> bool {
-        self.groups.is_empty() && self.unswept.is_empty() && !self.is_crowded
+    /// The next round begins early.
+    pub fn wake(&self) {
+        if !self.is_woken.swap(true, Ordering::Relaxed) {
+            let _sleep = self.sleep.lock();
+            self.alarm.notify_one();
+        }
+    }
+
+    pub fn close(&self) {
+        self.flushes.close();
+        self.tidies.close();
+        self.wake();
+    }
+
+    pub fn checkpoint_threshold(&self) -> usize {
+        self.checkpoint_threshold.load(Ordering::Relaxed)
+    }
+
+    pub fn loaded_groups(&self) -> usize {
+        self.loaded_groups.load(Ordering::Relaxed)
+    }
+
+    /// False: the machine is closed.
+    fn wait(&self) -> bool {
+        thread::sleep(SHORTEST_PERIOD);
+        let mut sleep = self.sleep.lock();
+        if !self.is_woken.load(Ordering::Relaxed) && !self.flushes.is_closed() {
+            self.alarm.wait_for(&mut sleep, PERIOD);
+        }
+        self.is_woken.store(false, Ordering::Relaxed);
+        !self.flushes.is_closed()
     }
 }
 
-impl Queue {
-    /// Something of a group is new.
-    pub fn note(&self, group: GroupId, bytes: usize) {
-        self.tell(|waiting| {
-            waiting.groups.insert(group);
-            waiting.bytes += bytes;
+type Slots = [(GroupId, Arc<Slot>)];
+
+impl Inner {
+    /// The keeper's thread.
+    pub(super) fn keep(&self) {
+        let (mut surveyed, mut aged) = (Instant::now(), Instant::now());
+        while self.keeper.wait() {
+            let (slots, now) = (self.all_slots(), Instant::now());
+            self.flush_largest(&slots);
+            self.evict();
+            if now >= surveyed + PERIOD {
+                surveyed = now;
+                self.unload_idle(&slots, now);
+                self.find_chores(&slots, now);
+            }
+            if now >= aged + AGING_PERIOD {
+                aged = now;
+                for (_, slot) in &slots {
+                    if glance(slot, |group| group.recent.is_young()) {
+                        slot.edit(|group| group.recent.age());
+                    }
+                }
+            }
+        }
+    }
+
+    /// The largest groups go first, so each checkpoint frees as much as it can.
+    fn flush_largest(&self, slots: &Slots) {
+        let bytes =
+            |(id, slot): &(GroupId, Arc<Slot>)| (slot.unstored_bytes.load(Ordering::Relaxed), *id);
+        let mut written: Vec<_> = slots
+            .iter()
+            .map(bytes)
+            .filter(|(bytes, _)| *bytes > 0)
+            .collect();
+        let threshold = self.budget.checkpoint_threshold(written.len());
+        (self.keeper.checkpoint_threshold).store(threshold, Ordering::Relaxed);
+        let mut total: usize = written.iter().map(|(bytes, _)| bytes).sum();
+        if total <= threshold {
+            return;
+        }
+        written.sort_unstable_by_key(|&group| Reverse(group));
+        for (bytes, id) in written {
+            if total <= threshold {
+                break;
+            }
+            total -= bytes;
+            self.keeper.flushes.offer(id);
+        }
+    }
+
+    /// Unloads idle groups, and the least recently used ones while indexes exceed their budget.
+    pub(super) fn unload_idle(&self, slots: &Slots, now: Instant) {
+        let mut loaded = Vec::new();
+        for (id, slot) in slots {
+            if slot.is_loaded.load(Ordering::Relaxed) {
+                let mut last_used = slot.last_used.lock();
+                if slot.is_used.swap(false, Ordering::SeqCst) {
+                    *last_used = now;
+                }
+                loaded.push((*last_used, *id, slot.index_bytes.load(Ordering::Relaxed)));
+            }
+        }
+        (self.keeper.loaded_groups).store(loaded.len(), Ordering::Relaxed);
+        loaded.sort_unstable();
+        let mut total: usize = loaded.iter().map(|(.., bytes)| bytes).sum();
+        let is_due = |&(last_used, _, bytes): &(Instant, GroupId, usize)| {
+            let is_over = total > self.budget.indexes;
+            total -= bytes;
+            now >= last_used + if is_over { LEAST_IDLE_TIME } else { IDLE_TIME }
+        };
+        let due: Vec<_> = loaded.into_iter().take_while(is_due).collect();
+        *self.keeper.unload_before.lock() = due.last().map(|(last_used, ..)| *last_used);
+        for (_, id, _) in due {
+            self.keeper.flushes.offer(id);
+        }
+    }
+
+    fn find_chores(&self, slots: &Slots, now: Instant) {
+        for (id, slot) in slots {
+            if now < *slot.paused_until.lock() {
+                continue;
+            }
+            if glance(slot, |group| group.unstored.is_urgent()) {
+                self.keeper.flushes.offer(*id);
+            }
+            let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
+            if glance(slot, |group| {
+                group.is_unswept() || !group.dropped.is_empty()
+            }) || self.store.is_untidy(*id, is_loaded)
+            {
+                self.keeper.tidies.offer(*id);
+            }
+        }
+    }
+
+    /// A flusher's work.
+    pub(super) fn flush_job(&self, id: GroupId) {
+        self.attempt(id, "a checkpoint has failed", |slot| {
+            if slot.edit(|group| group.unstored.has_edits()) == Some(true) {
+                self.checkpoint(id)?;
+            }
+            let before = *self.keeper.unload_before.lock();
+            if before.is_some_and(|before| *slot.last_used.lock() <= before) {
+                self.unload(id, slot);
+            }
+            Ok(())
         });
     }
 
-    /// There is something to do.
-    fn tell(&self, change: impl FnOnce(&mut Waiting)) {
-        let mut waiting = self.waiting.lock();
-        let (was_idle, were_few) = (waiting.is_idle(), waiting.bytes < SOON_BYTES);
-        change(&mut waiting);
-        if was_idle || (were_few && waiting.bytes >= SOON_BYTES) {
-            self.news.notify_one();
-        }
+    /// A tidier's work.
+    pub(super) fn tidy_job(&self, id: GroupId) {
+        self.attempt(id, "space is not reclaimed yet", |slot| {
+            self.tidy(id, slot, self.store.effort())
+        });
     }
 
-    /// The keeper ends.
-    pub fn close(&self) {
-        self.waiting.lock().is_closed = true;
-        self.news.notify_all();
-        self.room.notify_all();
-    }
-
-    /// While this is held, the store gets nothing of what is new.
-    pub fn pause(&self) -> MutexGuard<'_, ()> {
-        self.storing.lock()
-    }
-
-    /// Waits until there is something to do and it is time for it. False: the machine is closed.
-    fn wait(&self) -> bool {
-        let mut waiting = self.waiting.lock();
-        while waiting.is_idle() && !waiting.is_closed {
-            self.news.wait(&mut waiting);
-        }
-        let deadline = Instant::now() + STORE_PERIOD;
-        while waiting.bytes < SOON_BYTES && !waiting.is_closed {
-            if self.news.wait_until(&mut waiting, deadline).timed_out() {
-                break;
-            }
-        }
-        !waiting.is_closed
-    }
-}
-
-/// What is new of a group.
-struct News {
-    id: GroupId,
-    state: GroupState,
-    changes: Vec<Arc<Change>>,
-    digest: Digest,
-    settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    dropped: Vec<Dropped>,
-    checkpoint: Option<Checkpoint>,
-}
-
-impl News {
-    /// `None`: a reader has found no such group.
-    fn take(group: &mut Group) -> Option<Self> {
-        let is_begun = group.state.applied > Index::ZERO;
-        is_begun.then(|| Self {
-            id: group.id,
-            state: group.state,
-            changes: group.recent.unstored().cloned().collect(),
-            digest: group.digest(),
-            settings: group.settings.take_unstored(),
-            dropped: group.dropped.clone(),
-            checkpoint: group.leases.clock.take_unstored(),
-        })
-    }
-
-    fn add_to(&self, batch: &mut Batch<'_>) {
-        let dropped = self.dropped.iter().map(|dropped| dropped.revision);
-        let dropped: BTreeSet<Revision> = dropped.collect();
-        let kept = |change: &&Arc<Change>| !dropped.contains(&change.revision);
-        for change in self.changes.iter().filter(kept) {
-            batch.put_change(self.id, change);
-        }
-        for &dropped in &self.dropped {
-            batch.remove_change(self.id, dropped);
-        }
-        for (key, value) in &self.settings {
-            batch.put_setting(self.id, key, value.as_deref());
-        }
-        if let Some(checkpoint) = &self.checkpoint {
-            batch.put_checkpoint(self.id, checkpoint);
-        }
-        batch.put_state(self.id, self.state, self.digest);
-    }
-
-    /// The store has not taken it: it is new again.
-    fn give_back(self, group: &mut Group) {
-        let keys = self.settings.into_iter().map(|(key, _)| key);
-        group.settings.mark_unstored(keys);
-        if self.checkpoint.is_some() {
-            group.leases.clock.mark_unstored();
-        }
-    }
-}
-
-impl Inner {
-    pub(super) fn spawn_keeper(self: &Arc<Self>) -> io::Result<JoinHandle<()>> {
-        let inner = Arc::clone(self);
-        let keeper = std::thread::Builder::new().name("kv-keeper".to_owned());
-        keeper.spawn(move || inner.keep())
-    }
-
-    /// What compaction has left to do of a group is done soon.
-    pub(super) fn sweep_soon(&self, group: &Group) {
-        if group.is_unswept() {
-            self.queue.tell(|waiting| {
-                waiting.unswept.insert(group.id);
-            });
-        }
-    }
-
-    /// Values are let go soon, if there are too many.
-    pub(super) fn evict_soon(&self) {
-        if self.is_crowded() {
-            self.queue.tell(|waiting| waiting.is_crowded = true);
-        }
-    }
-
-    fn is_crowded(&self) -> bool {
-        self.cached.bytes() > self.cached_limit
-    }
-
-    /// Until the machine is closed, or the store fails.
-    fn keep(&self) {
-        while self.queue.wait() {
-            if let Err(error) = self.keep_once() {
-                tracing::error!(%error, "the key-value store takes nothing more");
-                let mut waiting = self.queue.waiting.lock();
-                waiting.has_failed = true;
-                self.queue.room.notify_all();
-                return;
-            }
-        }
-    }
-
-    /// All that there is to do now, but for what takes long.
-    pub(super) fn keep_once(&self) -> Result<(), KvError> {
-        self.store_news()?;
-        self.sweep();
-        self.evict();
-        Ok(())
-    }
-
-    /// The apply stage waits while too much is new. If the store has failed, this says why, or does what the keeper did.
-    pub(super) fn wait_for_room(&self) -> Result<(), KvError> {
-        let mut waiting = self.queue.waiting.lock();
-        while waiting.bytes > MOST_BYTES && !waiting.has_failed && !waiting.is_closed {
-            self.queue.room.wait(&mut waiting);
-        }
-        let has_failed = waiting.has_failed;
-        drop(waiting);
-        if has_failed {
-            self.keep_once()?;
-        }
-        Ok(())
-    }
-
-    /// Puts all that is new now into the store, without a sync. Waits for a disk that is full.
-    pub(super) fn store_news(&self) -> Result<(), KvError> {
-        self.insist(|| Ok(self.try_to_store()?))
-    }
-
-    fn try_to_store(&self) -> Result<(), StoreError> {
-        let _storing = self.queue.storing.lock();
-        let (groups, bytes) = {
-            let mut waiting = self.queue.waiting.lock();
-            let groups = std::mem::take(&mut waiting.groups);
-            (groups, std::mem::take(&mut waiting.bytes))
+    /// Background work that fails is repeated after a pause.
+    fn attempt(&self, id: GroupId, failure: &str, work: impl FnOnce(&Slot) -> Result<(), KvError>) {
+        let Some(slot) = self.find(id) else {
+            return;
         };
-        let mut left = groups.into_iter().peekable();
-        let mut result = Ok(());
-        while left.peek().is_some() && result.is_ok() {
-            let mut batch = self.store.batch();
-            let mut taken = Vec::new();
-            while !batch.is_full()
-                && let Some(id) = left.next()
-            {
-                if let Some(news) = self.with_loaded(id, News::take).flatten() {
-                    news.add_to(&mut batch);
-                    taken.push(news);
-                }
-            }
-            result = batch.commit();
-            let kept_bytes = RECENT_BYTES / self.slots.read().len().max(1);
-            for news in taken {
-                let id = news.id;
-                if result.is_ok() {
-                    self.with_loaded(id, |group| {
-                        group.dropped = group.dropped.split_off(news.dropped.len());
-                        group.recent.on_stored(news.changes.len());
-                        group.recent.trim(kept_bytes.min(MOST_RECENT_BYTES));
-                    });
-                } else {
-                    self.with_loaded(id, |group| news.give_back(group));
-                    self.queue.waiting.lock().groups.insert(id);
-                }
-            }
+        if Instant::now() < *slot.paused_until.lock() {
+            return;
         }
-        let mut waiting = self.queue.waiting.lock();
-        waiting.groups.extend(left);
-        if result.is_err() {
-            waiting.bytes += bytes;
-            self.queue.news.notify_one(); // the keeper may have found nothing in between
-        }
-        self.queue.room.notify_all();
-        result
-    }
-
-    /// Forgets what compaction has left to forget, in short steps.
-    fn sweep(&self) {
-        let unswept = std::mem::take(&mut self.queue.waiting.lock().unswept);
-        for id in unswept {
-            let mut is_done = false;
-            for _ in 0..TIDY_STEPS {
-                let step = |group: &mut Group| {
-                    group.sweep();
-                    (!group.is_unswept(), group.dropped.len() >= MOST_DROPPED)
-                };
-                let (done, is_enough) = self.with_loaded(id, step).unwrap_or((true, true));
-                is_done = done;
-                if is_done || is_enough {
-                    break;
-                }
-            }
-            self.queue.tell(|waiting| {
-                waiting.groups.insert(id);
-                if !is_done {
-                    waiting.unswept.insert(id);
-                }
-            });
+        if let Err(error) = work(&slot) {
+            tracing::warn!(group = %id, %error, "{failure}");
+            *slot.paused_until.lock() = Instant::now() + RETRY_PERIOD;
         }
     }
 
-    /// Lets go of values beyond their limit, in short steps: those of one group after the other that has any.
+    /// Whether cached values cannot wait for the next round.
+    pub(super) fn is_very_crowded(&self) -> bool {
+        self.cached.bytes() > self.budget.values + self.budget.values / 8
+    }
+
+    /// Evicts values beyond their limit, in short steps: those of one group after the other that has any.
     pub(super) fn evict(&self) {
-        let mut evicted = self.queue.evicted.lock();
-        for _ in 0..TIDY_STEPS {
-            if !self.is_crowded() {
+        let mut evicted = self.keeper.evicted.lock();
+        for _ in 0..EVICTION_STEPS {
+            if self.cached.bytes() <= self.budget.values {
                 break;
             }
             let slots = self.slots.read();
@@ -339,6 +254,16 @@ impl Inner {
                 *evicted = Some(id);
             }
         }
-        self.queue.waiting.lock().is_crowded = self.is_crowded();
     }
+}
+
+/// Whether something is so of a group. One that is being loaded or applied for long is left to the next round.
+fn glance(slot: &Slot, is_so: impl FnOnce(&Group) -> bool) -> bool {
+    let memory = if slot.is_loaded.load(Ordering::Relaxed) {
+        slot.memory.try_read_for(PATIENCE)
+    } else {
+        slot.memory.try_read()
+    };
+    let group = memory.as_deref().and_then(Memory::current);
+    group.is_some_and(is_so)
 }

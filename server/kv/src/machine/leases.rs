@@ -10,8 +10,8 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_proto::etcdserverpb::ResponseHeader;
 use multiraft_proto::kv_command::LeaseExpiry;
 
+use super::KvMachine;
 use super::look::check_applied;
-use super::{KvMachine, Memory};
 use crate::command::{Request, encode_command};
 use crate::error::KvError;
 use crate::group::Group;
@@ -69,13 +69,11 @@ impl KvMachine {
     pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
 
     /// The remaining time of a lease, which is zero if it has ended. Never waits: `None` while the group is being changed,
-    /// is not in memory, or has not applied entry `needed`.
+    /// or loaded, or has not applied entry `needed`.
     pub fn lease_time_now(&self, group: GroupId, needed: Index, id: i64) -> Option<LeaseTime> {
         let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
         let memory = slot.memory.try_read()?;
-        let Memory::Loaded(group) = &*memory else {
-            return None;
-        };
+        let group = memory.current()?;
         check_applied(group, needed).ok()?;
         let lease = group.leases.get(id);
         Some(LeaseTime {
@@ -138,7 +136,7 @@ impl KvMachine {
         group: GroupId,
         needed: Index,
     ) -> Result<(ResponseHeader, Vec<i64>), KvError> {
-        self.inner.look(group, |group| {
+        self.inner.peek(group, |group| {
             self.inner.check_sound(group)?;
             check_applied(group, needed)?;
             let ids = group.leases.iter().map(|(id, _)| id).collect();
@@ -166,7 +164,9 @@ impl KvMachine {
 
     /// A snapshot has no checkpoint, so its receiver gets one through the log.
     pub(crate) fn repeat_lease_checkpoint(&self, group: GroupId) {
-        (self.inner).with_loaded(group, |group| group.leases.clock.on_snapshot());
+        if let Some(slot) = self.inner.find(group) {
+            slot.edit(|group| group.leases.clock.on_snapshot());
+        }
     }
 
     /// The expiries and checkpoints that are due in the groups that this node leads. An expiry is given again if its lease
@@ -198,27 +198,16 @@ impl KvMachine {
         commands
     }
 
-    /// Also loads the groups with leases that nobody has used since the start. A group that is being changed is left to the
-    /// next call.
+    /// A group that is being changed or loaded is left to the next call.
     pub(super) fn due_leases(&self, leading: &Leading) -> Vec<Due> {
         let now = Instant::now();
-        let leased = std::mem::take(&mut *self.inner.leased.lock());
-        for group in leased {
-            // One that cannot be used counts again when its state is replaced.
-            if let Err(error) = self.inner.load_soon(group) {
-                tracing::warn!(%group, %error, "its leases do not end");
-            }
-        }
         let slots = self.inner.all_slots().into_iter();
         let due = slots.filter_map(|(id, slot)| {
             let since = leading.since(id)?;
             let memory = slot.memory.try_read()?;
-            match &*memory {
-                Memory::Loaded(group) if !slot.is_corrupt.load(Ordering::Relaxed) => {
-                    due_in(group, Tenure { since, now })
-                }
-                Memory::Loaded(_) | Memory::Unknown | Memory::Broken => None,
-            }
+            let group = memory.current();
+            let sound = group.filter(|_| !slot.is_corrupt.load(Ordering::Relaxed));
+            due_in(sound?, Tenure { since, now })
         });
         due.collect()
     }

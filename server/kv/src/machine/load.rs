@@ -1,34 +1,31 @@
-//! Groups come into memory when somebody needs them first.
+//! A group's index of keys is loaded when somebody needs it, and unloaded when the group is idle.
 //!
 //! ```text
-//! entries ─▶ few rows: built at once ──────────────────────────────────────▶ in memory ─▶ applied
-//!        └─▶ many: kept, while the loader or a reader's thread builds it ──────┘
+//! entries ─▶ need no keys: applied without the index
+//!        ├─▶ few changes: loaded at once ─────────────────────────────────────▶ loaded ─▶ applied
+//!        └─▶ many: kept, while a loader or a reader's thread builds the index ───┘
 //! ```
 //! The apply stage does not wait for many rows: all groups of its shard would wait with it. Entries that come meanwhile
 //! are applied before anybody sees the group, and whoever looks at it waits for that. To the engine they are applied;
-//! the store's row says how far the group has really come, so that a restart applies them again. Only their outcomes are
+//! a checkpoint says how far the group has really come, so that a restart applies them again. Only their outcomes are
 //! lost: so requests wait for their group before they are proposed ([`KvMachine::load`]).
 
-use std::collections::VecDeque;
-use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::Duration;
 
 use multiraft_engine::block::Entry;
 use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::GroupId;
-use parking_lot::{Condvar, Mutex, RwLockWriteGuard};
+use parking_lot::RwLockWriteGuard;
 
-use super::apply::Halted;
-use super::{Inner, KvMachine, Memory, Slot, absent};
+use super::apply::{Halted, needs_keys};
+use super::{Inner, KvMachine, Memory, Slot, damaged};
 use crate::error::{KvError, StoreError};
-use crate::group::{Group, Loaded};
-use crate::rows::RowKind;
+use crate::group::Group;
 
 /// Rows of a group for which others do not wait. To build as many takes some ten milliseconds.
-pub(super) const MANY_ROWS: usize = 2_000;
+pub(super) const MANY_ROWS: u64 = 2_000;
 /// How long the apply stage waits for a group that somebody looks at or builds.
 const PATIENCE: Duration = Duration::from_millis(50);
 /// Bytes of late entries of a group with which the apply stage waits after all.
@@ -58,61 +55,14 @@ impl Late {
     }
 }
 
-/// The groups that the loader is to build.
-#[derive(Default)]
-pub(super) struct Wanted {
-    groups: Mutex<(VecDeque<GroupId>, bool)>,
-    news: Condvar,
-}
-
-impl Wanted {
-    fn add(&self, group: GroupId) {
-        let wanted = &mut self.groups.lock().0;
-        if !wanted.contains(&group) {
-            wanted.push_back(group);
-            self.news.notify_one();
-        }
-    }
-
-    /// Entries wait for this one: it is next.
-    fn add_first(&self, group: GroupId) {
-        let wanted = &mut self.groups.lock().0;
-        wanted.retain(|other| *other != group);
-        wanted.push_front(group);
-        self.news.notify_one();
-    }
-
-    /// The loader ends.
-    pub fn close(&self) {
-        self.groups.lock().1 = true;
-        self.news.notify_all();
-    }
-
-    fn is_closed(&self) -> bool {
-        self.groups.lock().1
-    }
-
-    /// Waits for the next one. `None`: the machine is closed.
-    fn take(&self) -> Option<GroupId> {
-        let mut groups = self.groups.lock();
-        loop {
-            match &mut *groups {
-                (_, true) => return None,
-                (wanted, false) => match wanted.pop_front() {
-                    None => self.news.wait(&mut groups),
-                    group => return group,
-                },
-            }
-        }
-    }
-}
-
 impl KvMachine {
-    /// Whether a group is in memory. Never waits.
+    /// Whether a group's index is in memory. If so, it stays there for some seconds at least. Never waits.
     pub fn is_loaded(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
-        let slot = slots.get(&group);
-        slot.is_some_and(|slot| slot.is_loaded.load(Ordering::Relaxed))
+        slots.get(&group).is_some_and(|slot| {
+            slot.touch();
+            slot.is_loaded.load(Ordering::SeqCst)
+        })
     }
 
     /// Brings a group into memory, if there is anything of it. Takes as long as it is large.
@@ -129,67 +79,133 @@ impl Inner {
         id: GroupId,
         look: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        let Some(slot) = self.find_slot(id)? else {
+        self.look_at(id, true, look)
+    }
+
+    /// As [`Self::look`], for a caller that needs neither the keys nor those of the leases. An idle group stays unloaded.
+    pub(super) fn peek<T>(
+        &self,
+        id: GroupId,
+        look: impl FnOnce(&Group) -> T,
+    ) -> Result<T, KvError> {
+        self.look_at(id, false, look)
+    }
+
+    fn look_at<T>(
+        &self,
+        id: GroupId,
+        needs_keys: bool,
+        look: impl FnOnce(&Group) -> T,
+    ) -> Result<T, KvError> {
+        let Some(slot) = self.find(id) else {
             return Ok(look(&Group::begin(id, &self.cached)));
         };
         loop {
+            if needs_keys {
+                slot.touch();
+            }
             match &*slot.memory.read() {
                 Memory::Loaded(group) => return Ok(look(group)),
+                Memory::Idle(group) if !needs_keys => return Ok(look(group)),
                 Memory::Broken => return Err(KvError::BeingRestored(id)),
-                Memory::Unknown => {}
+                Memory::Damaged => return Err(damaged(id)),
+                Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {}
             }
             self.load(id, &slot)?;
         }
     }
 
-    /// `None`: there is nothing of the group.
-    fn find_slot(&self, id: GroupId) -> Result<Option<Arc<Slot>>, KvError> {
-        let known = self.slots.read().get(&id).map(Arc::clone);
-        if known.is_some() {
-            return Ok(known);
-        }
-        let row = self.store.insist_look(|| self.store.view().group(id))?;
-        Ok(row.map(|_| self.slot(id)))
+    /// A group as its last checkpoint has it, without its index.
+    pub(super) fn read_stored(&self, id: GroupId) -> Result<Option<Box<Group>>, StoreError> {
+        Group::open(id, &self.store.view(id)?, &self.cached)
     }
 
-    /// Builds a group's memory, if nobody has done it yet, and applies what came meanwhile.
+    /// Makes a stored group idle at the start. Its damage is met again by whoever asks for it.
+    pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
+        let slot = self.slot(id);
+        match self.read_stored(id) {
+            Ok(Some(group)) => {
+                self.note_name(&group);
+                let mut memory = slot.memory.write();
+                *memory = Memory::Idle(group);
+                slot.note(&memory);
+            }
+            Err(error) if !error.is_damage() => return Err(error),
+            Ok(None) | Err(_) => {}
+        }
+        self.store.close(id);
+        Ok(())
+    }
+
+    /// Loads a group, if nobody has done it yet, and applies what came meanwhile.
     fn load(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
         let mut memory = slot.memory.write();
-        if !matches!(*memory, Memory::Unknown) {
+        if matches!(
+            *memory,
+            Memory::Loaded(_) | Memory::Broken | Memory::Damaged
+        ) {
             return Ok(());
         }
+        memory.turn(Memory::Loading);
+        slot.note(&memory);
         slot.late.lock().entries.get_or_insert_default();
-        let built = match self.build(id) {
-            Ok(Loaded::Present(group)) => Ok(group),
-            Ok(Loaded::Absent(row)) => Err(absent(id, row)),
-            Err(error) => Err(error.into()),
-        };
-        match built {
-            Ok(group) => *memory = Memory::Loaded(group),
-            Err(error) => {
-                let mut late = slot.late.lock();
-                late.fail(&error);
-                if !late.is_empty() {
-                    self.wanted.add(id); // who asks for the group now may never do so again
-                }
-                return Err(error);
+        if let Err(error) = self.build(id, &mut memory) {
+            let mut late = slot.late.lock();
+            late.fail(&error);
+            if !late.is_empty() {
+                self.loads.add(id); // who asks for the group now may never do so again
             }
+            return Err(error);
         }
+        slot.touch();
         let is_changed = self.catch_up(id, slot, &mut memory);
         slot.note(&memory);
-        if let Memory::Loaded(group) = &*memory {
-            self.note_name(group);
-            self.sweep_soon(group);
-        }
         if is_changed {
-            self.tell(id, slot, memory);
+            Self::tell(slot, memory);
         }
         Ok(())
     }
 
-    pub(super) fn build(&self, id: GroupId) -> Result<Loaded, StoreError> {
-        let load = || Group::load(id, &self.store, &self.cached);
-        self.store.insist_look(load)
+    /// Makes a group [`Memory::Loaded`]. A tree without a checkpoint is [`KvError::BeingRestored`]: the group's data is
+    /// elsewhere, so reading it as empty would be wrong.
+    pub(super) fn build(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
+        if matches!(memory, Memory::Unknown) {
+            if !self.store.has(id) {
+                *memory = Memory::Loaded(Group::begin(id, &self.cached));
+                return Ok(());
+            }
+            let group = self.read_stored(id)?.ok_or(KvError::BeingRestored(id))?;
+            self.note_name(&group);
+            *memory = Memory::Loading(group);
+        }
+        if let Memory::Idle(group) | Memory::Loading(group) = memory {
+            group.load_keys(&self.store.view(id)?)?;
+            memory.turn(Memory::Loaded);
+        }
+        Ok(())
+    }
+
+    /// Frees the index of a group that the store has, unless it was used since the keeper's last round.
+    pub(super) fn unload(&self, id: GroupId, slot: &Slot) {
+        let storing = slot.storing.lock();
+        let mut memory = slot.memory.write();
+        let Memory::Loaded(group) = &mut *memory else {
+            return;
+        };
+        // A proposer sets its flag and then reads this one: one of the two sees the other.
+        slot.is_loaded.store(false, Ordering::SeqCst);
+        let is_idle = !slot.is_used.load(Ordering::SeqCst)
+            && !group.unstored.has_edits()
+            && !group.is_unswept();
+        let freed = is_idle.then(|| group.unload_keys());
+        if is_idle {
+            memory.turn(Memory::Idle);
+        }
+        slot.note(&memory);
+        drop((memory, storing));
+        if freed.is_some() {
+            self.store.close(id);
+        }
     }
 
     /// Applies the late entries; from then on entries wait for the memory again. Whether there were any. Nobody is told
@@ -239,19 +255,28 @@ impl Inner {
                 }
             }
             has_waited = true;
-            let Some(memory) = slot.memory.try_write_for(PATIENCE) else {
+            let Some(mut memory) = slot.memory.try_write_for(PATIENCE) else {
                 continue;
             };
-            if !matches!(*memory, Memory::Unknown) {
-                return Some(memory);
-            }
+            let changes = match &*memory {
+                Memory::Idle(group) if run.iter().any(|(_, entry)| needs_keys(group, entry)) => {
+                    group.keys.changes()
+                }
+                Memory::Loading(group) => group.keys.changes(),
+                Memory::Unknown => 0,
+                Memory::Idle(_) | Memory::Loaded(_) | Memory::Broken | Memory::Damaged => {
+                    return Some(memory);
+                }
+            };
+            memory.turn(Memory::Loading);
+            slot.note(&memory);
             let mut late = slot.late.lock();
             if late.entries.is_some() {
                 drop((late, memory));
                 thread::sleep(PATIENCE); // too much is late, or the store fails
-            } else if self.has_many_rows(id) {
+            } else if changes > MANY_ROWS {
                 late.push(run);
-                self.wanted.add_first(id);
+                self.loads.add(id);
                 return None;
             } else {
                 return Some(memory);
@@ -259,38 +284,14 @@ impl Inner {
         }
     }
 
-    fn has_many_rows(&self, id: GroupId) -> bool {
-        let view = self.store.view();
-        let mut kinds = RowKind::ALL.into_iter();
-        kinds.any(|kind| view.row_keys(id, kind.into()).nth(MANY_ROWS).is_some())
-    }
-
-    /// Brings a group into memory soon: at once, or by the loader if others would wait for it.
-    pub(super) fn load_soon(&self, id: GroupId) -> Result<(), KvError> {
-        if self.has_many_rows(id) {
-            self.wanted.add(id);
-            return Ok(());
-        }
-        self.look(id, |_| ())
-    }
-
-    pub(super) fn spawn_loader(self: &Arc<Self>) -> io::Result<JoinHandle<()>> {
-        let inner = Arc::clone(self);
-        let loader = thread::Builder::new().name("kv-loader".to_owned());
-        loader.spawn(move || {
-            while let Some(id) = inner.wanted.take() {
-                inner.load_for_all(id);
-            }
-        })
-    }
-
-    /// A group of which nothing is here any more has no late entries either.
-    fn load_for_all(&self, id: GroupId) {
+    /// A loader's work. A group of which nothing is here any more has no late entries either.
+    pub(super) fn load_job(&self, id: GroupId) {
         while let Err(error) = self.look(id, |_| ()) {
             tracing::error!(group = %id, %error, "the group does not come into memory");
-            let slot = self.slots.read().get(&id).map(Arc::clone);
-            let is_awaited = slot.is_some_and(|slot| !slot.late.lock().is_empty());
-            if !is_awaited || self.wanted.is_closed() {
+            let is_awaited = self
+                .find(id)
+                .is_some_and(|slot| !slot.late.lock().is_empty());
+            if !is_awaited || self.loads.is_closed() {
                 return;
             }
             thread::sleep(RETRY_PERIOD);

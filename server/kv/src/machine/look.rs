@@ -93,7 +93,8 @@ impl KvMachine {
         self.range_while(id, needed, from, request, &mut |_| true)
     }
 
-    /// As [`Self::range_after`]. `goes_on` is told for each key by how many bytes the answer grows, and may end the read.
+    /// As [`Self::range_after`]. `goes_on` is told by how many bytes the answer grows, and may end the read. It hears the
+    /// size that the index knows before any value is read, and the rest key by key.
     pub fn range_while(
         &self,
         id: GroupId,
@@ -102,7 +103,7 @@ impl KvMachine {
         request: &RangeRequest,
         goes_on: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, KvError> {
-        let (search, view) = self.inner.find(id, request, |group| {
+        let (search, view) = self.inner.search(id, request, |group| {
             self.inner.check_sound(group)?;
             Search::begin(group, needed, from, request)
         })?;
@@ -111,13 +112,21 @@ impl KvMachine {
             header,
             build,
         } = search;
+        let mut announced = selected.least_bytes(request);
+        if announced > 0 && !goes_on(announced) {
+            return Err(KvError::Interrupted);
+        }
         let mut fetched = Vec::new();
         let response = selected.answer_while(
-            |_, kept| goes_on(kept),
+            |_, kept| {
+                let covered = kept.min(announced);
+                announced -= covered;
+                goes_on(kept - covered)
+            },
             request,
             header,
             |revision| {
-                let change = view.expect_change(id, revision)?;
+                let change = view.expect_change(revision)?;
                 if fetched.len() <= MOST_CACHED {
                     fetched.push(Arc::clone(&change));
                 }
@@ -143,10 +152,10 @@ impl KvMachine {
             self.inner.check_sound(group)?;
             let mut selected = Search::begin(group, needed, from, request)?.selected;
             selected.go_on(group, request, STEP_KEYS);
-            Ok::<_, KvError>((selected, self.inner.store.view()))
+            Ok::<_, KvError>((selected, self.inner.store.view(id)?))
         })??;
         let part = selected.part(request, bytes, goes_on, |revision| {
-            view.expect_change(id, revision)
+            view.expect_change(revision)
         })?;
         part.ok_or(KvError::Interrupted)
     }
@@ -159,7 +168,8 @@ impl KvMachine {
         from: &Credentials,
         request: &RangeRequest,
     ) -> Option<Result<RangeResponse, KvError>> {
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        let slot = self.inner.find(id)?;
+        slot.touch();
         let search = match &*slot.memory.try_read()? {
             Memory::Loaded(group) => {
                 let sound = self.inner.check_sound(group);
@@ -170,7 +180,7 @@ impl KvMachine {
                     (is_done && selected.is_in_memory()).then_some(search)
                 })
             }
-            Memory::Unknown | Memory::Broken => return None,
+            _ => return None,
         };
         match search {
             Ok(search) => {
@@ -196,7 +206,7 @@ impl KvMachine {
                 let live = group.keys.get(key).filter(|key| key.is_live());
                 Some(live.map_or((0, 0), |key| (key.created, key.modified.main)))
             }
-            Memory::Unknown | Memory::Broken => Some((0, 0)),
+            _ => Some((0, 0)),
         }
     }
 
@@ -213,14 +223,17 @@ impl KvMachine {
                 }
             }
         });
-        self.inner.evict_soon();
+        if self.inner.is_very_crowded() {
+            self.inner.keeper.wake();
+        }
     }
 
     /// The state of a group as it is now, to be written later, on any thread. Costs the memory of what the store lacks,
-    /// and the disk space of what is deleted before it is dropped.
+    /// and the disk space of what this group deletes before it is dropped.
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
-        (self.inner).look(group, |group| GroupView::new(store.view(), group))
+        let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
+        self.inner.peek(group, view)?
     }
 
     /// The state of a group that has applied at least this entry, as a file of etcd. Reads all of it, for as long as it is
@@ -232,9 +245,9 @@ impl KvMachine {
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Backup, KvError> {
         let store = &self.inner.store;
-        let view = self.inner.look(group, |group| {
+        let view = self.inner.peek(group, |group| {
             check_applied(group, needed)?;
-            Ok::<_, KvError>(GroupView::new(store.view(), group))
+            Ok::<_, KvError>(GroupView::new(store.view(group.id)?, group))
         })??;
         Backup::new(view, is_wanted).map_err(|error| {
             let error = error.downcast::<StoreError>();
@@ -242,16 +255,10 @@ impl KvMachine {
         })
     }
 
-    /// Makes all that was applied durable: one sync. To be called before the log drops entries.
-    pub fn flush(&self) -> Result<(), KvError> {
-        self.inner.store_news()?;
-        Ok(self.inner.store.flush()?)
-    }
-
     /// The newest revision of a group, and its bytes: of its history, leases, users and roles.
     pub fn size(&self, id: GroupId) -> Result<(i64, u64), KvError> {
         self.inner
-            .look(id, |group| (group.state.revision, group.bytes()))
+            .peek(id, |group| (group.state.revision, group.bytes()))
     }
 
     /// The newest revision that watchers were told of, of each group to which anything has happened since the start. Never
@@ -262,7 +269,7 @@ impl KvMachine {
         newest.filter(|&(_, revision)| revision > 0).collect()
     }
 
-    /// The bytes of each group in memory, and whether its data differs from that of the other members. Never waits.
+    /// The bytes of each group, and whether its data differs from that of the other members. Never waits.
     pub fn survey(&self) -> Vec<(GroupId, u64, bool)> {
         let slots = self.inner.slots.read();
         slots
@@ -277,7 +284,7 @@ impl KvMachine {
             .collect()
     }
 
-    /// As [`Self::size`], the bytes alone, of a group in memory; 0 for any other. Never waits.
+    /// As [`Self::size`], the bytes alone; 0 if they are not known. Never waits.
     pub fn bytes_now(&self, id: GroupId) -> u64 {
         let slots = self.inner.slots.read();
         slots
@@ -289,7 +296,7 @@ impl KvMachine {
 impl Inner {
     /// Finds the keys of a range, in steps between which others have their turn with the group, and gives where to fetch
     /// what is not in memory. `begin` is called again if the group has forgotten meanwhile what is read.
-    pub(super) fn find<E: From<KvError>>(
+    pub(super) fn search<E: From<KvError>>(
         &self,
         id: GroupId,
         request: &RangeRequest,
@@ -302,7 +309,8 @@ impl Inner {
                 let mut search = known.map_or_else(|| begin(group), Ok)?;
                 let is_done = search.selected.go_on(group, request, STEP_KEYS);
                 // Taken with the group locked: compaction cannot take from it what the index has just said.
-                let view = is_done.then(|| self.store.view());
+                let view = is_done.then(|| self.store.view(id)).transpose();
+                let view = view.map_err(KvError::from)?;
                 Ok::<_, E>((search, view))
             });
             match step?? {

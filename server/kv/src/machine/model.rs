@@ -252,9 +252,7 @@ fn scaled(revision: i64, share: f64) -> i64 {
 }
 
 fn forget(machine: &KvMachine) {
-    for _ in 0..2 {
-        machine.inner.keep_once().unwrap();
-    }
+    super::tests::settle(machine);
     machine.inner.with_loaded(GROUP, |group| {
         group.evict();
         group.recent.trim(0);

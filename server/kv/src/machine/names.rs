@@ -8,9 +8,6 @@ use multiraft_engine::types::GroupId;
 use parking_lot::RwLock;
 
 use super::KvMachine;
-use crate::error::StoreError;
-use crate::rows::{Setting, group_of, without_group};
-use crate::store::View;
 
 /// The groups with a name.
 #[derive(Debug, Default)]
@@ -66,36 +63,6 @@ impl Index {
             }
         }
         Some(name)
-    }
-}
-
-/// What there is beside the groups' keys, when the store is opened.
-#[derive(Default)]
-pub(super) struct Found {
-    /// The groups with leases.
-    pub leased: BTreeSet<GroupId>,
-    /// The groups with names.
-    pub names: Names,
-}
-
-impl Found {
-    pub fn look(view: &View) -> Result<Self, StoreError> {
-        let mut found = Self::default();
-        for row in view.all_settings() {
-            let (key, value) = row?;
-            let Some(group) = group_of(&key) else {
-                continue;
-            };
-            match Setting::decode(without_group(&key), &value) {
-                Some(Setting::Name(name)) => found.names.note(group, &name),
-                // A damaged one is met again when the group's leases are looked for.
-                Some(Setting::Lease { .. }) | None => {
-                    found.leased.insert(group);
-                }
-                Some(Setting::Auth(_) | Setting::Corrupt(_)) => {}
-            }
-        }
-        Ok(found)
     }
 }
 

@@ -1,23 +1,11 @@
 //! Whole groups: taking over a snapshot's state, and removal.
 //!
-//! Both first put a mark in place of the group's row, which makes its other rows mean nothing, then
-//! work in bounded batches, and replace the mark last:
-//! ```text
-//!           ┌─ Restoring ── old rows deleted, new rows put ── Present(applied, term, revision)
-//! Present ──┤       └────── the snapshot is bad: rows deleted ── Emptied
-//!           └─ Removing ─── rows deleted ── no row
-//! ```
-//! A crash leaves all batches up to one. Before the mark that is the old state; after it [`finish`]
-//! deletes the rows when the store is opened, and the group counts as empty. Were rows deleted
-//! without a mark: 1. the newest deletions are lost in a crash; 2. the group's row still says that
-//! all up to its index is applied; 3. keys are missing on this replica for ever.
-//!
-//! With the mark the group's memory is gone, and what the store lacked of it: an apply call refuses the group from then
-//! on, and the keeper has nothing of it.
-//!
-//! [`finish`]: Inner::finish
+//! Both first discard the group's memory: reads and entries are refused from then on, and no checkpoint follows. A
+//! restore then begins an empty tree, and writes the snapshot into it as one batch. A crash leaves the old state, the
+//! empty tree or the new state.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use multiraft_engine::snapshot::SnapshotIn;
 use multiraft_engine::state_machine::{GroupError, RestoreError, StateError};
@@ -25,29 +13,20 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use parking_lot::{Condvar, Mutex};
 
 use super::load::Late;
-use super::{Inner, KvMachine, Memory};
+use super::{Inner, KvMachine, Memory, Slot};
 use crate::error::{KvError, StoreError};
-use crate::rows::GroupRow;
+use crate::rows::Summary;
 use crate::snapshot::{Reader, check_position, is_newer};
-use crate::store::Place;
 
 impl KvMachine {
     /// Deletes all state of a group, durably when it returns. The caller applies nothing to it
-    /// meanwhile. Takes as long as the group is large.
+    /// meanwhile.
     pub fn remove_group(&self, group: GroupId) -> Result<(), KvError> {
         let inner = &self.inner;
         let _claim = inner.claims.claim(group);
-        // Of a group that is new the store may have nothing, and is to get nothing.
-        let mut pause = inner.queue.pause();
-        if inner.store.view().has_rows(group) {
-            drop(pause);
-            inner.mark(group, GroupRow::Removing)?; // also in place of a row that is damaged
-            inner.finish(group, GroupRow::Removing)?;
-            pause = inner.queue.pause();
-        }
+        inner.discard(group);
+        inner.store.remove(group)?;
         inner.slots.write().remove(&group);
-        inner.names.forget(group);
-        drop(pause);
         Ok(())
     }
 
@@ -72,99 +51,53 @@ impl KvMachine {
         })?;
         let state = reader.state();
         check_position(state, index, term)?;
-        inner.mark(group, GroupRow::Restoring).map_err(fatal)?;
-        inner.remove_rows(group).map_err(fatal)?;
-        match inner.put_rows(group, &mut reader) {
-            Ok(()) => {
-                let mut batch = inner.store.batch();
-                batch.put_state(group, state, reader.digest());
-                batch.commit().map_err(fatal)?;
-                inner.store.flush().map_err(fatal)?;
-                inner.slot(group).news.send_replace(state.revision);
-                // The load checks the stored rows against the snapshot's. Here nobody waits for it; where entries are applied, all groups would.
-                inner.look(group, |_| ()).map_err(fatal)
+        let slot = inner.discard(group);
+        inner.store.clear(group).map_err(fatal)?;
+        let written = inner.store.write(group, 0, |batch| {
+            let mut summary = Summary::without_rows(state);
+            while let Some(row) = reader.next().map_err(Failure::Snapshot)? {
+                batch.put_row(row.kind, row.key, row.value, &mut summary)?;
             }
-            Err(RestoreError::Snapshot(error)) => {
-                inner.finish(group, GroupRow::Restoring).map_err(fatal)?;
-                Err(RestoreError::Snapshot(error))
-            }
-            Err(error) => Err(error),
-        }
+            Ok(batch.put_summary(summary)?)
+        });
+        *slot.memory.write() = Memory::Unknown;
+        written.map_err(|failure| match failure {
+            Failure::Snapshot(error) => RestoreError::Snapshot(error),
+            Failure::Store(error) => fatal(error),
+        })?;
+        slot.news.send_replace(state.revision);
+        // The load checks the stored rows against the snapshot's. Here nobody waits for it; where entries are applied, all groups would.
+        inner.look(group, |_| ()).map_err(fatal)
+    }
+}
+
+/// Why a snapshot's batch was not written.
+enum Failure {
+    Snapshot(std::io::Error),
+    Store(StoreError),
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
     }
 }
 
 impl Inner {
-    /// Finishes what the group's row says was begun, by deleting the rows that mean nothing.
-    pub(super) fn finish(&self, group: GroupId, row: GroupRow) -> Result<(), KvError> {
-        if !matches!(row, GroupRow::Present(_)) {
-            self.names.forget(group);
-        }
-        match row {
-            GroupRow::Present(_) | GroupRow::Emptied => return Ok(()),
-            GroupRow::Removing => {
-                self.remove_rows(group)?;
-                let mut batch = self.store.batch();
-                batch.remove_group(group);
-                batch.commit()?;
-            }
-            GroupRow::Restoring => {
-                self.remove_rows(group)?;
-                let mut batch = self.store.batch();
-                batch.put_group(group, GroupRow::Emptied);
-                batch.commit()?;
-            }
-        }
-        Ok(self.store.flush()?)
-    }
-
-    /// Puts a mark in place of a group's row, and forgets what is in memory. The keeper could put the old row back.
-    pub(super) fn mark(&self, group: GroupId, row: GroupRow) -> Result<(), StoreError> {
+    /// Forgets what is in memory of a group, after any checkpoint in progress.
+    fn discard(&self, group: GroupId) -> Arc<Slot> {
         let slot = self.slot(group);
-        drop(slot.memory.write()); // it may be being built, and the keeper must not wait for that
-        let _pause = self.queue.pause();
-        let mut memory = slot.memory.write();
-        let mut batch = self.store.batch();
-        batch.put_group(group, row);
-        batch.commit()?;
-        *memory = Memory::Unknown;
-        *slot.late.lock() = Late::default();
-        slot.note(&memory);
+        let discarded = {
+            let _storing = slot.storing.lock();
+            let mut memory = slot.memory.write();
+            let discarded = std::mem::replace(&mut *memory, Memory::Broken);
+            *slot.late.lock() = Late::default();
+            slot.note(&memory);
+            discarded
+        };
         self.names.forget(group);
-        Ok(())
-    }
-
-    /// Deletes the rows of a marked group. One view of all of them: a scan from the group's first
-    /// row for each batch would pass all that was deleted before, again and again.
-    fn remove_rows(&self, group: GroupId) -> Result<(), StoreError> {
-        let view = self.store.view();
-        let mut batch = self.store.batch();
-        for place in Place::OF_GROUPS {
-            for row_key in view.row_keys(group, place) {
-                batch.remove_row(place, row_key?);
-                if batch.is_full() {
-                    batch.commit()?;
-                    batch = self.store.batch();
-                }
-            }
-        }
-        batch.commit()
-    }
-
-    /// Puts a snapshot's rows into a marked group that has none.
-    fn put_rows(
-        &self,
-        group: GroupId,
-        reader: &mut Reader<'_>,
-    ) -> Result<(), RestoreError<KvError>> {
-        let mut batch = self.store.batch();
-        while let Some(row) = reader.next()? {
-            batch.put_row(group, row.kind, row.key, row.value);
-            if batch.is_full() {
-                batch.commit().map_err(fatal)?;
-                batch = self.store.batch();
-            }
-        }
-        batch.commit().map_err(fatal)
+        drop(discarded);
+        slot
     }
 }
 

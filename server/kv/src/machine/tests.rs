@@ -2,7 +2,7 @@
 //! One test for each rule of etcd that the machine keeps, for what a crash may leave behind, and for
 //! what snapshots carry.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 use multiraft_engine::block::{Entry, EntryKind};
@@ -16,7 +16,9 @@ use multiraft_proto::mvccpb::KeyValue;
 use super::*;
 use crate::auth::Credentials;
 use crate::command::{Request, encode_command};
-use crate::rows::{Revision, RowKind};
+use crate::rows::Revision;
+use crate::store::Batch;
+use crate::store::tests::copy_dir;
 
 mod applying;
 mod auth;
@@ -30,14 +32,16 @@ mod digests;
 mod full_disk;
 mod hashes;
 mod histories;
+mod idle;
 mod leases;
 mod loading;
+mod migration;
 mod names;
-mod old_directories;
 mod reach;
 mod reads;
 pub(super) mod restore;
 mod restore_crashes;
+mod space;
 mod testkit;
 mod txns;
 mod writes;
@@ -149,10 +153,9 @@ impl Bench {
     /// The rows of changes that the store has.
     fn stored(&self) -> Vec<i64> {
         self.machine.flush().unwrap();
-        let view = self.machine.inner.store.view();
-        let rows = view.rows(GROUP, RowKind::Revision);
-        let revision = |key: &[u8]| crate::rows::revision_of(&key[4..]).unwrap().main;
-        rows.map(|row| revision(&row.unwrap().0)).collect()
+        let view = self.machine.inner.store.view(GROUP).unwrap();
+        let rows = view.heads(Revision::default());
+        rows.map(|row| row.unwrap().0.main).collect()
     }
 }
 
@@ -164,13 +167,50 @@ pub(super) fn open(dir: &Path) -> Arc<KvMachine> {
     KvMachine::open(dir, config).unwrap()
 }
 
-/// Overwrites the row of a change, as the disk may.
-fn damage_row(machine: &KvMachine, group: GroupId, main: i64) {
+/// Sweeps the group, and stores all that is new.
+pub(super) fn settle(machine: &KvMachine) {
+    let slot = machine.inner.slot(GROUP);
+    let effort = machine.inner.store.effort();
+    machine.inner.tidy(GROUP, &slot, effort).unwrap();
     machine.flush().unwrap();
-    let key = crate::rows::revision_key(group, Revision { main, sub: 0 });
-    let mut batch = machine.inner.store.batch();
-    batch.put_row(group, RowKind::Revision, &key[4..], b"?");
-    batch.commit().unwrap();
+}
+
+/// Writes rows behind the machine's back.
+fn edit_rows(machine: &KvMachine, edit: impl FnOnce(&mut Batch<'_>) -> Result<(), StoreError>) {
+    machine.flush().unwrap();
+    machine.inner.store.write(GROUP, 0, edit).unwrap();
+}
+
+/// Overwrites the row of a change, as the disk may.
+fn damage_row(machine: &KvMachine, main: i64) {
+    edit_rows(machine, |batch| {
+        batch.put_change(Revision { main, sub: 0 }, b"?")
+    });
+}
+
+/// Restarts the machine, and applies nothing.
+fn restarted(bench: Bench) -> Bench {
+    let Bench { dir, machine, log } = bench;
+    drop(machine);
+    let machine = open(dir.path());
+    Bench { dir, machine, log }
+}
+
+/// What another process finds of a directory as it is now.
+fn crashed(dir: &Path) -> (tempfile::TempDir, Arc<KvMachine>) {
+    let copy = tempfile::tempdir().unwrap();
+    copy_dir(dir, copy.path());
+    let machine = open(copy.path());
+    (copy, machine)
+}
+
+/// Waits for background work.
+fn until(what: &str, is_done: impl Fn() -> bool) {
+    let began = std::time::Instant::now();
+    while !is_done() {
+        assert!(began.elapsed().as_secs() < 120, "not yet: {what}");
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
 }
 
 fn put(key: &'static str, value: &'static str) -> PutRequest {
@@ -219,36 +259,4 @@ fn kv(key: &'static str, value: &'static str, revisions: (i64, i64, i64)) -> Key
 
 fn payload(request: &PutRequest) -> Bytes {
     encode_command(Request::Put(request.clone())).unwrap()
-}
-
-/// The files of a store as a power failure at this moment may leave them.
-fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
-/// The file in which a store's newest batches are.
-fn journal_of(dir: &Path) -> PathBuf {
-    let files = std::fs::read_dir(dir).unwrap();
-    let mut journals = files
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|e| e == "jnl"));
-    let journal = journals.next().unwrap();
-    assert_eq!(journals.next(), None, "small stores have one journal");
-    journal
-}
-
-/// How many bytes two files have in common from their start on.
-fn common_bytes(one: &Path, other: &Path) -> u64 {
-    let (one, other) = (std::fs::read(one).unwrap(), std::fs::read(other).unwrap());
-    let common = one.iter().zip(&other).take_while(|(a, b)| a == b).count();
-    u64::try_from(common).unwrap()
 }

@@ -1,4 +1,4 @@
-//! Long changes are stored in two parts: the head, which says where the key stands, and the value in a keyspace of its
+//! Long changes are stored in two parts: the head, which says where the key stands, and the value in a row of its
 //! own. So a group comes into memory without a look at its long values, of which it may have gigabytes.
 //!
 //! In place of the value, a head has the checksum of the whole change, 4 bytes. Versions without digests ignore those

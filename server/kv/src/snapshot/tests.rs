@@ -148,9 +148,9 @@ fn revision_row(main: i64, sub: u32) -> StoredRow {
         version: 1,
         ..KeyValue::default()
     };
-    let key = revision_key(GroupId(0), Revision { main, sub });
+    let key = revision_key(Revision { main, sub });
     let value = encode_change(Revision::default(), &kv);
-    (KIND_REVISION, without_group(&key).to_vec(), value.to_vec())
+    (KIND_REVISION, key.to_vec(), value.to_vec())
 }
 
 fn lease_row(id: i64) -> StoredRow {

@@ -1,132 +1,61 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
-//! Limits of batches and of what waits in the database.
+//! Trees on real files.
 
 use std::process::Command;
-use std::thread;
 
-use fjall::{AbstractTree, Database, KeyspaceCreateOptions};
-use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use multiraft_proto::mvccpb::KeyValue;
 
 use super::*;
 use crate::disk_space::free_bytes;
+use crate::keys::Dropped;
+use crate::rows::{Revision, encode_change};
 
 #[path = "../../../tests/support/skip.rs"]
 pub mod skip;
 
 const CACHE_BYTES: u64 = 1 << 20;
+const GROUP: GroupId = GroupId(1);
 
-impl Store {
-    /// Writes the memtables into tables.
-    pub(crate) fn write_tables(&self) {
-        let (_, tables) = self.tables().unwrap();
-        for (keyspace, _) in tables.keyspaces() {
-            keyspace.rotate_memtable_and_wait().unwrap();
+/// All files below a directory.
+pub fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let below = |path: PathBuf| {
+        if path.is_dir() {
+            files(&path)
+        } else {
+            vec![path]
         }
-    }
+    };
+    entries.flat_map(|entry| below(entry.path())).collect()
+}
 
-    /// Whoever looks into the database meanwhile finds it closed, and its files elsewhere: there.
-    pub(crate) fn lose(&self, meanwhile: impl FnOnce()) -> PathBuf {
-        let mut current = self.current.write();
-        meanwhile();
-        current.generation += 1;
-        current.tables = None;
-        let elsewhere = self.dir.with_extension("elsewhere");
-        fs::rename(&self.dir, &elsewhere).unwrap();
-        elsewhere
-    }
+pub fn bytes_of(dir: &Path) -> u64 {
+    let sizes = files(dir)
+        .into_iter()
+        .filter_map(|file| file.metadata().ok());
+    sizes.map(|about| about.len()).sum()
+}
 
-    /// Whether the rows of the first version are still there.
-    pub(crate) fn has_old_keys(&self) -> bool {
-        let (_, tables) = self.tables().unwrap();
-        let keys = tables
-            .database
-            .keyspace("keys", KeyspaceCreateOptions::default);
-        !keys.unwrap().is_empty().unwrap()
-    }
-
-    /// The background has died, which nobody has noticed yet, and has left tables that span all groups: so many
-    /// that the database halts each write until somebody has merged them.
-    pub(crate) fn pile_up(&self) {
-        let places = [Place::Settings, Place::Revisions, Place::Values];
-        self.pile_up_rows(&places, b"small");
-    }
-
-    fn pile_up_rows(&self, places: &[Place], value: &[u8]) {
-        const RUNS: u32 = 30;
-        self.current.write().tables = None;
-        let tables = Tables::open_with(&self.dir, CACHE_BYTES, 0).unwrap();
-        for keyspace in places.iter().map(|&place| tables.at(place)) {
-            for _ in 0..RUNS {
-                for group in [GroupId(0), GroupId(u32::MAX)] {
-                    keyspace.insert(row_key(group, b"pile"), value).unwrap();
-                }
-                keyspace.tree.flush_active_memtable(0).unwrap();
-            }
-            assert_eq!(keyspace.tree.l0_run_count(), RUNS as usize);
+/// Copies all files, over those that are there.
+pub fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_dir(&entry.path(), &target);
+        } else {
+            fs::copy(entry.path(), target).unwrap();
         }
-        self.current.write().tables = Some(Arc::new(tables));
     }
 }
 
-#[test]
-fn a_batch_is_full_by_rows_or_by_bytes() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path(), 1 << 20).unwrap();
-    let mut batch = store.batch();
-    for row in 0..FULL_ROWS {
-        assert!(!batch.is_full(), "{row} rows");
-        batch.put_row(GroupId(1), RowKind::Setting, b"", b"");
-    }
-    assert!(batch.is_full());
-    let mut batch = store.batch();
-    batch.put_row(GroupId(1), RowKind::Setting, b"k", &vec![0; FULL_BYTES - 2]);
-    assert!(!batch.is_full());
-    batch.remove_row(Place::Settings, b"k".into());
-    assert!(batch.is_full());
-}
-
-/// The database publishes a number whenever a table is finished, also in the middle of a batch.
-#[test]
-fn a_view_shows_whole_batches_while_tables_are_written() {
-    const ROWS: u32 = 2000;
-    let dir = tempfile::tempdir().unwrap();
-    let store = Arc::new(Store::open(dir.path(), CACHE_BYTES).unwrap());
-    thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            for round in 0..40_u8 {
-                let mut batch = store.batch();
-                for row in 0..ROWS {
-                    batch.put_setting(GroupId(1), &row.to_be_bytes(), Some(&[round]));
-                }
-                // This table is finished in the background, during the commit.
-                let (_, tables) = store.tables().unwrap();
-                tables.groups.insert(group_key(GroupId(2)), "").unwrap();
-                tables.groups.rotate_memtable().unwrap();
-                batch.commit().unwrap();
-            }
-        });
-        while !writer.is_finished() {
-            let (_, tables) = store.tables().unwrap();
-            let view = store.view();
-            let (_, snapshot) = view.look().unwrap();
-            let round_of = |row: u32| {
-                let key = row_key(GroupId(1), &row.to_be_bytes());
-                snapshot.get(&tables.settings, key).unwrap()
-            };
-            assert_eq!(round_of(0), round_of(ROWS - 1));
-        }
-    });
-}
-
-#[test]
-fn a_write_merges_where_nobody_does() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
-    store.pile_up();
-    let mut batch = store.batch();
-    batch.put_row(GroupId(1), RowKind::Setting, b"key", b"value");
-    batch.commit().unwrap();
+/// Bytes that cannot be compressed.
+pub fn noise(seed: u64, bytes: usize) -> bytes::Bytes {
+    use rand::{RngCore, SeedableRng};
+    let mut value = vec![0; bytes];
+    rand::rngs::SmallRng::seed_from_u64(seed).fill_bytes(&mut value);
+    value.into()
 }
 
 /// A small file system in memory.
@@ -164,43 +93,150 @@ impl Drop for Disk {
     }
 }
 
-/// There is room for what is written, but not for the merge that has to come before it.
-#[test]
-fn a_merge_that_lacks_room_gets_it_and_reads_go_on_meanwhile() {
-    const DISK_MIB: u64 = 700;
-    /// More than the store asks for at first, and less than the merge takes.
-    const FREE_MIB: u64 = 140;
-    let disk = match Disk::mount(DISK_MIB) {
-        Ok(disk) => disk,
-        Err(reason) => return skip::skip("merges without room", &reason, &["mount"]),
+fn at(main: i64) -> Revision {
+    Revision { main, sub: 0 }
+}
+
+fn row(main: i64, bytes: usize) -> bytes::Bytes {
+    let kv = KeyValue {
+        key: "key".into(),
+        value: noise(main.unsigned_abs(), bytes),
+        mod_revision: main,
+        version: 1,
+        ..KeyValue::default()
     };
-    let store = Arc::new(Store::open(&disk.path().join("kv"), CACHE_BYTES).unwrap());
-    let mut value = vec![0; 3 << 19];
-    StdRng::seed_from_u64(1).fill_bytes(&mut value); // cannot be compressed
-    store.pile_up_rows(&[Place::Settings, Place::Revisions], &value);
-    let ballast = disk.fill(FREE_MIB << 20);
-    thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            store.insist(StoreError::passes, || {
-                let mut batch = store.batch();
-                batch.put_row(GroupId(1), RowKind::Setting, b"key", b"value");
-                batch.commit()
-            })
-        });
-        while !store.lacks_room() {
-            assert!(!writer.is_finished(), "there was room");
-            thread::yield_now();
-        }
-        let view = store.view();
-        assert_eq!(view.rows(GroupId(0), RowKind::Revision).count(), 1);
+    encode_change(Revision::default(), &kv)
+}
+
+fn put(
+    store: &Store,
+    mut revisions: impl Iterator<Item = i64>,
+    bytes: usize,
+) -> Result<(), StoreError> {
+    store.write(GROUP, 0, |batch| {
+        revisions.try_for_each(|main| batch.put_change(at(main), &row(main, bytes)))
+    })
+}
+
+fn delete(store: &Store, mut revisions: impl Iterator<Item = i64>, bytes: u32) {
+    let dropped = |main| Dropped {
+        revision: at(main),
+        bytes,
+    };
+    let fill =
+        |batch: &mut Batch<'_>| revisions.try_for_each(|main| batch.remove_change(dropped(main)));
+    store.write(GROUP, 0, fill).unwrap();
+}
+
+fn revisions(view: &View) -> Vec<i64> {
+    let changes = view.changes(at(0), at(i64::MAX));
+    changes
+        .map(|change| change.unwrap().revision.main)
+        .collect()
+}
+
+#[test]
+fn a_view_keeps_its_rows_and_their_files_go_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), 0).unwrap();
+    put(&store, 1..=100, 10_000).unwrap();
+    let view = store.view(GROUP).unwrap();
+    delete(&store, 1..100, 10_000);
+    assert!(!store.is_untidy(GROUP, true), "nothing can be freed yet");
+    store.tidy(GROUP, Effort::Complete).unwrap();
+    store.close(GROUP);
+    assert_eq!(revisions(&store.view(GROUP).unwrap()), [100]);
+    assert_eq!(revisions(&view).len(), 100);
+    drop(view);
+    assert!(store.is_untidy(GROUP, true));
+    store.tidy(GROUP, Effort::Amortized).unwrap();
+    assert!(bytes_of(dir.path()) < 20_000, "{}", bytes_of(dir.path()));
+    assert!(!store.is_untidy(GROUP, true));
+}
+
+#[test]
+fn deleted_rows_are_reclaimed_after_a_restart_too() {
+    for bytes in [500, 10_000] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+        put(&store, 1..=1000, bytes as usize).unwrap();
+        let full = bytes_of(dir.path());
+        delete(&store, 1..=100, bytes);
         assert!(
-            view.rows(GroupId(0), RowKind::Revision)
-                .all(|row| row.is_ok())
+            !store.is_untidy(GROUP, true),
+            "a tenth is not worth a rewrite"
         );
-        fs::remove_file(&ballast).unwrap();
-        writer.join().unwrap().unwrap();
-    });
-    assert_eq!(store.view().rows(GroupId(1), RowKind::Setting).count(), 1);
+        delete(&store, (101..=1000).step_by(2), bytes);
+        drop(store);
+        let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+        let kept = revisions(&store.view(GROUP).unwrap());
+        assert!(store.is_untidy(GROUP, true));
+        store.tidy(GROUP, Effort::Amortized).unwrap();
+        assert!(bytes_of(dir.path()) < full / 2, "{bytes}");
+        assert_eq!(revisions(&store.view(GROUP).unwrap()), kept);
+        assert!(!store.is_untidy(GROUP, true));
+    }
+}
+
+#[test]
+fn many_checkpoints_leave_few_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    // More than a manifest can hold unmerged.
+    for main in 1..=270 {
+        put(&store, main..=main, 2000).unwrap();
+    }
+    while store.is_untidy(GROUP, true) {
+        store.tidy(GROUP, Effort::Amortized).unwrap();
+    }
+    assert!(files(dir.path()).len() < 20);
+    store.close(GROUP);
+    assert_eq!(revisions(&store.view(GROUP).unwrap()).len(), 270);
+}
+
+#[test]
+fn space_comes_back_on_a_disk_with_far_less_room_than_the_live_values() {
+    let disk = match Disk::mount(64) {
+        Ok(disk) => disk,
+        Err(reason) => return skip::skip("reclaiming on a full disk", &reason, &["mount"]),
+    };
+    let store = Store::open(&disk.path().join("kv"), CACHE_BYTES).unwrap();
+    put(&store, 1..=400, 100_000).unwrap();
+    disk.fill(8 << 20);
+    assert!(matches!(
+        put(&store, 401..=600, 100_000),
+        Err(StoreError::Full)
+    ));
+    assert!(
+        store.space.free_bytes() > 7 << 20,
+        "the failed batch leaves no files"
+    );
+    delete(&store, (1..=400).step_by(2), 100_000);
+    store.tidy(GROUP, Effort::Eager).unwrap();
+    assert!(store.space.free_bytes() > 26 << 20);
+    assert_eq!(revisions(&store.view(GROUP).unwrap()).len(), 200);
+    store.remove(GROUP).unwrap();
+    assert!(
+        store.space.free_bytes() > 45 << 20,
+        "no descriptor keeps a file"
+    );
+}
+
+#[test]
+fn an_open_store_and_a_newer_one_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    let refusal = || {
+        Store::open(dir.path(), CACHE_BYTES)
+            .err()
+            .unwrap()
+            .to_string()
+    };
+    assert!(refusal().contains("is in use"), "{}", refusal());
+    assert!(downgrade(dir.path()).is_err());
+    drop(store);
+    fs::write(dir.path().join("version"), b"FJL\xc8").unwrap();
+    assert!(refusal().contains("another version"), "{}", refusal());
 }
 
 #[test]
@@ -215,28 +251,8 @@ fn what_brings_nothing_new_has_room_for_longer() {
         (255, true, true),
         (1000, false, false),
     ] {
-        store.note_free(free_mib << 20);
-        let lacks = (store.lacks_room_to_grow(), store.lacks_room());
+        store.space.note_free(free_mib << 20);
+        let lacks = (store.space.lacks_room_to_grow(), store.space.lacks_room());
         assert_eq!(lacks, (lacks_room_to_grow, lacks_room), "{free_mib} MiB");
-    }
-}
-
-#[test]
-fn memtables_are_small_in_old_directories_too() {
-    let dir = tempfile::tempdir().unwrap();
-    let old = Database::builder(dir.path()).open().unwrap();
-    for name in [GROUPS, "keys", REVISIONS] {
-        old.keyspace(name, KeyspaceCreateOptions::default).unwrap();
-    }
-    drop(old);
-    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
-    let value = vec![0; FULL_BYTES];
-    for row in 0..64_u32 {
-        let mut batch = store.batch();
-        batch.put_row(GroupId(1), RowKind::Revision, &row.to_be_bytes(), &value);
-        batch.commit().unwrap();
-        let (_, tables) = store.tables().unwrap();
-        let in_memory = tables.revisions.tree.active_memtable().size();
-        assert!(in_memory < 20 << 20, "row {row}: {in_memory} bytes");
     }
 }

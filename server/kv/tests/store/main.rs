@@ -25,7 +25,6 @@ use std::{env, fs};
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-
 use replica::{PROGRESS, REPLICAS, RESTART};
 
 const TEST: &str = "replicas_match_the_model";
@@ -72,7 +71,7 @@ fn run_seed(seed: u64) {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        // The first child runs until the store has begun its second journal.
+        // The first child runs until the trees have several checkpoints.
         let share = if start == 0 { 55..70 } else { 2..25 };
         let steps = REPLICAS * model::ENTRIES * random.random_range(share) / 100;
         let kill_at = (start < KILLS).then_some(steps);

@@ -89,11 +89,6 @@ impl<'a> Replica<'a> {
             ..KvConfig::default()
         };
         let machine = KvMachine::open(&dir, config).unwrap();
-        let moved_aside = dir.with_extension("damaged-1");
-        if moved_aside.exists() {
-            assert!(damage_mark(&dir).exists(), "a sound store was replaced");
-            fs::remove_dir_all(moved_aside).unwrap();
-        }
         Self {
             cluster,
             dir,
@@ -130,14 +125,12 @@ impl<'a> Replica<'a> {
         panic!("the replica does not recover");
     }
 
-    /// Begins a snapshot whenever the store has finished a table, which it may do in the middle of a batch.
+    /// Begins a snapshot whenever a checkpoint or a merge has changed a tree.
     fn follow_tables(&self, random: &mut StdRng) {
         let manifests = || {
-            let keyspaces = fs::read_dir(self.dir.join("keyspaces"))
-                .into_iter()
-                .flatten();
-            let current = |keyspace: fs::DirEntry| fs::read(keyspace.path().join("current")).ok();
-            keyspaces.flatten().map(current).collect::<Vec<_>>()
+            let trees = fs::read_dir(self.dir.join("groups")).into_iter().flatten();
+            let current = |tree: fs::DirEntry| fs::read(tree.path().join("current")).ok();
+            trees.flatten().map(current).collect::<Vec<_>>()
         };
         let mut known = manifests();
         thread::scope(|scope| {
@@ -208,13 +201,14 @@ impl<'a> Replica<'a> {
             return;
         };
         let recent = (newest - random.random_range(0..50)).max(1);
-        let result = match random.random_range(0..8) {
+        let result = match random.random_range(0..9) {
             0 => subject.range(0),
             1 => subject.range(recent),
             2 | 3 => subject.history(recent),
             4 => self.snapshot(id),
             5 => subject.export(),
             6 => self.hash(id, recent),
+            7 => self.machine.defragment(id),
             _ => StateMachine::flush(&*self.machine),
         };
         self.note(id, result);
@@ -225,7 +219,7 @@ impl<'a> Replica<'a> {
         let is_complete = |(&id, model): (&GroupId, &Group)| {
             let subject = self.subject(id);
             let all = || {
-                StateMachine::flush(&*self.machine)?; // only a write tells that the store has stopped for good
+                StateMachine::flush(&*self.machine)?;
                 subject.range(0)?;
                 subject.history(model.now().compacted)?;
                 subject.export()?;

@@ -77,6 +77,11 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         )
     }
 
+    /// What a holder has now.
+    pub(super) fn held(&self, holder: K) -> usize {
+        *self.taken.lock().by_holder.get(&holder).unwrap_or(&0)
+    }
+
     fn fits(&self, own: usize, total: usize) -> bool {
         if own <= self.floor || total <= self.most() {
             return true;
@@ -109,6 +114,25 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
         self.add_if(amount.saturating_sub(self.amount), Budget::fits)
     }
 
+    pub(super) fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// Gives back all beyond this amount.
+    pub(super) fn shrink_to(&mut self, amount: usize) {
+        let surplus = self.amount.saturating_sub(amount);
+        if surplus == 0 {
+            return;
+        }
+        self.amount = amount;
+        let mut taken = self.shares.taken.lock();
+        taken.total -= surplus;
+        let left = taken.by_holder.remove(&self.holder).unwrap_or(0) - surplus;
+        if left > 0 {
+            taken.by_holder.insert(self.holder, left);
+        }
+    }
+
     fn add_if(&mut self, more: usize, fits: impl Fn(&Budget<K>, usize, usize) -> bool) -> bool {
         if more == 0 {
             return true;
@@ -138,15 +162,7 @@ pub fn keeping(bytes: Bytes, kept: impl Send + 'static) -> Bytes {
 
 impl<K: Copy + Eq + Hash> Drop for Reservation<K> {
     fn drop(&mut self) {
-        if self.amount == 0 {
-            return;
-        }
-        let mut taken = self.shares.taken.lock();
-        taken.total -= self.amount;
-        let left = taken.by_holder.remove(&self.holder).unwrap_or(0) - self.amount;
-        if left > 0 {
-            taken.by_holder.insert(self.holder, left);
-        }
+        self.shrink_to(0);
     }
 }
 

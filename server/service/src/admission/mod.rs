@@ -34,7 +34,7 @@
 //! | | Exports and imports | concurrency | group, node | `Admission::backups` | `api::admin::backup` |
 //! | Proposing | Free disk space | free bytes | node | the state machine | `groups::local` |
 //! | | Queued proposals | the engine's budget | node | the host | `multiraft_engine::host` |
-//! | Response | Response bytes | budget | group | `Admission::responses` | [`responses`] |
+//! | Response | Response bytes | budget, fair queue | group | `Admission::responses` | [`responses`] |
 //! | | Slow readers, idle connections | deadline | connection | `connection::ConnectionUsage` | `net::dispatch` |
 //!
 //! `docs/limits.md` describes the same limits for operators.
@@ -115,7 +115,8 @@ impl Admission {
     pub fn new(limits: &ClientLimits, tuning: Tuning) -> Arc<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
         let streams = tuning.max_streams.unwrap_or_else(|| {
-            let by_memory = process::memory_limit().unwrap_or(0) / MEMORY_PER_STREAM;
+            let memory = tuning.memory.or_else(process::memory_limit);
+            let by_memory = memory.unwrap_or(0) / MEMORY_PER_STREAM;
             limits
                 .calls
                 .max(usize::try_from(by_memory).unwrap_or(usize::MAX))

@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
@@ -18,8 +17,6 @@ const LOOK_SECONDS: f64 = 0.1;
 const BATCH_SECONDS: f64 = 0.01;
 /// One request, however large, stops its group for at most so many seconds.
 const MOST_DEBT_SECONDS: f64 = 5.0;
-/// A group reports one latency in this time at most, so that no single group speaks for the node.
-const SAMPLE_PERIOD: Duration = Duration::from_millis(20);
 /// A group counts as throttled for so long after a request has waited, and is forgotten after ten times as long.
 const RECENT: Duration = Duration::from_secs(2);
 
@@ -75,7 +72,6 @@ struct Usage {
     /// Units a second, of about the last second.
     load: f64,
     throttled: [Option<Instant>; LANES],
-    sampled: Option<Instant>,
 }
 
 impl Usage {
@@ -108,7 +104,6 @@ impl RateLimit {
             used: [0.0; LANES],
             load: 0.0,
             throttled: [None; LANES],
-            sampled: None,
         };
         Self {
             fairness,
@@ -125,17 +120,19 @@ impl RateLimit {
 
     /// Makes up for the time that has passed, and gives the rate.
     fn advance(&self, usage: &mut Usage) -> Option<f64> {
-        let now = Instant::now();
         let quota = Some(self.quota.load(Relaxed)).filter(|quota| *quota > 0);
-        let rates = [quota.map(f64::from), self.fairness.rate(usage.load(now))];
-        let rate = rates.into_iter().flatten().reduce(f64::min);
-        usage.advance(now, rate);
+        let rate = quota
+            .into_iter()
+            .chain(self.fairness.ceiling())
+            .min()
+            .map(f64::from);
+        usage.advance(Instant::now(), rate);
         rate
     }
 
     /// Whether there is a rate now.
     pub fn is_limited(&self) -> bool {
-        self.quota.load(Relaxed) > 0 || self.fairness.is_active()
+        self.quota.load(Relaxed) > 0 || self.fairness.ceiling().is_some()
     }
 
     /// Seconds until a lane is out of debt.
@@ -143,7 +140,7 @@ impl RateLimit {
         let mut usage = self.usage.lock();
         let rate = self.advance(&mut usage)?;
         // A burst is one second of the group's own rate, or of the guaranteed one: a rising ceiling must release no flood.
-        let burst = if self.fairness.is_active() {
+        let burst = if self.fairness.ceiling().is_some() {
             // The burst must last from one batch to the next, or it would bound the rate.
             rate.min(self.fairness.guaranteed().into())
                 .max(rate * LOOK_SECONDS)
@@ -152,7 +149,7 @@ impl RateLimit {
         };
         let seconds = Some((usage.used[lane] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
         usage.throttled[lane] = Some(usage.at);
-        self.fairness.on_heavy(usage.load, usage.at);
+        self.fairness.on_load(usage.load.max(rate));
         Some(seconds)
     }
 
@@ -205,19 +202,7 @@ impl RateLimit {
         self.advance(&mut usage);
         usage.used[lane] += units;
         usage.load += units;
-        if self.fairness.is_heavy(usage.load) {
-            self.fairness.on_heavy(usage.load, usage.at);
-        }
-    }
-
-    /// A small request of this group has taken so long.
-    pub(super) fn on_served(&self, group: GroupId, latency: Duration, now: Instant) {
-        let mut usage = self.usage.lock();
-        let is_due = usage.sampled.is_none_or(|at| now - at >= SAMPLE_PERIOD);
-        if is_due && !self.fairness.is_heavy(usage.load) && !usage.is_throttled(now) {
-            usage.sampled = Some(now);
-            self.fairness.on_light(group, latency, now);
-        }
+        self.fairness.on_load(usage.load);
     }
 
     /// Units a second, and whether requests wait.

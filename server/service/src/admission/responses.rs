@@ -1,10 +1,11 @@
 //! What answers on their way to clients take of the node's memory.
 //!
 //! A client that asks for all it has and reads nothing holds each answer here, as a whole. In an etcd that hurts its tenant
-//! alone, here everybody. So all answers together have a bound, and beyond it a client is told to come again.
+//! alone, here everybody. So all answers together have a bound, and beyond it a read waits in a queue in which groups take turns.
 //! No single group gets all of it.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use bytesize::ByteSize;
@@ -13,6 +14,7 @@ use prost::Message;
 use tonic::{Response as Reply, Status};
 
 use super::budget::{Budget, Reservation, keeping};
+use super::concurrency::ConcurrencyLimit;
 use crate::error::BackendError;
 
 /// Answers are counted in whole units of this size. An open call takes as much in any case.
@@ -21,6 +23,11 @@ const UNIT_BYTES: usize = 4 << 10;
 const FLOOR_BYTES: usize = 64 << 10;
 /// A write whose answer may have values begins only with so much room: more than any one value.
 const WRITE_BYTES: usize = 2 << 20;
+/// How long the first of the queue holds up the others before it goes to the back.
+const TURN: Duration = Duration::from_millis(100);
+const POLL_PERIOD: Duration = Duration::from_millis(5);
+/// A group that holds half of its room and reads nothing for so long is refused instead of queued.
+const STUCK_TIME: Duration = Duration::from_secs(3);
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
@@ -28,6 +35,8 @@ pub struct ResponseBudget {
     all: Arc<Budget<GroupId>>,
     /// For answers to writes, which cannot be asked for again.
     reserve: Arc<Budget<GroupId>>,
+    /// One read of each group is in the node's queue, `None`. The others wait in that of their group.
+    queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
 }
 
 /// Goes with an answer as long as it is here: in its extensions, then with its bytes.
@@ -47,6 +56,7 @@ impl ResponseBudget {
         Self {
             all: Budget::with_floor(bytes, FLOOR_BYTES),
             reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
+            queues: Arc::new(ConcurrencyLimit::new(1)),
         }
     }
 
@@ -56,6 +66,33 @@ impl ResponseBudget {
             share: self.all.nothing(group),
             bytes: 0,
             most: self.all.most(),
+        }
+    }
+
+    /// Waits for room for an answer of this size.
+    pub(crate) async fn wait_for(
+        &self,
+        group: GroupId,
+        bytes: usize,
+    ) -> Result<PartialResponse, Status> {
+        let (mut held, mut progress) = (self.all.held(group), Instant::now());
+        let _first_of_group = self.queues.take(Some(group)).await;
+        let mut answer = self.begin(group);
+        loop {
+            let _first = self.queues.take(None).await;
+            let began = Instant::now();
+            while began.elapsed() < TURN {
+                if answer.share.grow_to(bytes.min(self.most())) {
+                    return Ok(answer);
+                }
+                let before = std::mem::replace(&mut held, self.all.held(group));
+                if held != before || held < self.most() / 2 {
+                    progress = Instant::now();
+                } else if progress.elapsed() > STUCK_TIME {
+                    return Err(BackendError::Busy.into());
+                }
+                tokio::time::sleep(POLL_PERIOD).await;
+            }
         }
     }
 
@@ -128,6 +165,13 @@ impl PartialResponse {
         self.bytes <= self.most && self.share.grow_to(self.bytes / UNIT_BYTES * UNIT_BYTES)
     }
 
+    /// The size to wait for after [`Self::add`] has failed. `None`: no room is large enough.
+    pub(crate) fn wanted(&self) -> Option<usize> {
+        // An answer that grew step by step may grow further.
+        let wanted = self.bytes + self.bytes / 8 + self.share.amount();
+        (self.bytes <= self.most).then_some(wanted)
+    }
+
     /// Why there was none.
     pub fn refusal(&self) -> Status {
         if self.bytes <= self.most {
@@ -140,7 +184,8 @@ impl PartialResponse {
     }
 
     /// The answer is whole.
-    pub fn end(self) -> Option<ResponseReservation> {
+    pub fn end(mut self) -> Option<ResponseReservation> {
+        self.share.shrink_to(self.bytes);
         (self.bytes >= UNIT_BYTES).then(|| ResponseReservation(Arc::new(self.share)))
     }
 }
@@ -161,6 +206,23 @@ mod tests {
 
     const GROUP: GroupId = GroupId(1);
     const MIB: usize = 1 << 20;
+
+    #[tokio::test]
+    async fn reads_without_room_wait_and_groups_take_turns() -> Result<(), Status> {
+        let answers = ResponseBudget::new(16 * MIB);
+        let blocker = answers.hold(GroupId(9), 11 * MIB)?;
+        let served = parking_lot::Mutex::new(Vec::new());
+        let read = async |group| {
+            let room = answers.wait_for(GroupId(group), 11 * MIB).await;
+            served.lock().push((group, room.is_ok()));
+        };
+        tokio::join!(biased; read(1), read(1), read(1), read(2), async { drop(blocker) });
+        let mut first = served.lock()[..2].to_vec();
+        first.sort_unstable();
+        assert_eq!(first, [(1, true), (2, true)]);
+        assert_eq!(served.lock()[2..], [(1, true); 2]);
+        Ok(())
+    }
 
     #[test]
     fn large_answers_have_a_bound_together() {

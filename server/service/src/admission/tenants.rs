@@ -1,8 +1,8 @@
 //! What each group's clients may ask of this node, and what they have asked.
 //!
 //! ```text
-//! request ─▶ its group's lane ─▶ ticket ─▶ the log, or a read ─▶ the ticket ends ─┬─▶ fairness: the rate of busy groups
-//!            waits while the group is in debt                                     └─▶ traces: rates, slow requests
+//! request ─▶ its group's lane ─▶ ticket ─▶ the log, or a read ─▶ the ticket ends ─▶ traces: rates, slow requests
+//!            waits while the group is in debt
 //! ```
 //! Work is counted in request units ([`Cost`]). A group's rate is the lower of its quota and of what [`fairness`] allows.
 
@@ -29,6 +29,9 @@ use crate::telemetry::traces::{Kind, Traces};
 /// How long a request waits for its group's rate before it is refused.
 const MOST_WAIT: Duration = Duration::from_secs(30);
 const TEND_PERIOD: Duration = Duration::from_secs(2);
+const DECISION_PERIOD: Duration = Duration::from_millis(100);
+/// Smaller users without which nobody is slowed: a group that has the node to itself may saturate it.
+const PROTECTED_GROUPS: usize = 3;
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 /// Smaller requests are not counted against their group's memory.
 const SMALL_BYTES: usize = 4 << 10;
@@ -176,13 +179,27 @@ impl Tenants {
         all
     }
 
+    /// Slows the largest users while `is_saturated` says so and smaller groups share the node. Never ends.
+    pub(crate) async fn share_fairly(&self, mut is_saturated: impl FnMut() -> bool) {
+        loop {
+            tokio::time::sleep(DECISION_PERIOD).await;
+            self.fairness.decide(|peak| {
+                let (now, smaller) = (Instant::now(), 0.1..f64::from(peak) / 4.0);
+                let groups = self.groups.read();
+                let mut protected = groups
+                    .values()
+                    .filter(|tenant| smaller.contains(&tenant.bucket.load(now).0));
+                protected.nth(PROTECTED_GROUPS - 1).is_some() && is_saturated()
+            });
+        }
+    }
+
     /// Forgets the groups and addresses that have become quiet, and names a throttled address, until it is dropped.
     pub async fn tend(&self) {
         let mut warned = None::<Instant>;
         loop {
             tokio::time::sleep(TEND_PERIOD).await;
             let now = Instant::now();
-            self.fairness.tend(now);
             self.groups
                 .write()
                 .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.bucket.is_quiet(now));
@@ -253,11 +270,6 @@ impl Permit<'_> {
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
-        if !self.has_failed && self.kind != Kind::Scan {
-            self.tenant
-                .bucket
-                .on_served(self.tenant.group, now - self.timeline.begin(), now);
-        }
         self.tenants.traces.record(
             self.tenant.group,
             self.kind,

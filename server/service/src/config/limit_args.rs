@@ -52,7 +52,7 @@ pub struct LimitArgs {
     pub group_rate_of: Vec<(GroupRef, u32)>,
     /// The lowest rate to which a busy group is throttled, in request units per second.
     ///
-    /// The node throttles busy groups while they raise the latency of quiet groups. 0 disables this throttling.
+    /// The node throttles busy groups only while its processors, a shard or its disk is saturated. 0 disables this throttling.
     #[arg(long, env = "MULTIRAFT_GROUP_GUARANTEED_RATE", value_name = "UNITS", default_value_t = Quotas::default().guaranteed_rate,
         help_heading = heading::QUOTAS)]
     pub group_guaranteed_rate: u32,
@@ -76,8 +76,8 @@ pub struct LimitArgs {
     pub max_calls: usize,
     /// The maximum number of open streams of all clients together: watches, lease keep-alives and election observers.
     ///
-    /// One client address can take at most three quarters of them. The default is one stream for each 128 KiB of the
-    /// machine's or cgroup's memory, and at least --max-calls.
+    /// One client address can take at most three quarters of them. The default is one stream for each 128 KiB of
+    /// an explicit --memory, or else of the machine's or cgroup's memory, and at least --max-calls.
     #[arg(long, env = "MULTIRAFT_MAX_STREAMS", value_name = "STREAMS", help_heading = heading::LIMITS)]
     pub max_streams: Option<NonZeroUsize>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
@@ -86,6 +86,12 @@ pub struct LimitArgs {
     #[arg(long, env = "MULTIRAFT_WATCH_PROGRESS_NOTIFY_INTERVAL", value_name = "TIME", value_parser = parse_duration,
         default_value = "60s", help_heading = heading::LIMITS)]
     pub watch_progress_notify_interval: Duration,
+    /// The memory for indexes, caches and buffers together.
+    ///
+    /// The default is half of the machine's or cgroup's memory. Idle groups are unloaded to stay within it. An explicit
+    /// value also shrinks --queue-size, --request-memory and --answer-memory, if they have their defaults.
+    #[arg(long, env = "MULTIRAFT_MEMORY", value_name = "SIZE", value_parser = parse_memory, help_heading = heading::LIMITS)]
+    pub memory: Option<ByteSize>,
     /// The memory budget for requests and watches.
     ///
     /// A request counts while it is received and processed. One client address or group can take at most three
@@ -115,6 +121,17 @@ pub struct LimitArgs {
     #[arg(long, env = "MULTIRAFT_CLIENT_TIMEOUT", value_name = "TIME", value_parser = parse_duration, default_value = "60s",
         help_heading = heading::LIMITS)]
     pub client_timeout: Duration,
+}
+
+fn parse_memory(text: &str) -> Result<ByteSize, String> {
+    let (size, least) = (
+        text.parse::<ByteSize>()?,
+        ByteSize(super::memory::LEAST_BYTES),
+    );
+    if size < least {
+        return Err(format!("a node needs at least {least}"));
+    }
+    Ok(size)
 }
 
 impl LimitArgs {

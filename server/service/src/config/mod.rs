@@ -7,6 +7,7 @@ mod file;
 pub mod limit_args;
 mod limits;
 mod log_filter;
+pub(crate) mod memory;
 mod retention;
 mod roles;
 mod settings;
@@ -17,7 +18,6 @@ pub mod tls_args;
 mod tuning;
 pub mod values;
 
-pub use self::tuning::Tuning;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,6 +33,7 @@ pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
 pub use self::retention::Retention;
 pub use self::roles::{Role, Roles};
 pub use self::settings::{Given, Settings};
+pub use self::tuning::Tuning;
 
 /// Where a node listens unless told otherwise: only its own machine can reach it there, which is
 /// safe as long as the ports ask nobody who they are.

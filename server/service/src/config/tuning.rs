@@ -13,6 +13,8 @@ const SHORTEST_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Tuning {
     /// The open streams of all clients. `None`: a number that follows from the machine's memory.
     pub max_streams: Option<usize>,
+    /// Bytes for indexes, caches and buffers together. `None`: half of the machine's or cgroup's memory.
+    pub memory: Option<u64>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
     pub watch_progress_interval: Duration,
 }
@@ -21,6 +23,7 @@ impl Default for Tuning {
     fn default() -> Self {
         Self {
             max_streams: None,
+            memory: None,
             watch_progress_interval: Duration::from_secs(60),
         }
     }
@@ -30,6 +33,7 @@ impl Tuning {
     pub(super) fn of(args: &ServeArgs) -> Self {
         Self {
             max_streams: args.limits.max_streams.map(Into::into),
+            memory: args.limits.memory.map(|size| size.as_u64()),
             watch_progress_interval: args.limits.watch_progress_notify_interval,
         }
     }

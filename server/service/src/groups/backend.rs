@@ -64,6 +64,11 @@ pub trait Backend: Send + Sync + 'static {
     /// A read has met damage in the group's state here: the node replaces it.
     fn report_damage(&self, group: GroupId, what: String);
 
+    /// Asks for the group's log here to be compacted as far as it can be.
+    fn empty_log(&self, group: GroupId) {
+        let _ = group;
+    }
+
     /// Asks for the leadership of a group to go to a connected voter that is none of these members, if there is one.
     fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
         let _ = (group, not_to);

@@ -3,7 +3,6 @@
 mod identity;
 mod work;
 
-use crate::config::Tuning;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,6 +13,7 @@ use multiraft_kv::command::{self, by_caller, encode_command_of};
 use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, Response};
 use multiraft_proto::etcdserverpb::{ResponseHeader, TxnRequest, request_op};
 use multiraft_proto::kv_command::auth_change::Change;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tonic::metadata::MetadataMap;
@@ -26,7 +26,7 @@ use super::status::{failed, refused};
 use crate::admission::concurrency::ConcurrencyLimit;
 use crate::admission::responses::{ResponseBudget, ResponseReservation};
 use crate::admission::{Admission, Cost, Lane, Permit, Tenant, Tenants};
-use crate::config::ClientLimits;
+use crate::config::{ClientLimits, Tuning};
 use crate::error::BackendError;
 use crate::telemetry::traces::Kind;
 
@@ -399,7 +399,7 @@ impl<B: Backend> Gate<B> {
         self.ask_in(turn, Some(lane), group, ask).await
     }
 
-    /// Reads on a thread of its own, for as long as the answer has room and the client waits.
+    /// Reads on a thread of its own, for as long as the client waits. A read without room for its answer waits for that.
     pub async fn read_counted<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -423,18 +423,30 @@ impl<B: Backend> Gate<B> {
         + Send
         + 'static,
     ) -> Result<(T, Option<ResponseReservation>), Status> {
-        let client = Arc::new(());
-        let (answers, waiting) = (self.answers().clone(), Arc::downgrade(&client));
-        let asked = self.ask_about_on(lane, group, from, move |machine, from| {
-            let mut answer = answers.begin(group);
-            match read(machine, from, &mut |bytes| {
-                waiting.strong_count() > 0 && answer.add(bytes)
-            }) {
-                Err(KvError::Interrupted) => Ok(Err(answer.refusal())),
-                response => Ok(Ok((response?, answer.end()))),
-            }
-        });
-        asked.await?
+        let (client, answers) = (Arc::new(Mutex::new(None)), self.answers());
+        let deadline = tokio::time::Instant::now() + self.admission.limits.timeout;
+        loop {
+            let (read, budget, waiting) = (read.clone(), answers.clone(), Arc::downgrade(&client));
+            let asked = self.ask_about_on(lane, group, from, move |machine, from| {
+                let reserved = waiting.upgrade().and_then(|client| client.lock().take());
+                let mut answer = reserved.unwrap_or_else(|| budget.begin(group));
+                match read(machine, from, &mut |bytes| {
+                    waiting.strong_count() > 0 && answer.add(bytes)
+                }) {
+                    Err(KvError::Interrupted) => {
+                        Ok(Err(answer.wanted().ok_or_else(|| answer.refusal())))
+                    }
+                    response => Ok(Ok((response?, answer.end()))),
+                }
+            });
+            let wanted = match asked.await? {
+                Ok(answer) => return Ok(answer),
+                Err(wanted) => wanted?,
+            };
+            let room = tokio::time::timeout_at(deadline, answers.wait_for(group, wanted));
+            let room = Box::pin(room).await.map_err(|_| BackendError::Busy)??;
+            *client.lock() = Some(room);
+        }
     }
 
     /// As [`Self::ask`], for a caller with turns of its own. The thread's time is charged to the lane, whose debt is not waited for.

@@ -178,6 +178,10 @@ impl Backend for HostBackend {
         self.host.report_damage(group, what);
     }
 
+    fn empty_log(&self, group: GroupId) {
+        self.host.shorten_log(group, 0);
+    }
+
     fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
         let voters = self.voters(group);
         let connected = self.events.connected().into_iter();

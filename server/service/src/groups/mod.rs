@@ -12,10 +12,12 @@ pub mod corruption;
 pub mod events;
 pub mod gate;
 pub mod local;
+pub(crate) mod log_size;
 pub(crate) mod outage;
 pub mod outcome;
 mod parts;
 pub mod route;
+pub(crate) mod saturation;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -112,7 +112,7 @@ fn with_damaged_value() -> Bench {
     bench.machine.flush().unwrap();
     let bench = bench.reopen();
     assert_eq!(bench.range(&range("l", "")).count, 1);
-    damage_row(&bench.machine, GROUP, 2);
+    damage_row(&bench.machine, 2);
     bench
 }
 
@@ -207,9 +207,11 @@ fn a_failed_assertion_takes_back_what_the_call_did_to_its_group_alone() {
         compacted: i64::MAX,
         ..GroupState::EMPTY
     };
-    let mut batch = bench.machine.inner.store.batch();
-    batch.put_state(GROUP, state, crate::digest::Digest::default());
-    batch.commit().unwrap();
+    let summary = crate::rows::Summary {
+        swept: i64::MAX,
+        ..crate::rows::Summary::without_rows(state)
+    };
+    edit_rows(&bench.machine, |batch| batch.put_summary(summary));
     let noop = bench.entry(EntryKind::Noop, Bytes::new());
     let fails = bench.request_entry(Request::Put(put("k", "1")));
     let of_other = (OTHER, noop.1.clone());
@@ -225,10 +227,8 @@ fn a_damaged_row_of_a_group_keeps_no_store_from_opening_and_the_group_is_replace
     let mut bench = Bench::new();
     bench.set("k", "1");
     let state = restore::state_of(&bench.machine, GROUP);
-    bench.machine.flush().unwrap();
-    let groups = bench.machine.inner.store.raw_groups();
-    groups.insert(GROUP.0.to_be_bytes(), b"?").unwrap();
-    drop(groups);
+    let summary = crate::rows::key::SUMMARY;
+    edit_rows(&bench.machine, |batch| batch.put_raw(&summary, Some(b"?")));
     let Bench { dir, machine, .. } = bench;
     drop(machine);
     let machine = open(dir.path());

@@ -146,7 +146,9 @@ fn a_revision_that_was_raised_is_kept() {
         bolt::write(&mut bytes, layout, fill).unwrap();
         bytes
     };
-    let machine = Bench::new().machine;
+    let Bench {
+        machine, dir: _dir, ..
+    } = Bench::new();
     restore_at_beginning(&machine, &state_from(&file(RAISED)).unwrap());
     let read = machine.range(OTHER, &all_at(0)).unwrap();
     assert_eq!(read.header.unwrap().revision, RAISED);

@@ -5,15 +5,6 @@ use multiraft_proto::etcdserverpb::{RequestOp, TxnRequest};
 
 use super::*;
 
-/// The keeper has done what compaction has left to do.
-pub fn settle(machine: &KvMachine) {
-    let is_unswept = |group: &Group| group.is_unswept();
-    while machine.inner.look(GROUP, is_unswept).unwrap() {
-        machine.inner.keep_once().unwrap();
-    }
-    machine.flush().unwrap();
-}
-
 /// Keys in the index, deleted ones too.
 fn known_keys(machine: &KvMachine) -> usize {
     let count = |group: &Group| group.keys.range(crate::span::Span::From(b"")).count();
@@ -139,14 +130,15 @@ fn a_key_that_is_deleted_and_put_again_at_the_compacted_revision_stays() {
 fn changes_that_are_forgotten_before_they_are_stored_never_are() {
     let mut bench = Bench::new();
     let machine = Arc::clone(&bench.machine);
-    let pause = machine.inner.queue.pause();
+    let slot = machine.inner.slot(GROUP);
+    let pause = slot.storing.lock();
     for value in ["1", "2", "3"] {
         bench.set("k", value);
     }
     bench.compact(4).unwrap();
     machine.inner.with_loaded(GROUP, Group::sweep).unwrap();
     drop(pause);
-    drop(machine);
+    drop((slot, machine));
     assert_eq!(bench.stored(), [4]);
     assert_eq!(bench.reopen().stored(), [4]);
 }
@@ -176,4 +168,32 @@ fn a_compaction_cut_short_is_finished_after_a_restart() {
     assert_eq!(bench.stored().len(), KEYS);
     assert_eq!(bench.machine.hash(GROUP, 0).unwrap(), hash);
     assert_eq!(bench.range(&all_at(0)), answer);
+}
+
+#[test]
+fn a_compaction_during_a_sweep_changes_no_fingerprint_and_is_swept_too() {
+    let mut bench = Bench::new();
+    for _ in 0..3 {
+        for key in 0..3000 {
+            let key = format!("{key}").into();
+            bench.request_entry(Request::Put(PutRequest { key, ..put("", "") }));
+        }
+    }
+    bench.machine.apply(&bench.log).unwrap();
+    let sweep = |group: &mut Group| {
+        group.compact(6001);
+        group.sweep();
+        group.compact(9001);
+        let mut prints = vec![group.fingerprint()];
+        while group.is_unswept() {
+            group.sweep();
+            prints.push(group.fingerprint());
+        }
+        prints.dedup();
+        (prints.len(), group.keys.changes())
+    };
+    assert_eq!(
+        bench.machine.inner.with_loaded(GROUP, sweep),
+        Some((1, 3000))
+    );
 }

@@ -71,10 +71,10 @@ impl Member {
         let mut reader = Reader::open(&mut source).unwrap();
         let (mut out, state) = (Memory::default(), reader.state());
         let mut writer = Writer::begin(&mut out, state).unwrap();
-        let rotten = revision_key(GROUP, Revision { main, sub: 0 });
+        let rotten = revision_key(Revision { main, sub: 0 });
         while let Some(row) = reader.next().unwrap() {
             let mut value = Bytes::copy_from_slice(row.value);
-            if row.key == &rotten[4..] {
+            if row.key == rotten {
                 let (previous, mut kv) = decode_change(&value).unwrap();
                 kv.value = "rotten".into();
                 value = encode_change(previous, &kv);
@@ -236,7 +236,7 @@ fn equal_members_are_never_suspected() {
             }
             1 => group.replace(at),
             2 => group.members[at].machine.flush().unwrap(),
-            3 => compaction::settle(&group.members[at].machine),
+            3 => settle(&group.members[at].machine),
             _ => {}
         }
         if step % 3 == 0 {
@@ -272,7 +272,7 @@ fn equal_digests_raise_no_alarm_and_an_idle_group_gets_no_entry() {
         let at = random.random_range(0..3);
         match random.random_range(0..10) {
             0 => group.replace(at),
-            1..4 => compaction::settle(&group.members[at].machine),
+            1..4 => settle(&group.members[at].machine),
             _ => {}
         }
         let leader = (at + 1) % 3;

@@ -155,7 +155,7 @@ fn nobody_sees_half_of_an_entry_or_misses_one() {
         scope.spawn(move || until_done(&|| check_consulted(machine)));
         scope.spawn(move || {
             until_done(&|| {
-                machine.inner.keep_once().unwrap();
+                settle(machine);
                 machine.inner.with_loaded(GROUP, |group| {
                     group.evict();
                     group.recent.trim(0);

@@ -2,17 +2,6 @@
 
 use super::*;
 
-/// What another process finds of a machine that is killed now.
-fn killed(machine: &KvMachine, dir: &Path) -> (tempfile::TempDir, Arc<KvMachine>) {
-    let copy = tempfile::tempdir().unwrap();
-    {
-        let _pause = machine.inner.queue.pause();
-        copy_dir(dir, copy.path());
-    }
-    let reopened = open(copy.path());
-    (copy, reopened)
-}
-
 #[test]
 fn a_replay_after_a_crash_gives_the_same_state() {
     let mut bench = Bench::new();
@@ -27,11 +16,11 @@ fn a_replay_after_a_crash_gives_the_same_state() {
     bench.machine.apply(&log[..17]).unwrap();
     bench.machine.flush().unwrap();
     bench.machine.apply(&log[17..30]).unwrap();
-    let (_dir, reopened) = killed(&bench.machine, bench.dir.path());
+    let (_dir, reopened) = crashed(bench.dir.path());
     bench.machine.apply(&log[30..]).unwrap();
 
     let applied = reopened.applied(GROUP).unwrap();
-    assert!([Index(17), Index(30)].contains(&applied), "{applied}");
+    assert_eq!(applied, Index(17));
     for entry in &log[10..] {
         reopened.apply(std::slice::from_ref(entry)).unwrap(); // other batches, some twice
     }
@@ -45,13 +34,13 @@ fn what_is_flushed_survives_a_power_failure() {
         bench.set("k", "1");
         bench.set("l", "2");
         bench.machine.flush().unwrap();
-        let (_dir, reopened) = killed(&bench.machine, bench.dir.path());
+        let (_dir, reopened) = crashed(bench.dir.path());
         restore::assert_same((&bench.machine, GROUP), (&reopened, GROUP));
     }
 }
 
 #[test]
-fn a_torn_newest_batch_is_lost_whole() {
+fn a_checkpoint_that_is_cut_short_is_lost_whole() {
     let mut bench = Bench::new();
     bench.set("k", "1");
     bench.machine.flush().unwrap();
@@ -61,20 +50,14 @@ fn a_torn_newest_batch_is_lost_whole() {
     bench.machine.flush().unwrap();
     let newer = tempfile::tempdir().unwrap();
     copy_dir(bench.dir.path(), newer.path());
-    // Cut the journal in the middle of what the second put wrote.
-    let journal = journal_of(newer.path());
-    let start = common_bytes(&journal, &journal_of(copy.path()));
-    let file = std::fs::OpenOptions::new()
-        .write(true)
-        .open(&journal)
-        .unwrap();
-    file.set_len(start + 40).unwrap();
-    drop(file);
+    // The new files are there, but the manifest in force is the old one.
+    copy_dir(copy.path(), newer.path());
     let reopened = open(newer.path());
     assert_eq!(reopened.applied(GROUP).unwrap(), Index(1));
     let response = reopened.range(GROUP, &range("k", "")).unwrap();
     assert_eq!(response.kvs, [kv("k", "1", (2, 2, 1))]);
     reopened.apply(&bench.log).unwrap();
+    reopened.flush().unwrap();
     restore::assert_same((&bench.machine, GROUP), (&reopened, GROUP));
 }
 
@@ -106,7 +89,8 @@ fn of_a_group_that_was_removed_before_it_was_stored_nothing_comes_back() {
         bench.set("k", "1");
         assert_eq!(bench.machine.groups().unwrap(), [GROUP]);
         if round % 2 == 0 {
-            std::thread::yield_now(); // the keeper may have begun
+            bench.machine.inner.keeper.flushes.add(GROUP);
+            std::thread::yield_now(); // a checkpoint may have begun
         }
         bench.machine.remove_group(GROUP).unwrap();
         bench.machine.range(GROUP, &all_at(0)).unwrap();
@@ -123,12 +107,30 @@ fn a_removal_cut_short_is_finished_when_opened() {
     let mut bench = Bench::new();
     bench.set("k", "1");
     bench.machine.flush().unwrap();
-    bench.machine.inner.mark(GROUP, GroupRow::Removing).unwrap();
-    let error = bench.machine.range(GROUP, &range("k", "")).unwrap_err();
-    assert!(matches!(error, KvError::BeingRemoved(GROUP)), "{error}");
-    let Bench { dir, machine, .. } = bench;
-    drop(machine);
-    let machine = open(dir.path());
+    // The view keeps the files.
+    let _view = bench.machine.snapshot_group(GROUP).unwrap();
+    bench.machine.remove_group(GROUP).unwrap();
+    let (dir, machine) = crashed(bench.dir.path());
+    assert_eq!(
+        std::fs::read_dir(dir.path().join("groups"))
+            .unwrap()
+            .count(),
+        0
+    );
     assert_eq!(machine.groups().unwrap(), []);
     assert_eq!(machine.range(GROUP, &range("k", "")).unwrap().count, 0);
+}
+
+#[test]
+fn new_rules_are_stored_without_a_flush() {
+    let mut bench = Bench::new();
+    let name = multiraft_proto::kv_command::GroupName {
+        name: "orders".to_owned(),
+        replaces: String::new(),
+    };
+    bench.request(Request::Name(name)).unwrap();
+    until("a checkpoint", || {
+        bench.machine.inner.read_stored(GROUP).unwrap().is_some()
+    });
+    assert_eq!(restarted(bench).machine.groups_named("orders"), [GROUP]);
 }

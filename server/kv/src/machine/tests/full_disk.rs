@@ -1,12 +1,14 @@
 //! The machine while its disk is full.
 
+use std::path::PathBuf;
 use std::thread;
 
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
 use super::*;
-use crate::store::tests::{Disk, skip::skip};
+use crate::store::tests::Disk;
+use crate::store::tests::skip::skip;
 
 const MIB: usize = 1 << 20;
 /// More than may wait in memory for the store.

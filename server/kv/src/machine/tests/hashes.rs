@@ -19,7 +19,7 @@ fn equal_logs_give_equal_hashes_whatever_the_batches_and_flushes() {
         other.machine.apply(batch).unwrap();
         match at % 3 {
             0 => other.machine.flush().unwrap(),
-            1 => compaction::settle(&other.machine),
+            1 => settle(&other.machine),
             _ => {}
         }
     }
@@ -124,7 +124,7 @@ fn a_read_from_memory_is_as_any_other() {
 #[test]
 fn values_beyond_their_limit_are_let_go_and_read_again() {
     let mut bench = Bench::new();
-    let limit = bench.machine.inner.cached_limit;
+    let limit = bench.machine.inner.budget.values;
     let value = "a large value ".repeat(4000);
     let keys = 2 * limit / value.len();
     for key in 0..keys {

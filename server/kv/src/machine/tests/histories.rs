@@ -108,7 +108,7 @@ fn history_that_is_compacted_is_told_as_such() {
         // Its own revision is still told, also a deletion.
         let (changes, next) = told(&bench.machine.changes(GROUP, 5, ALL).unwrap().unwrap());
         assert_eq!((changes, next), (vec![(5, "k".into()), (6, "l".into())], 7));
-        compaction::settle(&bench.machine);
+        settle(&bench.machine);
         bench = bench.reopen();
     }
 }
@@ -143,7 +143,7 @@ fn the_key_before_a_change_is_found_while_its_history_lasts() {
     bench.compact(3).unwrap();
     let want = [None, None, some("2"), None, some("3")];
     assert_eq!(before(&bench), want);
-    compaction::settle(&bench.machine);
+    settle(&bench.machine);
     assert_eq!(before(&bench), want);
 }
 
@@ -164,7 +164,7 @@ fn a_watcher_under_way_is_told_what_was_compacted_meanwhile() {
     // The key before it is forgotten, as in etcd, though it is still in memory.
     assert_eq!(machine.before_now(GROUP, &all.changes[0]), Some(None));
     assert_eq!(machine.before(GROUP, &all.changes[0]).unwrap(), None);
-    compaction::settle(&machine);
+    settle(&machine);
     let forget = |group: &mut Group| group.recent.trim(0);
     machine.inner.with_loaded(GROUP, forget).unwrap();
     assert_eq!(machine.rest_now(GROUP, 3), Some(gone.clone()));
@@ -184,7 +184,8 @@ fn the_key_before_a_change_is_in_memory_beside_it() {
     bench.machine.inner.with_loaded(GROUP, forget).unwrap();
     assert_eq!(bench.machine.changes_now(GROUP, 3), None);
     let machine = Arc::clone(&bench.machine);
-    let _pause = machine.inner.queue.pause();
+    let slot = machine.inner.slot(GROUP);
+    let _pause = slot.storing.lock();
     bench.set("k", "3"); // 4
     bench.delete(delete("k", "")).unwrap(); // 5
     bench.set("k", "4"); // 6

@@ -60,7 +60,7 @@ fn keys(machine: &KvMachine, id: i64) -> Option<Vec<Bytes>> {
 /// Nobody speaks for so long.
 fn pass(machine: &KvMachine, seconds: u64) {
     let pass = |group: &mut Group| group.leases.pass(Duration::from_secs(seconds));
-    machine.inner.with_loaded(GROUP, pass).unwrap();
+    machine.inner.slot(GROUP).edit(pass).unwrap();
 }
 
 /// The leases that have come to their end.

@@ -1,13 +1,13 @@
 //! What comes into memory, for whom, and who waits for it.
 
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::super::load::MANY_ROWS;
 use super::*;
 
 /// A group that others would wait for, in the store alone.
-fn large() -> Bench {
+pub(super) fn large() -> Bench {
     let mut bench = Bench::new();
     let puts: Vec<_> = (0..=MANY_ROWS)
         .map(|at| {
@@ -50,7 +50,7 @@ fn a_late_entry_that_fails_stops_its_group_until_that_is_replaced() {
     let mut bench = large();
     let state = restore::state_of(&large().machine, GROUP);
     let last = bench.last();
-    let (_, mut behind_a_gap) = bench.entry(EntryKind::Noop, Bytes::new());
+    let (_, mut behind_a_gap) = bench.request_entry(Request::Put(put("k", "1")));
     behind_a_gap.index = behind_a_gap.index.next();
     let late = bench.machine.apply(&[(GROUP, behind_a_gap)]).unwrap();
     assert_eq!(results(late), [Response::Skipped]);
@@ -61,38 +61,33 @@ fn a_late_entry_that_fails_stops_its_group_until_that_is_replaced() {
     let source = crate::snapshot::tests::Source::new(&state);
     restore::restore(&bench.machine, GROUP, last, source).unwrap();
     let applied = bench.machine.apply(&[next]).unwrap();
-    assert_eq!(results(applied), [Response::None]);
+    assert!(matches!(results(applied)[..], [Response::Put(_)]));
 }
 
-/// The store fails while a reader builds a group, for which entries wait. Nobody else may ever ask for it.
+/// Nobody else may ever ask for the group.
 #[test]
 fn late_entries_are_applied_when_the_store_is_back() {
-    let mut bench = Bench::new();
-    bench.set("k", "1");
-    bench.machine.flush().unwrap();
-    let mut bench = bench.reopen();
-    let (machine, dir) = (Arc::clone(&bench.machine), bench.dir.path().to_owned());
-    let slot = machine.inner.slot(GROUP);
+    let mut bench = large();
+    let trees = std::fs::read_dir(bench.dir.path().join("groups")).unwrap();
+    let tables = trees.last().unwrap().unwrap().path().join("tables");
+    let elsewhere = bench.dir.path().join("elsewhere");
+    // A file in place of the directory is an error that is no damage.
+    std::fs::rename(&tables, &elsewhere).unwrap();
+    std::fs::write(&tables, "").unwrap();
     let entry = bench.request_entry(Request::Put(put("k", "2")));
-    let elsewhere = std::thread::scope(|scope| {
-        let mut reader = None;
-        let elsewhere = machine.inner.store.lose(|| {
-            reader = Some(scope.spawn(|| machine.load(GROUP)));
-            while slot.memory.try_read().is_some() {
-                std::thread::yield_now();
-            }
-            let late = machine.apply(&[entry]).unwrap();
-            assert_eq!(results(late), [Response::Skipped]);
-        });
-        assert!(reader.unwrap().join().unwrap().is_err());
-        elsewhere
-    });
-    std::fs::rename(elsewhere, dir).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !machine.is_loaded(GROUP) {
-        assert!(Instant::now() < deadline, "nobody builds it");
-        std::thread::yield_now();
-    }
+    let late = bench.machine.apply(&[entry]).unwrap();
+    assert_eq!(results(late), [Response::Skipped]);
+    assert!(!bench.machine.load(GROUP).unwrap_err().is_damage());
+    assert!(
+        bench.machine.revision(GROUP).is_err(),
+        "an entry is missing"
+    );
+    let slot = bench.machine.inner.slot(GROUP);
+    let no_load = slot.memory.write();
+    std::fs::remove_file(&tables).unwrap();
+    std::fs::rename(elsewhere, tables).unwrap();
+    drop(no_load);
+    until("the load", || bench.machine.is_loaded(GROUP));
     assert_eq!(bench.range(&range("k", "")).kvs[0].value, "2");
 }
 
@@ -156,7 +151,6 @@ fn what_is_asked_for_now_does_not_wait() {
 fn groups_without_values_keep_no_others_from_being_let_go() {
     let mut bench = Bench::new();
     let machine = Arc::clone(&bench.machine);
-    let _pause = machine.inner.queue.pause(); // the keeper waits
     let (_, noop) = bench.entry(EntryKind::Noop, Bytes::new());
     for group in 100..300 {
         let group = GroupId(group);
@@ -164,12 +158,11 @@ fn groups_without_values_keep_no_others_from_being_let_go() {
         drop(machine.news(GroupId(group.0 + 1000)));
     }
     let large = PutRequest {
-        value: vec![b'v'; machine.inner.cached_limit].into(),
+        value: vec![b'v'; machine.inner.budget.values].into(),
         ..put("k", "")
     };
     let (_, large) = Bench::new().request_entry(Request::Put(large));
     machine.apply(&[(GroupId(u32::MAX), large)]).unwrap();
-    assert!(machine.inner.cached.bytes() > machine.inner.cached_limit);
     machine.inner.evict();
     assert_eq!(machine.inner.cached.bytes(), 0);
 }

@@ -40,7 +40,7 @@ fn a_name_is_known_before_the_group_is_used() {
     drop(machine);
     let machine = open(dir.path());
     assert_eq!(machine.groups_named("orders"), [GROUP]);
-    assert!(machine.inner.leased.lock().is_empty(), "it has no leases");
+    assert!(!machine.is_loaded(GROUP));
     machine.remove_group(GROUP).unwrap();
     assert_eq!(machine.groups_named("orders"), []);
     assert_eq!(machine.group_once_named("orders"), Some(GROUP));

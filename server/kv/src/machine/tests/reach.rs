@@ -280,7 +280,8 @@ fn the_store_takes_copied_values_before_more_are_made() {
         .collect();
     let (machine, last) = (&bench.machine, bench.last());
     let outcomes = std::thread::scope(|scope| {
-        let paused = machine.inner.queue.pause();
+        let slot = machine.inner.slot(GROUP);
+        let paused = slot.storing.lock();
         let before = machine.applied(GROUP).unwrap();
         let applying = scope.spawn(|| machine.apply(&entries).unwrap());
         while machine.applied(GROUP).unwrap() == before {

@@ -8,7 +8,6 @@ use multiraft_engine::state_machine::{RestoreError, StateMachine};
 use multiraft_proto::etcdserverpb::range_request::SortTarget;
 
 use super::*;
-use crate::rows::RowKind;
 use crate::snapshot::tests::{Memory, Source};
 
 /// The state of a group as a snapshot has it.
@@ -79,17 +78,10 @@ pub(super) fn assert_emptied(machine: &KvMachine, group: GroupId) {
         matches!(error, KvError::BeingRestored(g) if g == group),
         "{error}"
     );
-    assert_eq!(
-        machine.inner.store.view().group(group).unwrap(),
-        Some(GroupRow::Emptied)
-    );
-    for kind in RowKind::ALL {
-        assert_eq!(
-            machine.inner.store.view().rows(group, kind).count(),
-            0,
-            "{kind:?}"
-        );
-    }
+    let view = machine.inner.store.view(group).unwrap();
+    assert_eq!(view.summary().unwrap(), None);
+    assert_eq!(view.heads(Revision::default()).count(), 0);
+    assert_eq!(view.settings().count(), 0);
 }
 
 /// Puts, deletions of one and of many, keys that are prefixes of others; a no-op last.
@@ -174,9 +166,8 @@ fn a_snapshot_shows_the_moment_it_was_taken() {
         assert!(out.0 == at_once, "written while others were writing");
         writer.join().unwrap()
     });
-    bench.machine.inner.store.compact().unwrap();
+    bench.machine.defragment(GROUP).unwrap();
     bench.machine.remove_group(GROUP).unwrap();
-    bench.machine.inner.store.compact().unwrap();
     let mut out = Memory::default();
     after.write_to(&mut out).unwrap();
     assert!(
@@ -229,7 +220,7 @@ fn a_snapshot_of_another_entry_leaves_the_old_state() {
 fn a_damaged_row_does_not_travel() {
     let bench = history(10);
     state_of(&bench.machine, GROUP);
-    damage_row(&bench.machine, GROUP, 3);
+    damage_row(&bench.machine, 3);
     let mut view = StateMachine::snapshot(&*bench.machine, GROUP).unwrap();
     let error = view.write_to(&mut Memory::default()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidData);
@@ -259,7 +250,7 @@ fn damage_anywhere_leaves_nothing_wrong_behind() {
     for bytes in damaged {
         let result = restore(&other.machine, GROUP, index, Source::new(&bytes));
         assert_eq!(refusal(result).kind(), ErrorKind::InvalidData);
-        if other.machine.inner.store.view().group(GROUP).unwrap() == Some(GroupRow::Emptied) {
+        if other.machine.applied(GROUP).unwrap() == Index::ZERO {
             assert_emptied(&other.machine, GROUP);
             let old_index = other.last();
             restore(&other.machine, GROUP, old_index, Source::new(&old)).unwrap();

@@ -8,7 +8,7 @@ use super::restore::{
 use super::*;
 use crate::snapshot::tests::Source;
 
-/// Enough rows for several batches.
+/// Enough rows for a load in the background.
 const MANY_KEYS: usize = 6000;
 
 /// Sets many keys with values that tell whose they are.
@@ -26,14 +26,6 @@ fn many(owner: &str) -> Bench {
     bench.machine.apply(&entries).unwrap();
     bench.machine.flush().unwrap();
     bench
-}
-
-/// A directory as it is at this moment, and what a machine finds there.
-fn crashed(dir: &Path) -> (tempfile::TempDir, Arc<KvMachine>) {
-    let copy = tempfile::tempdir().unwrap();
-    copy_dir(dir, copy.path());
-    let machine = open(copy.path());
-    (copy, machine)
 }
 
 #[test]
@@ -70,61 +62,46 @@ fn a_process_killed_in_the_middle_leaves_the_old_state_or_none() {
     }
 }
 
+/// A crash can leave the old tree beside the new one.
 #[test]
-fn a_power_failure_at_any_batch_leaves_the_old_state_none_or_the_new_one() {
+fn the_newest_generation_counts_also_if_it_is_empty() {
     let bench = history(40);
     let (index, state) = (bench.last(), state_of(&bench.machine, GROUP));
     let other = history(23);
-    let old_index = other.last();
     other.machine.flush().unwrap();
     let before = tempfile::tempdir().unwrap();
     copy_dir(other.dir.path(), before.path());
-    restore(&other.machine, GROUP, index, Source::new(&state)).unwrap();
-    let after = tempfile::tempdir().unwrap();
-    copy_dir(other.dir.path(), after.path());
 
-    let start = common_bytes(&journal_of(after.path()), &journal_of(before.path()));
-    let end = std::fs::read(journal_of(after.path())).unwrap();
-    let end = end.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    let end = u64::try_from(end).unwrap();
-    let old = open(before.path());
-    let mut outcomes = [0; 3];
-    for cut in (start..end).step_by(61).chain([end - 1, end]) {
-        let copy = tempfile::tempdir().unwrap();
-        copy_dir(after.path(), copy.path());
-        let mut options = std::fs::OpenOptions::new();
-        let journal = options.write(true).open(journal_of(copy.path()));
-        journal.unwrap().set_len(cut).unwrap();
-        let machine = open(copy.path());
-        let found = machine.applied(GROUP).unwrap();
-        let outcome = if found == old_index {
-            assert_same((&old, GROUP), (&machine, GROUP));
-            0
-        } else if found == index {
-            assert_same((&bench.machine, GROUP), (&machine, GROUP));
-            2
-        } else {
-            assert_emptied(&machine, GROUP);
-            restore(&machine, GROUP, index, Source::new(&state)).unwrap();
-            assert_same((&bench.machine, GROUP), (&machine, GROUP));
-            1
-        };
-        assert!(
-            outcomes[outcome + 1..].iter().all(|n| *n == 0),
-            "cut at {cut} goes back"
-        );
-        outcomes[outcome] += 1;
-    }
-    assert!(outcomes.iter().all(|n| *n > 0), "{outcomes:?}");
+    let unfinished = tempfile::tempdir().unwrap();
+    copy_dir(before.path(), unfinished.path());
+    std::fs::create_dir(unfinished.path().join(format!("groups/{GROUP}.99"))).unwrap();
+    let machine = open(unfinished.path());
+    assert_emptied(&machine, GROUP);
+    machine.apply(&bench.log).unwrap();
+    machine.flush().unwrap();
+    assert_same(
+        (&bench.machine, GROUP),
+        (&crashed(unfinished.path()).1, GROUP),
+    );
+
+    restore(&other.machine, GROUP, index, Source::new(&state)).unwrap();
+    copy_dir(other.dir.path(), before.path());
+    let trees = || {
+        std::fs::read_dir(before.path().join("groups"))
+            .unwrap()
+            .count()
+    };
+    assert_eq!(trees(), 2);
+    assert_same((&bench.machine, GROUP), (&open(before.path()), GROUP));
+    assert_eq!(trees(), 1);
 }
 
 #[test]
-fn a_restored_state_is_found_again_in_tables() {
+fn a_restored_state_is_durable() {
     let bench = history(40);
     let (index, state) = (bench.last(), state_of(&bench.machine, GROUP));
     let other = history(10);
     restore(&other.machine, GROUP, index, Source::new(&state)).unwrap();
-    other.machine.inner.store.compact().unwrap();
     let (_dir, machine) = crashed(other.dir.path());
     assert_same((&bench.machine, GROUP), (&machine, GROUP));
 }

@@ -1,8 +1,5 @@
 //! `etcdserverpb.KV`: keys are read and changed.
 
-use std::time::{Duration, Instant};
-
-use multiraft_engine::backoff::Backoff;
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::check::{check_delete, check_put, check_range, check_txn};
@@ -19,7 +16,6 @@ use tonic::{Code, Request, Response as Reply, Status};
 use super::streamed::{MessageStream, Messages, Sink, produce};
 use crate::admission::Permit;
 use crate::admission::responses::{ResponseReservation, counted};
-use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::{Gate, txn_bytes, unanswered};
 use crate::groups::outcome::Answer;
@@ -28,8 +24,6 @@ use crate::telemetry::traces::Kind;
 
 /// Bytes of keys and values in one part of a streamed range, about.
 const PART_BYTES: usize = 1 << 20;
-/// How long a range waits for other answers to leave. An API server lists all it has at once when it starts.
-const ROOM_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The service; give it to `KvServer::new`.
 #[derive(Debug, Clone)]
@@ -77,7 +71,7 @@ impl<B: Backend> KvService<B> {
     ) -> Result<(RangeResponse, Option<ResponseReservation>), Status> {
         check_range(&request).map_err(refused)?;
         let ask = |is_serializable| self.read_after(group, &from, &request, is_serializable);
-        with_room(|| here_or_newest(request.serializable, ask)).await
+        here_or_newest(request.serializable, ask).await
     }
 
     /// Reads a range part by part, as fast as its client takes them. `last` has its revision and its count.
@@ -94,25 +88,16 @@ impl<B: Backend> KvService<B> {
             request.revision = last.header.unwrap_or_default().revision;
         }
         loop {
-            let read = || async {
-                let mut ticket = self
-                    .gate
-                    .ticket(group, &from, Kind::Scan, request.encoded_len())
-                    .await?;
-                let (needed, request) = (
-                    self.barrier(&mut ticket, group, true).await?,
-                    request.clone(),
-                );
-                let read =
-                    self.gate
-                        .read_on(ticket.lane, group, &from, move |machine, from, goes_on| {
-                            machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
-                        });
-                read.await.inspect(|((kvs, _), _)| {
-                    ticket.succeed(kvs.iter().map(Message::encoded_len).sum());
-                })
-            };
-            let ((kvs, rest), held) = with_room(read).await?;
+            let bytes = request.encoded_len();
+            let mut ticket = self.gate.ticket(group, &from, Kind::Scan, bytes).await?;
+            let needed = self.barrier(&mut ticket, group, true).await?;
+            let read =
+                self.gate
+                    .read_on(ticket.lane, group, &from, move |machine, from, goes_on| {
+                        machine.range_part(group, needed, from, &request, PART_BYTES, goes_on)
+                    });
+            let ((kvs, rest), held) = read.await?;
+            ticket.succeed(kvs.iter().map(Message::encoded_len).sum());
             let Some(rest) = rest else {
                 sink.send(streamed(RangeResponse { kvs, ..last }), held)
                     .await;
@@ -159,8 +144,9 @@ impl<B: Backend> KvService<B> {
             .backend()
             .machine()
             .range_now(group, needed, from, request);
-        let (mut response, held) = if let Some(Ok(response)) = now {
-            let held = self.gate.answers().hold(group, response.encoded_len())?;
+        let (mut response, held) = if let Some(Ok(response)) = now
+            && let Ok(held) = self.gate.answers().hold(group, response.encoded_len())
+        {
             (response, held)
         } else {
             let request = request.clone();
@@ -251,25 +237,6 @@ impl<B: Backend> KvService<B> {
             ticket.succeed(response.encoded_len());
             counted(response, held)
         }))
-    }
-}
-
-/// Asks again for a while if the answer finds no room.
-async fn with_room<T, F: Future<Output = Result<T, Status>>>(
-    ask: impl Fn() -> F,
-) -> Result<T, Status> {
-    let begin = Instant::now();
-    let mut backoff = Backoff::between(ROOM_PATIENCE / 16, ROOM_PATIENCE / 2);
-    loop {
-        match ask().await {
-            Err(status)
-                if begin.elapsed() < ROOM_PATIENCE
-                    && status.message() == BackendError::Busy.to_string() =>
-            {
-                backoff.pause().await;
-            }
-            answer => return answer,
-        }
     }
 }
 

@@ -155,13 +155,21 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         }))
     }
 
-    /// There is nothing to do: space comes back by itself.
+    /// Frees the compacted history of this replica now. The group is served meanwhile.
     async fn defragment(
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Reply<DefragmentResponse>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
-        self.gate.barrier(group, true).await?;
+        // A compaction that another node has acknowledged counts too. Without a quorum, what is here does.
+        if self.gate.barrier(group, false).await.is_err() {
+            self.gate.barrier(group, true).await?;
+        }
+        let done = self
+            .gate
+            .ask(group, move |machine| machine.defragment(group));
+        done.await?;
+        self.gate.backend().empty_log(group);
         let header = self.gate.header(group, 0);
         Ok(Reply::new(DefragmentResponse { header }))
     }

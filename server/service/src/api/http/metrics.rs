@@ -146,6 +146,36 @@ impl Metrics {
             "1 while the store applies nothing",
             gauge(self.node.host.is_stuck().into()),
         );
+        let usage = self.node.host.machine().usage();
+        for (name, help, value) in [
+            (
+                "store_loaded_groups",
+                "Groups whose index is in memory",
+                usage.loaded_groups as u64,
+            ),
+            (
+                "store_index_bytes",
+                "Estimated memory of those indexes",
+                usage.index_bytes as u64,
+            ),
+            (
+                "store_cached_bytes",
+                "Memory of cached values",
+                usage.value_bytes as u64,
+            ),
+            (
+                "store_unstored_bytes",
+                "Memory of changes that wait for a checkpoint",
+                usage.unstored_bytes as u64,
+            ),
+            (
+                "store_disk_bytes",
+                "Bytes of the store's files",
+                usage.disk_bytes,
+            ),
+        ] {
+            registry.register(name, help, gauge(value));
+        }
         if let Ok(disk) = rustix::fs::statvfs(&self.node.about.data_dir) {
             registry.register(
                 "disk_free_bytes",

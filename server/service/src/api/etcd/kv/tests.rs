@@ -1,10 +1,9 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 //! The service over a real connection, on a backend that applies at once: a group of one.
 
-use crate::admission::Lane;
-use crate::groups::testing::is_in_debt;
 use std::io::{self, Cursor, Read, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
@@ -20,9 +19,10 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::*;
+use crate::admission::Lane;
 use crate::api::testing::connect;
 use crate::error::BackendError;
-use crate::groups::testing::{GROUPS, GroupOfOne};
+use crate::groups::testing::{GROUPS, GroupOfOne, is_in_debt};
 
 /// A state in memory.
 #[derive(Default)]

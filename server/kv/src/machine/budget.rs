@@ -1,0 +1,83 @@
+//! How the machine divides its memory, and what it uses now.
+
+use std::sync::atomic::Ordering;
+
+use super::KvMachine;
+
+const MIB: usize = 1 << 20;
+
+/// Shares of the machine's memory, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Budget {
+    /// Indexes of keys. Idle groups are unloaded to stay below it.
+    pub indexes: usize,
+    /// Values that were written or read lately.
+    pub values: usize,
+    /// Changes that wait for a checkpoint.
+    pub unstored: usize,
+    /// Stored changes that stay for watchers.
+    pub recent: usize,
+    /// The store's block cache.
+    pub blocks: usize,
+}
+
+impl Budget {
+    /// Unstored changes can take their share twice while checkpoints lag.
+    pub fn of(memory: u64) -> Self {
+        let memory = usize::try_from(memory).unwrap_or(usize::MAX);
+        Self {
+            indexes: memory / 2,
+            values: (memory / 8).min(16 * MIB + memory / 128),
+            unstored: memory / 8,
+            recent: (memory / 16).min(16 * MIB),
+            blocks: (memory / 16).min(4 * MIB + memory / 1024),
+        }
+    }
+
+    /// The unstored bytes above which checkpoints begin. A checkpoint costs eight syncs, so more groups need more room.
+    pub fn checkpoint_threshold(self, written_groups: usize) -> usize {
+        self.unstored.min(16 * MIB + written_groups * (128 << 10))
+    }
+
+    /// The unstored bytes above which the apply stage waits.
+    pub fn apply_limit(self, checkpoint_threshold: usize) -> usize {
+        checkpoint_threshold + self.unstored.min(48 * MIB)
+    }
+}
+
+/// What the machine holds in memory and on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Usage {
+    /// Groups whose index is in memory.
+    pub loaded_groups: usize,
+    /// An estimate for those indexes.
+    pub index_bytes: usize,
+    /// Cached values.
+    pub value_bytes: usize,
+    /// Changes that wait for a checkpoint.
+    pub unstored_bytes: usize,
+    /// The history, leases, users and roles of all groups, as their quotas count them.
+    pub live_bytes: u64,
+    /// The files of the store.
+    pub disk_bytes: u64,
+}
+
+impl KvMachine {
+    /// Never waits.
+    pub fn usage(&self) -> Usage {
+        let inner = &self.inner;
+        let mut usage = Usage {
+            value_bytes: inner.cached.bytes(),
+            unstored_bytes: inner.unstored_bytes.load(Ordering::Relaxed),
+            disk_bytes: inner.store.disk_bytes(),
+            ..Usage::default()
+        };
+        for slot in inner.slots.read().values() {
+            usage.loaded_groups += usize::from(slot.is_loaded.load(Ordering::Relaxed));
+            usage.index_bytes += slot.index_bytes.load(Ordering::Relaxed);
+            usage.live_bytes += slot.bytes.load(Ordering::Relaxed);
+        }
+        usage
+    }
+}

@@ -1,0 +1,188 @@
+//! Checkpoints: all that is new of one group goes into the store as one batch.
+//!
+//! The batch is collected with the group locked, so it never has half of an entry. It is written without that lock.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::{GroupId, Index};
+
+use super::{Inner, KvMachine, Memory, Slot, jobs};
+use crate::change::Change;
+use crate::error::{KvError, StoreError};
+use crate::group::Group;
+use crate::keys::Dropped;
+use crate::lease::checkpoint::Checkpoint;
+use crate::rows::Summary;
+use crate::store::Batch;
+
+/// Stored changes that one group keeps for watchers, in bytes.
+const MOST_RECENT_BYTES: usize = 1 << 20;
+/// How long a stopping node writes checkpoints. The next start applies the rest again.
+const STOP_PATIENCE: Duration = Duration::from_secs(15);
+
+/// What is new of a group.
+struct News {
+    summary: Summary,
+    edits: u64,
+    changes: Vec<Arc<Change>>,
+    settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    dropped: Vec<Dropped>,
+    leases: Option<Checkpoint>,
+}
+
+impl News {
+    fn take(group: &mut Group) -> Option<Self> {
+        let applied = group.state.applied;
+        (applied > Index::ZERO && group.unstored.has_any(applied)).then(|| Self {
+            summary: group.summary(),
+            edits: group.unstored.edits(),
+            changes: group.recent.unstored().cloned().collect(),
+            settings: group.settings.take_unstored(),
+            dropped: group.dropped.clone(),
+            leases: group.leases.clock.take_unstored(),
+        })
+    }
+
+    fn write(&self, inner: &Inner, id: GroupId) -> Result<(), StoreError> {
+        let puts = self
+            .changes
+            .iter()
+            .map(|change| (change.revision, Ok(change)));
+        let deletions = self
+            .dropped
+            .iter()
+            .map(|change| (change.revision, Err(*change)));
+        // A deletion replaces the put of a change that was never stored.
+        let rows: BTreeMap<_, _> = puts.chain(deletions).collect();
+        let bytes = rows
+            .values()
+            .flatten()
+            .map(|change| change.row().len() as u64);
+        inner.store.write(id, bytes.sum(), |batch: &mut Batch<'_>| {
+            for (&revision, row) in &rows {
+                match row {
+                    Ok(change) => batch.put_change(revision, change.row())?,
+                    Err(dropped) => batch.remove_change(*dropped)?,
+                }
+            }
+            for (key, value) in &self.settings {
+                batch.put_setting(key, value.as_deref())?;
+            }
+            if let Some(checkpoint) = &self.leases {
+                batch.put_lease_checkpoint(checkpoint)?;
+            }
+            batch.put_summary(self.summary)
+        })
+    }
+
+    fn on_stored(&self, group: &mut Group, recent_bytes: usize) {
+        group.dropped = group.dropped.split_off(self.dropped.len());
+        group.recent.on_stored(self.changes.len());
+        group.recent.trim(recent_bytes);
+        (group.unstored).on_stored(self.edits, self.summary.state.applied);
+    }
+
+    /// The store has not taken it: it is new again.
+    fn give_back(self, group: &mut Group) {
+        let keys = self.settings.into_iter().map(|(key, _)| key);
+        group.settings.mark_unstored(keys);
+        if self.leases.is_some() {
+            group.leases.clock.mark_unstored();
+        }
+    }
+}
+
+impl KvMachine {
+    /// Makes all that was applied durable. Waits for room on a full disk.
+    pub fn flush(&self) -> Result<(), KvError> {
+        let inner = &self.inner;
+        let flush = |id| inner.store.space.wait_for_room(|| inner.checkpoint(id));
+        Ok(jobs::for_each(&inner.all_groups(), flush)?)
+    }
+
+    /// Makes all that was applied of one group durable. False: the disk has no room, or the group is damaged.
+    pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
+        match self.inner.checkpoint(id) {
+            Ok(()) => Ok(self.applied(id).is_ok()),
+            Err(StoreError::Full) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Stores the groups that the next start would have to load. An election alone is applied again instead.
+    pub(crate) fn flush_edits(&self) -> Result<(), KvError> {
+        let (inner, began) = (&self.inner, Instant::now());
+        let has_edits =
+            |slot: Arc<Slot>| slot.edit(|group| group.unstored.has_edits()) == Some(true);
+        let flush = |id| {
+            let is_due = began.elapsed() < STOP_PATIENCE && inner.find(id).is_some_and(has_edits);
+            if is_due { inner.checkpoint(id) } else { Ok(()) }
+        };
+        Ok(jobs::for_each(&inner.all_groups(), flush)?)
+    }
+}
+
+impl Inner {
+    /// Stores what is new of a group, durably. Damage is no error here: it halts the group.
+    pub(super) fn checkpoint(&self, id: GroupId) -> Result<(), StoreError> {
+        let Some(slot) = self.find(id) else {
+            return Ok(());
+        };
+        let _storing = slot.storing.lock();
+        let Some(news) = slot.edit(News::take).flatten() else {
+            return Ok(());
+        };
+        let written = news.write(self, id);
+        (self.store.space).note_write(matches!(written, Err(StoreError::Full)));
+        match written {
+            Ok(()) => {
+                let share = self.budget.recent / self.keeper.loaded_groups().max(1);
+                slot.edit(|group| news.on_stored(group, share.min(MOST_RECENT_BYTES)));
+                Ok(())
+            }
+            Err(error) => {
+                slot.edit(|group| news.give_back(group));
+                halt_if_damaged(id, &slot, error)
+            }
+        }
+    }
+
+    /// The apply stage writes checkpoints itself while too much is unstored, and waits for room to do so.
+    pub(super) fn wait_for_room(&self) -> Result<(), StoreError> {
+        let unstored = || self.unstored_bytes.load(Ordering::Relaxed);
+        let threshold = self.keeper.checkpoint_threshold();
+        if unstored() > threshold + threshold / 8 || self.is_very_crowded() {
+            self.keeper.wake();
+        }
+        self.store.space.wait_for_room(|| {
+            while unstored() > self.budget.apply_limit(threshold) {
+                let slots = self.all_slots().into_iter();
+                let largest =
+                    slots.max_by_key(|(_, slot)| slot.unstored_bytes.load(Ordering::Relaxed));
+                largest.map_or(Ok(()), |(id, _)| self.checkpoint(id))?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Gives up the memory of a group whose tree is damaged. The caller holds `storing`.
+pub(super) fn halt_if_damaged(
+    id: GroupId,
+    slot: &Slot,
+    error: StoreError,
+) -> Result<(), StoreError> {
+    if !error.is_damage() {
+        return Err(error);
+    }
+    tracing::error!(group = %id, %error, "the group's files are damaged");
+    let mut memory = slot.memory.write();
+    if memory.known().is_some() {
+        *memory = Memory::Damaged;
+        slot.note(&memory);
+    }
+    Ok(())
+}

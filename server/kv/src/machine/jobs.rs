@@ -1,0 +1,81 @@
+//! A queue of groups for a pool of threads. A group is in it at most once.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use multiraft_engine::types::GroupId;
+use parking_lot::{Condvar, Mutex};
+
+#[derive(Default)]
+pub(super) struct Jobs {
+    state: Mutex<State>,
+    news: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    order: VecDeque<GroupId>,
+    queued: BTreeSet<GroupId>,
+    running: BTreeSet<GroupId>,
+    is_closed: bool,
+}
+
+impl Jobs {
+    /// Queues a group, also if a thread is working on it.
+    pub fn add(&self, group: GroupId) {
+        let mut state = self.state.lock();
+        if state.queued.insert(group) {
+            state.order.push_back(group);
+            self.news.notify_one();
+        }
+    }
+
+    /// Queues a group unless a thread is working on it.
+    pub fn offer(&self, group: GroupId) {
+        if !self.state.lock().running.contains(&group) {
+            self.add(group);
+        }
+    }
+
+    /// Works on groups until the queue is closed.
+    pub fn run(&self, work: impl Fn(GroupId)) {
+        let mut state = self.state.lock();
+        while !state.is_closed {
+            let Some(group) = state.order.pop_front() else {
+                self.news.wait(&mut state);
+                continue;
+            };
+            state.queued.remove(&group);
+            state.running.insert(group);
+            parking_lot::MutexGuard::unlocked(&mut state, || work(group));
+            state.running.remove(&group);
+        }
+    }
+
+    pub fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.news.notify_all();
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
+    }
+}
+
+/// Calls `work` for all groups on several threads, whose syncs the file system can combine. Gives the first error.
+pub(super) fn for_each<E: Send>(
+    groups: &[GroupId],
+    work: impl Fn(GroupId) -> Result<(), E> + Sync,
+) -> Result<(), E> {
+    const THREADS: usize = 8;
+    let left = Mutex::new(groups.iter());
+    let next = || left.lock().next().copied();
+    let run = || std::iter::from_fn(next).try_for_each(&work);
+    std::thread::scope(|scope| {
+        let others = (1..THREADS.min(groups.len())).map(|_| scope.spawn(run));
+        let others: Vec<_> = others.collect();
+        let joined = |thread: std::thread::ScopedJoinHandle<'_, _>| {
+            (thread.join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        };
+        run().and(others.into_iter().map(joined).fold(Ok(()), Result::and))
+    })
+}

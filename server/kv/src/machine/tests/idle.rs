@@ -1,0 +1,134 @@
+//! Idle groups stay out of memory.
+
+use std::time::{Duration, Instant};
+
+use multiraft_engine::leading::Leading;
+use multiraft_engine::state_machine::StateMachine;
+use multiraft_proto::etcdserverpb::LeaseGrantRequest;
+
+use super::digests::{fingerprint, stored_group};
+use super::loading::large;
+use super::*;
+use crate::machine::keeper::LEAST_IDLE_TIME;
+
+/// Runs the keeper's choice of idle groups as if so much time had passed since their last use.
+fn pass(machine: &KvMachine, time: Duration) {
+    let slots = machine.inner.all_slots();
+    machine.inner.unload_idle(&slots, Instant::now());
+    machine.inner.unload_idle(&slots, Instant::now() + time);
+}
+
+fn unload(machine: &KvMachine) {
+    until("the group is unloaded", || {
+        pass(machine, Duration::from_secs(3600));
+        machine.usage().loaded_groups == 0
+    });
+}
+
+fn led_for(time: Duration) -> Leading {
+    [(GROUP, time)].into_iter().collect()
+}
+
+#[test]
+fn an_idle_group_is_stored_and_unloaded_and_comes_back_as_it_was() {
+    let mut bench = stored_group();
+    let leased = PutRequest {
+        lease: 9,
+        ..put("leased", "")
+    };
+    bench.put(leased).unwrap();
+    let before = (bench.range(&all_at(3)), fingerprint(&bench.machine));
+    let size = bench.machine.size(GROUP).unwrap();
+    unload(&bench.machine);
+    let usage = bench.machine.usage();
+    let bytes = (usage.index_bytes, usage.value_bytes, usage.unstored_bytes);
+    assert_eq!((bytes, usage.live_bytes), ((0, 0, 0), size.1));
+    assert_eq!(
+        (bench.range(&all_at(3)), fingerprint(&bench.machine)),
+        before
+    );
+    let (_, lease) = bench.machine.lease(GROUP, Index::ZERO, 9).unwrap();
+    assert_eq!(lease.unwrap().keys, ["leased"]);
+    assert_eq!(bench.set("k", "3"), 7);
+}
+
+#[test]
+fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_nothing() {
+    let mut bench = large();
+    let grant = LeaseGrantRequest { id: 9, ttl: 600 };
+    bench.machine.load(GROUP).unwrap();
+    bench.request(Request::LeaseGrant(grant)).unwrap();
+    let known = (
+        bench.machine.size(GROUP).unwrap(),
+        fingerprint(&bench.machine),
+    );
+    StateMachine::flush_before_stop(&*bench.machine).unwrap();
+    let mut bench = restarted(bench);
+    let machine = Arc::clone(&bench.machine);
+    let pass = |seconds: u64| {
+        let slot = machine.inner.slot(GROUP);
+        slot.edit(|group| group.leases.pass(Duration::from_secs(seconds)));
+        machine.tend_leases(&led_for(Duration::from_secs(seconds)))
+    };
+
+    let noop = bench.entry(EntryKind::Noop, Bytes::new());
+    let (_, checkpoint) = pass(100).pop().unwrap();
+    let checkpoint = bench.entry(EntryKind::Normal, checkpoint);
+    machine.apply(&[noop, checkpoint]).unwrap();
+    assert_eq!(machine.applied(GROUP).unwrap(), bench.last());
+    assert_eq!(machine.size(GROUP).unwrap(), known.0);
+    assert_eq!(
+        machine.inner.peek(GROUP, Group::fingerprint).unwrap(),
+        known.1
+    );
+    assert_eq!(machine.changes(GROUP, 2, 1).unwrap().unwrap().next, 3);
+    restore::state_of(&machine, GROUP);
+    assert!(StateMachine::flush_group(&*machine, GROUP).unwrap());
+    assert!(machine.is_open(GROUP));
+    assert_eq!(machine.usage().loaded_groups, 0);
+    assert_eq!(
+        crashed(bench.dir.path()).1.applied(GROUP).unwrap(),
+        bench.last()
+    );
+
+    let expiry = bench.entry(EntryKind::Normal, pass(600).remove(0).1);
+    machine.apply(&[expiry]).unwrap();
+    assert!(machine.leases(GROUP, bench.last()).unwrap().1.is_empty());
+}
+
+#[test]
+fn indexes_beyond_their_budget_are_unloaded_but_not_those_in_use() {
+    let Bench { dir, machine, .. } = large();
+    drop(machine);
+    let machine = KvMachine::open_within(dir.path(), 1, 100_000).unwrap();
+    let slot = machine.inner.slot(GROUP);
+    machine.load(GROUP).unwrap();
+    assert!(machine.usage().index_bytes > 100_000);
+    let no_flusher = slot.storing.lock();
+    pass(&machine, 2 * LEAST_IDLE_TIME);
+    assert!(machine.is_loaded(GROUP), "a proposer asks");
+    drop(no_flusher);
+    until("the group is unloaded", || {
+        pass(&machine, 2 * LEAST_IDLE_TIME);
+        machine.usage().index_bytes == 0
+    });
+}
+
+#[test]
+fn checkpoints_keep_unstored_changes_within_their_budget() {
+    let mut bench = Bench::new();
+    let dir = tempfile::tempdir().unwrap();
+    let machine = KvMachine::open_within(dir.path(), 1, 8 << 20).unwrap();
+    let request = PutRequest {
+        value: vec![1; 50_000].into(),
+        ..put("k", "")
+    };
+    for _ in 0..20 {
+        let (_, entry) = bench.request_entry(Request::Put(request.clone()));
+        for group in 0..10 {
+            machine.apply(&[(GroupId(group), entry.clone())]).unwrap();
+            assert!(machine.usage().unstored_bytes < (2 << 20) + 200_000);
+        }
+    }
+    until("checkpoints", || machine.usage().unstored_bytes <= 1 << 20);
+}

@@ -1,0 +1,40 @@
+//! The keys of a group's tree. New changes and the rows that each checkpoint rewrites lie together at its end.
+
+use super::{REVISION_BYTES, Revision, revision_key, revision_of};
+
+const CHANGE: u8 = 1;
+const SETTING: u8 = 2;
+pub(crate) const LEASE_CHECKPOINT: [u8; 1] = [3];
+pub(crate) const SUMMARY: [u8; 1] = [4];
+pub(crate) const DELETED_BYTES: [u8; 1] = [5];
+
+/// The two rows of a long change. A short one has only the first.
+#[derive(Clone, Copy)]
+pub(crate) enum Part {
+    Head = 0,
+    Value = 1,
+}
+
+pub(crate) fn change(revision: Revision, part: Part) -> [u8; REVISION_BYTES + 2] {
+    let mut key = [CHANGE; REVISION_BYTES + 2];
+    key[1..=REVISION_BYTES].copy_from_slice(&revision_key(revision));
+    key[REVISION_BYTES + 1] = part as u8;
+    key
+}
+
+pub(crate) fn of_change(key: &[u8]) -> Option<Revision> {
+    revision_of(key.get(1..=REVISION_BYTES)?)
+}
+
+/// Whether the key of a change is that of its value.
+pub(crate) fn is_value(key: &[u8]) -> bool {
+    key.last() == Some(&(Part::Value as u8))
+}
+
+pub(crate) fn setting(key: &[u8]) -> Vec<u8> {
+    [&[SETTING], key].concat()
+}
+
+pub(crate) fn of_setting(key: &[u8]) -> &[u8] {
+    key.get(1..).unwrap_or_default()
+}

@@ -1,0 +1,69 @@
+//! The store's format mark and its lock.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+use super::{legacy, storage_error, sync_dir};
+use crate::error::StoreError;
+
+pub(super) const FILE: &str = "version";
+/// Earlier releases have one fjall database, whose mark begins like this. They refuse a version that they do not know.
+const MAGIC: [u8; 3] = *b"FJL";
+const LEGACY: u8 = 3;
+/// Key-value rows 4. The offset keeps it apart from fjall's own versions.
+const CURRENT: u8 = 100 + 4;
+
+/// What a directory holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Format {
+    /// A new store, or one that has lost its mark. Trees carry their own checksums.
+    Missing,
+    /// A store of release ef8e1ed or 09a7341.
+    Legacy,
+    Current,
+}
+
+/// Fails for the format of a newer version.
+pub(super) fn read(dir: &Path) -> Result<Format, StoreError> {
+    let mark = match fs::read(dir.join(FILE)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        mark => mark.map_err(storage_error)?,
+    };
+    match mark.strip_prefix(&MAGIC) {
+        Some([LEGACY]) => Ok(Format::Legacy),
+        Some([CURRENT]) => Ok(Format::Current),
+        Some([version @ 1..=u8::MAX]) => Err(io::Error::other(format!(
+            "format {version}: another version of multiraft has written the store: start that one"
+        ))
+        .into()),
+        _ if legacy::has_files(dir) => Err(fjall::Error::InvalidVersion(None).into()),
+        _ => Ok(Format::Missing),
+    }
+}
+
+/// Marks the store as one of the current format, atomically and durably.
+pub(super) fn write(dir: &Path) -> io::Result<()> {
+    let new = dir.join(FILE).with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(&MAGIC)?;
+    file.write_all(&[CURRENT])?;
+    file.sync_all()?;
+    fs::rename(new, dir.join(FILE))?;
+    sync_dir(dir)?;
+    let parent = dir.parent().filter(|parent| parent.is_dir());
+    parent.map_or(Ok(()), sync_dir)
+}
+
+/// Keeps a second process out until the file is dropped. fjall locks the file `lock` itself, so this is the directory.
+pub(super) fn lock(dir: &Path) -> Result<File, StoreError> {
+    let file = File::open(dir)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            let what = format!("{} is in use: stop its node first", dir.display());
+            Err(io::Error::new(ErrorKind::WouldBlock, what).into())
+        }
+        Err(TryLockError::Error(error)) => Err(error.into()),
+    }
+}

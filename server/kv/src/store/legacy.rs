@@ -1,0 +1,115 @@
+//! The store of releases ef8e1ed and 09a7341: one fjall database that all groups share.
+//!
+//! ```text
+//! keyspace   key (big endian)              value
+//! groups     group u32                     the group's state, or one byte: 2 being removed, 3 being restored, 4 emptied
+//! revisions  group u32, main u64, sub u32  a change, or the head of a long one
+//! values     as in revisions               the value of a long change
+//! settings   group u32, the setting's key  the setting
+//! ```
+//! Both formats can lie in one directory. The format mark says which one counts, so a conversion in either direction
+//! takes effect with one rename.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+pub use downgrade::downgrade;
+use fjall::{Database, Keyspace, KeyspaceCreateOptions};
+use multiraft_engine::types::GroupId;
+pub(super) use upgrade::upgrade;
+
+use super::manifest::{self, guarded, invalid};
+use super::{aside, sync_dir};
+use crate::error::StoreError;
+
+mod downgrade;
+mod upgrade;
+
+const KEYSPACES: &str = "keyspaces";
+/// This file asks to keep the database, because a group could not be read from it.
+const KEEP: &str = "keep-damaged";
+const REMOVING: u8 = 2;
+const RESTORING: u8 = 3;
+const EMPTIED: u8 = 4;
+/// No store gets so many batches. A batch's number has no checksum, and the database panics at twice this number.
+const DAMAGED_SEQNO: u64 = 1 << 62;
+
+struct Legacy {
+    groups: Keyspace,
+    revisions: Keyspace,
+    values: Keyspace,
+    settings: Keyspace,
+    database: Database,
+}
+
+impl Legacy {
+    /// Opens or creates the database, without background threads.
+    fn open(dir: &Path) -> Result<Self, StoreError> {
+        for keyspace in fs::read_dir(dir.join(KEYSPACES)).into_iter().flatten() {
+            manifest::check(&keyspace?.path())?;
+        }
+        let builder = Database::builder(dir)
+            .worker_threads_unchecked(0)
+            .max_cached_files(Some(64));
+        let database = guarded(|| builder.open())?;
+        if database.seqno() >= DAMAGED_SEQNO {
+            return Err(invalid("a batch in the journal has an impossible number"));
+        }
+        let keyspace = |name| database.keyspace(name, KeyspaceCreateOptions::default);
+        Ok(Self {
+            groups: keyspace("groups")?,
+            revisions: keyspace("revisions")?,
+            values: keyspace("values")?,
+            settings: keyspace("settings")?,
+            database,
+        })
+    }
+}
+
+fn row_key(group: GroupId, key: &[u8]) -> Vec<u8> {
+    [&group.0.to_be_bytes(), key].concat()
+}
+
+/// Whether a directory holds a database.
+pub(super) fn has_files(dir: &Path) -> bool {
+    dir.join(KEYSPACES).exists()
+}
+
+/// The files and directories of the database in `dir`, without its format mark.
+fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let is_journal = path.extension().is_some_and(|extension| extension == "jnl");
+        if is_journal || path.ends_with(KEYSPACES) || path.ends_with("lock") {
+            files.push(path);
+        }
+    }
+    Ok(files)
+}
+
+fn move_files(from: &Path, to: &Path) -> io::Result<()> {
+    for file in files(from)? {
+        fs::rename(&file, to.join(file.file_name().unwrap_or_default()))?;
+    }
+    sync_dir(to)
+}
+
+/// Deletes the database from a store of the current format, or moves a damaged one aside.
+pub(super) fn remove_files(dir: &Path) -> io::Result<()> {
+    if dir.join(KEEP).exists() {
+        let to = aside::unused_name(dir)?;
+        fs::create_dir(&to)?;
+        move_files(dir, &to)?;
+        fs::rename(dir.join(KEEP), to.join(super::format::FILE))?;
+        tracing::error!(moved_to = %to.display(), "the old store has damaged groups: delete it when they are back");
+    }
+    for file in files(dir)? {
+        if file.is_dir() {
+            fs::remove_dir_all(file)?;
+        } else {
+            fs::remove_file(file)?;
+        }
+    }
+    Ok(())
+}

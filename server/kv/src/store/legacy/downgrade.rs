@@ -1,0 +1,89 @@
+//! The way back to the store of release 09a7341.
+
+use std::path::Path;
+use std::{fs, io};
+
+use fjall::PersistMode;
+use multiraft_engine::types::GroupId;
+
+use super::{EMPTIED, Legacy, move_files, remove_files, row_key};
+use crate::error::StoreError;
+use crate::rows::head::{is_head, take_apart};
+use crate::rows::{Revision, RowKind, revision_key};
+use crate::store::format::{self, Format};
+use crate::store::{GROUPS, Store, damaged_row, sync_dir};
+
+/// The database is built in this directory of the store.
+const WORK: &str = "downgrade";
+const CACHE_BYTES: u64 = 8 << 20;
+
+/// Converts the store in `dir` to the format of release 09a7341. The store must not be open.
+///
+/// Gives the number of converted groups, or `None` if the store has that format already. A call that fails or is
+/// killed leaves the store as it was.
+pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
+    match format::read(dir)? {
+        Format::Current => {}
+        Format::Legacy => return Ok(None),
+        Format::Missing => {
+            let what = format!("{} is not a key-value store", dir.display());
+            return Err(io::Error::new(io::ErrorKind::NotFound, what).into());
+        }
+    }
+    let store = Store::open_trees(dir, CACHE_BYTES)?;
+    let work = dir.join(WORK);
+    if work.exists() {
+        fs::remove_dir_all(&work)?;
+    }
+    let copied = copy_all(&store, &work).and_then(|count| {
+        remove_files(dir)?;
+        move_files(&work, dir)?;
+        fs::rename(work.join(format::FILE), dir.join(format::FILE))?;
+        sync_dir(dir)?;
+        fs::remove_dir_all(dir.join(GROUPS))?;
+        Ok(Some(count))
+    });
+    if work.exists() {
+        fs::remove_dir_all(work)?;
+    }
+    copied
+}
+
+fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
+    let legacy = Legacy::open(work)?;
+    let groups = store.groups();
+    let mut states = legacy.groups.start_ingestion()?;
+    let mut revisions = legacy.revisions.start_ingestion()?;
+    let mut values = legacy.values.start_ingestion()?;
+    let mut settings = legacy.settings.start_ingestion()?;
+    for &group in &groups {
+        let view = store.view(group)?;
+        let state = view.summary()?.map(|summary| summary.state.encode());
+        states.write(row_key(group, &[]), state.unwrap_or(vec![EMPTIED]))?;
+        for row in view.heads(Revision::default()) {
+            let (revision, head) = row?;
+            let key = row_key(group, &revision_key(revision));
+            if is_head(&head) {
+                let change = view.complete(revision, head.clone())?;
+                let (_, value) = take_apart(change.row()).ok_or_else(|| damaged(group))?;
+                values.write(key.clone(), &*value)?;
+            }
+            revisions.write(key, &*head)?;
+        }
+        for row in view.settings() {
+            let (key, value) = row?;
+            settings.write(row_key(group, &key), &*value)?;
+        }
+        drop(view);
+        store.close(group);
+    }
+    for ingestion in [states, revisions, values, settings] {
+        ingestion.finish()?;
+    }
+    legacy.database.persist(PersistMode::SyncAll)?;
+    Ok(groups.len())
+}
+
+fn damaged(group: GroupId) -> StoreError {
+    damaged_row(group, RowKind::Revision)
+}

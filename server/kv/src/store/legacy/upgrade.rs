@@ -1,0 +1,174 @@
+//! The migration of an earlier release's store, one group at a time.
+//!
+//! The old database stays complete until all groups are copied. A start after a kill skips the groups whose tree has
+//! the state of their old row.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use multiraft_engine::types::GroupId;
+
+use super::{EMPTIED, KEEP, Legacy, REMOVING, RESTORING, row_key};
+use crate::error::StoreError;
+use crate::rows::head::{Head, is_head, put_together};
+use crate::rows::{GroupState, RowKind, Summary, revision_of};
+use crate::store::{Batch, Store, damaged_row, format};
+
+const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
+/// The files and directories of an empty tree.
+const TREE_BYTES: u64 = 32 << 10;
+/// The key and the index entries of a row, at most.
+const ROW_BYTES: u64 = 128;
+
+/// A row of the keyspace `groups`.
+#[derive(Clone, Copy)]
+enum Row {
+    Present(GroupState),
+    /// The group's state was being replaced.
+    Emptied,
+    Damaged,
+}
+
+/// Copies all groups into trees, and marks the store as migrated.
+pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
+    let legacy = Legacy::open(&store.dir)?;
+    let groups = groups(&legacy)?;
+    // The earlier release may have run again after an interrupted migration.
+    let known: BTreeSet<GroupId> = groups.iter().map(|(group, _)| *group).collect();
+    for group in store.groups().into_iter().filter(|id| !known.contains(id)) {
+        store.remove(group)?;
+    }
+    let mut left = groups;
+    left.retain(|&(group, row)| !is_copied(store, group, row));
+    check_room(store, &legacy, &left)?;
+    let (total, mut told) = (known.len(), None::<Instant>);
+    for (done, &(group, row)) in (total - left.len()..).zip(&left) {
+        if told.is_none_or(|told| told.elapsed() >= PROGRESS_PERIOD) {
+            told = Some(Instant::now());
+            tracing::info!(done, total, "migrating the groups of the key-value store");
+        }
+        match copy(store, &legacy, group, row) {
+            Err(error) if error.is_damage() => {
+                tracing::error!(%group, %error, "the group is not migrated, and will be refilled");
+                fs::copy(store.dir.join(format::FILE), store.dir.join(KEEP))?;
+                store.clear(group)?;
+            }
+            copied => copied?,
+        }
+        store.close(group);
+    }
+    drop(legacy);
+    format::write(&store.dir)?;
+    tracing::info!(groups = total, "the key-value store is migrated");
+    Ok(())
+}
+
+fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, Row)>, StoreError> {
+    let mut groups = Vec::new();
+    for row in legacy.groups.iter() {
+        let (key, value) = row.into_inner()?;
+        let Ok(id) = <[u8; 4]>::try_from(&*key) else {
+            continue;
+        };
+        let row = match *value {
+            [REMOVING] => continue,
+            [RESTORING | EMPTIED] => Row::Emptied,
+            _ => GroupState::decode(&value).map_or(Row::Damaged, Row::Present),
+        };
+        groups.push((GroupId(u32::from_be_bytes(id)), row));
+    }
+    Ok(groups)
+}
+
+fn is_copied(store: &Store, group: GroupId, row: Row) -> bool {
+    let found = store.view(group).and_then(|view| view.summary());
+    store.close(group);
+    matches!((row, found), (Row::Present(state), Ok(Some(found))) if found.state == state)
+}
+
+/// Fails before anything is written if the copies may not fit.
+fn check_room(store: &Store, legacy: &Legacy, left: &[(GroupId, Row)]) -> Result<(), StoreError> {
+    let free = store.space.free_bytes();
+    let mut needed = TREE_BYTES * left.len() as u64;
+    if store
+        .space
+        .check(needed + 2 * legacy.database.disk_space()?)
+        .is_ok()
+    {
+        return Ok(());
+    }
+    // The old files may be mostly garbage, so only the live rows count.
+    for (group, _) in left {
+        let rows = legacy.revisions.prefix(row_key(*group, &[]));
+        let rows = rows.map_while(|row| Head::decode(&row.value().ok()?.to_vec().into()));
+        needed += rows.map(|head| head.bytes as u64 + ROW_BYTES).sum::<u64>();
+    }
+    store
+        .space
+        .check(needed)
+        .map_err(|_| too_small(&store.dir, needed, free))
+}
+
+fn too_small(dir: &Path, needed: u64, free: u64) -> StoreError {
+    let (needed, free) = (needed.div_ceil(1 << 20) + 1, free >> 20);
+    let advice = format!(
+        "migrating {} needs {needed} MiB of free space, and the disk has {free} MiB: make room, or start the \
+         previous release",
+        dir.display()
+    );
+    io::Error::new(io::ErrorKind::StorageFull, advice).into()
+}
+
+fn copy(store: &Store, legacy: &Legacy, group: GroupId, row: Row) -> Result<(), StoreError> {
+    store.clear(group)?;
+    match row {
+        Row::Present(state) => {
+            store.write(group, 0, |batch| copy_rows(legacy, group, state, batch))
+        }
+        Row::Emptied => Ok(()),
+        Row::Damaged => Err(StoreError::Damaged {
+            group,
+            keyspace: "groups",
+        }),
+    }
+}
+
+fn copy_rows(
+    legacy: &Legacy,
+    group: GroupId,
+    state: GroupState,
+    batch: &mut Batch<'_>,
+) -> Result<(), StoreError> {
+    let prefix = row_key(group, &[]);
+    let mut summary = Summary::without_rows(state);
+    let mut last = None;
+    for (kind, keyspace) in RowKind::ALL
+        .into_iter()
+        .zip([&legacy.revisions, &legacy.settings])
+    {
+        let damaged = || damaged_row(group, kind);
+        for row in keyspace.prefix(&prefix) {
+            let (whole_key, mut value) = row.into_inner()?;
+            let key = &whole_key[prefix.len()..];
+            if kind == RowKind::Revision && is_head(&value) {
+                let rest = legacy.values.get(&whole_key)?.ok_or_else(damaged)?;
+                let whole = put_together(&value, rest.to_vec().into()).ok_or_else(damaged)?;
+                value = (&*whole).into();
+            }
+            if !kind.is_sound(key, &value, state.revision) {
+                return Err(damaged());
+            }
+            if kind == RowKind::Revision {
+                last = revision_of(key);
+            }
+            batch.put_row(kind, key, &value, &mut summary)?;
+        }
+    }
+    // A power failure could take a group's newest changes and leave its row.
+    if !state.fits(last) {
+        return Err(damaged_row(group, RowKind::Revision));
+    }
+    batch.put_summary(summary)
+}

@@ -1,0 +1,150 @@
+//! Giving back the space of deleted rows.
+//!
+//! 1. A merge of all tables drops the deleted rows, and the value files in which nothing is live.
+//! 2. If the other value files hold too much garbage, their live values are written again. That takes steps of at most
+//!    half the free space, so it works on a nearly full disk.
+
+use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
+
+use super::manifest::guarded;
+use super::space::Space;
+use super::tree::{TABLE_BYTES, Tree, VALUE_FILE_BYTES};
+use crate::error::StoreError;
+use crate::rows::head::MOST_WHOLE_BYTES;
+use crate::rows::key;
+
+/// The most bytes of one step. The group's checkpoints wait for a step.
+const STEP_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 128 << 20 };
+/// Less garbage than this is left alone, unless the effort is complete.
+const LEAST_BYTES: u64 = 64 << 10;
+
+/// How much garbage justifies a rewrite.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effort {
+    /// A third of the tree, so a deleted byte costs at most two rewritten ones.
+    Amortized,
+    /// A sixteenth of the tree: the disk is nearly full.
+    Eager,
+    /// Any.
+    Complete,
+}
+
+/// What a tree holds beyond its live rows.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Waste {
+    /// Bytes of the rows that were deleted since the last merge of all tables, before compression.
+    pub deleted_bytes: u64,
+    /// Checkpoints whose tables are not merged.
+    pub unmerged: usize,
+    /// Bytes in value files that no table refers to.
+    stale_bytes: u64,
+    table_bytes: u64,
+    value_bytes: u64,
+    value_files: u64,
+}
+
+impl Waste {
+    /// The waste of a tree that was just opened.
+    pub fn read(lsm: &AnyTree) -> Result<Self, StoreError> {
+        let row = lsm.get(key::DELETED_BYTES, SeqNo::MAX)?;
+        let row = row.and_then(|row| <[u8; 8]>::try_from(&*row).ok());
+        // A merge does not rewrite the row.
+        let row = row.filter(|_| lsm.tombstone_count() > 0);
+        let mut waste = Self {
+            deleted_bytes: row.map_or(0, u64::from_le_bytes),
+            ..Self::default()
+        };
+        waste.measure(lsm);
+        Ok(waste)
+    }
+
+    pub fn measure(&mut self, lsm: &AnyTree) {
+        let version = lsm.current_version();
+        self.unmerged = lsm.level_table_count(0).unwrap_or(0);
+        self.stale_bytes = lsm.stale_blob_bytes();
+        self.value_bytes = version.blob_files.on_disk_size();
+        self.table_bytes = lsm.disk_space() - self.value_bytes;
+        self.value_files = version.blob_file_count() as u64;
+    }
+
+    pub fn is_worth(self, effort: Effort) -> bool {
+        let garbage = self.deleted_bytes + self.stale_bytes;
+        let total = self.table_bytes + self.value_bytes;
+        match effort {
+            Effort::Complete => garbage > 0 || self.unmerged > 0,
+            Effort::Eager => garbage >= LEAST_BYTES.max(total / 16),
+            Effort::Amortized => garbage >= LEAST_BYTES.max(total / 3) || self.is_fragmented(),
+        }
+    }
+
+    /// Each checkpoint adds a value file, and opening the tree reads the end of each.
+    fn is_fragmented(self) -> bool {
+        let full_files = self.value_bytes / VALUE_FILE_BYTES;
+        self.value_files > 64 + 2 * full_files + (self.value_bytes >> 12).isqrt()
+    }
+}
+
+impl Tree {
+    /// See the module's documentation.
+    pub(super) fn reclaim(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
+        if !self.waste().is_worth(effort) {
+            return Ok(());
+        }
+        self.purge(space)?;
+        let values_only = Waste {
+            deleted_bytes: 0,
+            unmerged: 0,
+            ..self.waste()
+        };
+        if !values_only.is_worth(effort) {
+            return Ok(());
+        }
+        let mut next = Some(Slice::empty());
+        while let Some(first) = next.filter(|_| !self.is_retired() && !space.is_stopping()) {
+            let bytes = STEP_BYTES.min(self.waste().value_bytes);
+            let needed = 2 * (bytes + self.waste().table_bytes);
+            if space.check(needed).is_err() {
+                self.purge(space)?;
+            }
+            let bytes = bytes.min(space.free_bytes() / 2).max(1);
+            next = self.change(|lsm, _, _| copy_values(lsm, &first, bytes))?;
+        }
+        self.purge(space)
+    }
+
+    /// Merges all tables. The library drops a dead value file in the merge after the one that finds it dead.
+    fn purge(&self, space: &Space) -> Result<(), StoreError> {
+        let merge = || {
+            self.change(|lsm, watermark, waste| {
+                space.check(waste.table_bytes.saturating_sub(waste.deleted_bytes))?;
+                guarded(|| lsm.major_compact(TABLE_BYTES, watermark))?;
+                waste.deleted_bytes = 0;
+                Ok::<_, StoreError>(())
+            })
+        };
+        merge()?;
+        if self.waste().stale_bytes > 0 {
+            merge()?;
+        }
+        Ok(())
+    }
+}
+
+/// Writes about `bytes` of the rows in value files again, from the key `first` on. Gives the next key.
+fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Slice>, StoreError> {
+    let mut rows = lsm.ingestion()?;
+    let mut next = None;
+    for row in lsm.range(first.clone().., SeqNo::MAX, None) {
+        if bytes == 0 {
+            next = Some(row.key()?);
+            break;
+        }
+        let (key, value) = row.into_inner()?;
+        if value.len() >= MOST_WHOLE_BYTES {
+            bytes = bytes.saturating_sub(value.len() as u64);
+            rows.write(key, value)?;
+        }
+    }
+    rows.finish()?;
+    Ok(next)
+}

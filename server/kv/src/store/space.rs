@@ -1,0 +1,146 @@
+//! The free space of the store's disk, and waiting for more.
+
+use std::error::Error as _;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use crate::disk_space::free_bytes;
+use crate::error::StoreError;
+
+/// Free bytes that are kept for what is accepted already: with less, the node takes no more proposals. The log
+/// keeps as much.
+const RESERVE_BYTES: u64 = 256 << 20;
+/// Free bytes beyond the reserve that are kept for requests that bring nothing new: by deletions and compactions clients
+/// make room, and by renewals they keep what they have.
+const CLEARING_BYTES: u64 = 64 << 20;
+/// What a write needs beside its rows: indexes, manifests and directories.
+const OVERHEAD_BYTES: u64 = 1 << 20;
+/// Between two attempts on a full disk.
+const RETRY_PERIOD: Duration = Duration::from_millis(200);
+
+/// See the module's documentation.
+pub(crate) struct Space {
+    dir: PathBuf,
+    /// The last checkpoint found no room.
+    is_full: AtomicBool,
+    is_reserve_used: AtomicBool,
+    is_nearly_full: AtomicBool,
+    is_stopping: AtomicBool,
+}
+
+impl Space {
+    pub(super) fn new(dir: &Path) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            is_full: AtomicBool::new(false),
+            is_reserve_used: AtomicBool::new(false),
+            is_nearly_full: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+        }
+    }
+
+    /// Asks the file system.
+    pub fn free_bytes(&self) -> u64 {
+        free_bytes(&self.dir).unwrap_or(u64::MAX)
+    }
+
+    /// Fails if a write of this size would fill the disk, which the log shares.
+    pub fn check(&self, bytes: u64) -> Result<(), StoreError> {
+        if self.free_bytes() < bytes.saturating_add(OVERHEAD_BYTES) {
+            return Err(StoreError::Full);
+        }
+        Ok(())
+    }
+
+    /// Fails while less than half of the reserve is free.
+    pub fn check_reserve(&self) -> Result<(), StoreError> {
+        self.check(RESERVE_BYTES / 2)
+    }
+
+    /// Notes whether a checkpoint found room.
+    pub fn note_write(&self, is_full: bool) {
+        if self.is_full.swap(is_full, Ordering::Relaxed) != is_full && is_full {
+            let free_mib = self.free_bytes() >> 20;
+            tracing::error!(dir = %self.dir.display(), free_mib, "the key-value store waits for room");
+        }
+    }
+
+    /// Notes the free bytes that remain once all applied entries are stored.
+    pub fn note_free(&self, free_bytes: u64) {
+        let is_used = free_bytes < RESERVE_BYTES;
+        let is_nearly_full = free_bytes < RESERVE_BYTES + CLEARING_BYTES;
+        self.is_reserve_used.store(is_used, Ordering::Relaxed);
+        self.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
+        self.is_full.fetch_and(is_used, Ordering::Relaxed);
+    }
+
+    /// Whether the last checkpoint found no room.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Whether there is no room for any request.
+    pub fn lacks_room(&self) -> bool {
+        self.is_full() || self.is_reserve_used.load(Ordering::Relaxed)
+    }
+
+    /// Whether there is no room for anything new.
+    pub fn lacks_room_to_grow(&self) -> bool {
+        self.is_full() || self.is_nearly_full.load(Ordering::Relaxed)
+    }
+
+    /// Repeats a write until it finds room, or the node stops.
+    pub fn wait_for_room(
+        &self,
+        mut write: impl FnMut() -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        loop {
+            match write() {
+                Err(StoreError::Full) if !self.is_stopping() => thread::sleep(RETRY_PERIOD),
+                done => return done,
+            }
+        }
+    }
+
+    /// Ends all waiting for room, and all work that can be left to the next start.
+    pub fn stop_waiting(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+}
+
+impl From<fjall::Error> for StoreError {
+    fn from(error: fjall::Error) -> Self {
+        match error {
+            fjall::Error::Poisoned => Self::Stopped,
+            error if is_full(&error) => Self::Full,
+            error => Self::Storage(error),
+        }
+    }
+}
+
+impl From<lsm_tree::Error> for StoreError {
+    fn from(error: lsm_tree::Error) -> Self {
+        fjall::Error::Storage(error).into()
+    }
+}
+
+fn is_full(error: &fjall::Error) -> bool {
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        if let Some(error) = error.downcast_ref::<io::Error>() {
+            return matches!(
+                error.kind(),
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+            );
+        }
+        cause = error.source();
+    }
+    false
+}

@@ -1,0 +1,377 @@
+//! One generation of a group's tree: its directory, its open files, and the versions that views have pinned.
+//!
+//! The library removes unreferenced files when it opens a tree, so a tree is closed only while no view exists.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use lsm_tree::compaction::Leveled;
+use lsm_tree::config::{FilterPolicy, PinningPolicy};
+use lsm_tree::{
+    AbstractTree, AnyTree, Cache, Config, DescriptorTable, KvSeparationOptions, SeqNo,
+    SequenceNumberCounter,
+};
+use multiraft_engine::types::GroupId;
+use parking_lot::{Mutex, MutexGuard};
+use rustix::process::{Resource, getrlimit};
+
+use super::manifest::{self, guarded};
+use super::reclaim::{Effort, Waste};
+use super::space::Space;
+use super::{Batch, View, storage_error, sync_dir};
+use crate::error::StoreError;
+use crate::rows::head::MOST_WHOLE_BYTES;
+
+/// The file that marks a tree as deleted.
+const RETIRED: &str = "retired";
+/// The extension of a directory that is being deleted.
+const TRASH: &str = "trash";
+/// The size of tables after a merge. A merge rewrites only the tables that overlap.
+pub(super) const TABLE_BYTES: u64 = 2 << 20;
+/// The size of value files. Each is synced when it is full, so no sync holds up the log for long.
+pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
+/// Checkpoints whose tables are merged together.
+const MERGED_TABLES: u8 = 12;
+/// Unmerged checkpoints with which a write must merge first. A manifest holds at most 255.
+const MOST_UNMERGED: usize = 100;
+
+/// What all trees share.
+pub(super) struct Caches {
+    blocks: Arc<Cache>,
+    files: Arc<DescriptorTable>,
+}
+
+impl Caches {
+    /// Open files take a sixteenth of the process's limit: it has files for the log, peers and clients too.
+    pub fn new(block_bytes: u64) -> Self {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let files = usize::try_from((limit / 16).clamp(10, 8192)).expect("a small number");
+        Self {
+            blocks: Arc::new(Cache::with_capacity_bytes(block_bytes)),
+            files: Arc::new(DescriptorTable::new(files)),
+        }
+    }
+}
+
+/// See the module's documentation.
+pub(super) struct Tree {
+    group: GroupId,
+    dir: PathBuf,
+    caches: Arc<Caches>,
+    /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
+    is_created: AtomicBool,
+    is_retired: AtomicBool,
+    disk_bytes: AtomicU64,
+    /// Held by whoever changes or closes the tree. Locked before `state`.
+    writing: Mutex<()>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    open: Option<Open>,
+    /// Known from the first opening on.
+    waste: Option<Waste>,
+}
+
+struct Open {
+    lsm: AnyTree,
+    /// Rises with each new version of the tree.
+    visible: SequenceNumberCounter,
+    /// Shared by the views of the newest version.
+    pin: Arc<SeqNo>,
+    /// The pins of the older versions that are still on disk, oldest first.
+    old_pins: Vec<Weak<SeqNo>>,
+}
+
+impl Open {
+    fn has_old_views(&self) -> bool {
+        self.old_pins.iter().any(|pin| pin.strong_count() > 0)
+    }
+
+    /// Whether the oldest version can be deleted.
+    fn has_garbage(&self) -> bool {
+        let oldest = self.old_pins.first();
+        oldest.is_some_and(|pin| pin.strong_count() == 0)
+    }
+
+    /// The oldest version that a view reads.
+    fn watermark(&self) -> SeqNo {
+        let oldest = self.old_pins.iter().find_map(Weak::upgrade);
+        oldest.map_or(*self.pin, |pin| *pin)
+    }
+}
+
+pub(super) fn name(group: GroupId, generation: u64) -> String {
+    format!("{group}.{generation}")
+}
+
+/// The group and the generation of a tree's directory.
+pub(super) fn parse_name(dir: &Path) -> Option<(GroupId, u64)> {
+    let (group, generation) = dir.file_name()?.to_str()?.split_once('.')?;
+    Some((GroupId(group.parse().ok()?), generation.parse().ok()?))
+}
+
+pub(super) fn is_trash(dir: &Path) -> bool {
+    dir.extension().is_some_and(|extension| extension == TRASH)
+}
+
+impl Tree {
+    /// The closed tree of an existing directory.
+    pub fn at(group: GroupId, dir: PathBuf, caches: &Arc<Caches>) -> Result<Arc<Self>, StoreError> {
+        let has = |file: &str| dir.join(file).try_exists().map(AtomicBool::new);
+        Ok(Arc::new(Self {
+            group,
+            caches: Arc::clone(caches),
+            is_created: has(manifest::CURRENT)?,
+            is_retired: has(RETIRED)?,
+            disk_bytes: AtomicU64::new(0),
+            writing: Mutex::default(),
+            state: Mutex::default(),
+            dir,
+        }))
+    }
+
+    /// Writes the first manifest.
+    pub fn create(&self) -> Result<(), StoreError> {
+        self.opened(&mut self.state.lock())?;
+        // The library does not sync the entry of the value files' directory.
+        sync_dir(&self.dir).map_err(storage_error)?;
+        self.is_created.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub fn is_created(&self) -> bool {
+        self.is_created.load(Ordering::Relaxed)
+    }
+
+    /// Marks the tree as deleted, durably. Its directory goes when the last reference does.
+    pub fn retire(&self) -> Result<(), StoreError> {
+        let marked = File::create(self.dir.join(RETIRED)).and_then(|_| sync_dir(&self.dir));
+        // A disk without a free inode can still rename.
+        let renamed = |_| {
+            fs::rename(self.dir.join(manifest::CURRENT), self.dir.join(RETIRED))?;
+            sync_dir(&self.dir)
+        };
+        marked.or_else(renamed).map_err(storage_error)?;
+        self.is_retired.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
+    }
+
+    pub fn disk_bytes(&self) -> u64 {
+        self.disk_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn view(self: Arc<Self>) -> Result<View, StoreError> {
+        if !self.is_created() {
+            return Ok(View::empty(self.group));
+        }
+        let (lsm, pin) = {
+            let mut state = self.state.lock();
+            let open = self.opened(&mut state)?;
+            (open.lsm.clone(), Arc::clone(&open.pin))
+        };
+        Ok(View::new(self.group, lsm, pin, self))
+    }
+
+    fn opened<'a>(&self, state: &'a mut State) -> Result<&'a mut Open, StoreError> {
+        if state.open.is_none() {
+            manifest::check(&self.dir)?;
+            let open = guarded(|| self.open())?;
+            if state.waste.is_none() {
+                state.waste = Some(Waste::read(&open.lsm)?);
+            }
+            let bytes = open.lsm.disk_space();
+            self.disk_bytes.store(bytes, Ordering::Relaxed);
+            state.open = Some(open);
+        }
+        Ok(state.open.as_mut().expect("opened above"))
+    }
+
+    fn open(&self) -> lsm_tree::Result<Open> {
+        let (next, visible) = <(SequenceNumberCounter, SequenceNumberCounter)>::default();
+        // The library would move values in any merge, whatever room the disk has. `reclaim` moves them in steps.
+        let values = KvSeparationOptions::default()
+            .separation_threshold(u32::try_from(MOST_WHOLE_BYTES).expect("a small number"))
+            .file_target_size(VALUE_FILE_BYTES)
+            .age_cutoff(0.0);
+        // Keys rise with time, so a table's key range filters better than a Bloom filter.
+        let lsm = Config::new(&self.dir, next.clone(), visible.clone())
+            .use_cache(Arc::clone(&self.caches.blocks))
+            .use_descriptor_table(Some(Arc::clone(&self.caches.files)))
+            .filter_policy(FilterPolicy::disabled())
+            .index_block_pinning_policy(PinningPolicy::disabled())
+            .with_kv_separation(Some(values))
+            .open()?;
+        let first = lsm.get_highest_persisted_seqno().unwrap_or(0) + 1;
+        next.set(first);
+        visible.set(first);
+        Ok(Open {
+            lsm,
+            visible,
+            pin: Arc::new(first),
+            old_pins: Vec::new(),
+        })
+    }
+
+    /// Closes the tree unless it is being read or written.
+    pub fn close(&self) {
+        if let Some(writing) = self.writing.try_lock() {
+            self.close_unread(&writing);
+        }
+    }
+
+    fn close_unread(&self, _writing: &MutexGuard<'_, ()>) {
+        let mut state = self.state.lock();
+        let is_unread =
+            |open: &mut Open| Arc::strong_count(&open.pin) == 1 && !open.has_old_views();
+        let Some(open) = state.open.take_if(is_unread) else {
+            return;
+        };
+        // The shared table of descriptors would keep deleted files on disk.
+        let ids = |folder: &str| {
+            let files = fs::read_dir(self.dir.join(folder)).into_iter().flatten();
+            let ids = files.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok());
+            ids.map(|id: u64| (open.lsm.id(), id).into())
+        };
+        ids("tables").for_each(|id| self.caches.files.remove_for_table(&id));
+        ids("blobs").for_each(|id| self.caches.files.remove_for_blob_file(&id));
+    }
+
+    /// Makes a new version of the tree, shows it to later views, and deletes the versions that nobody reads.
+    ///
+    /// `change` gets the tree, the oldest version that is read, and the tree's waste.
+    pub(super) fn change<T, E: From<StoreError>>(
+        &self,
+        change: impl FnOnce(&AnyTree, SeqNo, &mut Waste) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let writing = self.writing.lock();
+        let (lsm, watermark, mut waste) = {
+            let mut state = self.state.lock();
+            let open = self.opened(&mut state)?;
+            let (lsm, watermark) = (open.lsm.clone(), open.watermark());
+            (lsm, watermark, state.waste.unwrap_or_default())
+        };
+        match change(&lsm, watermark, &mut waste) {
+            Ok(done) => {
+                waste.measure(&lsm);
+                self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
+                let watermark = self.publish(waste);
+                let mut versions = lsm.get_version_history_lock();
+                (versions.maintenance(&self.dir, watermark)).map_err(StoreError::from)?;
+                Ok(done)
+            }
+            Err(error) => {
+                // Opening the tree again deletes the files of the failed attempt.
+                drop(lsm);
+                self.close_unread(&writing);
+                self.opened(&mut self.state.lock())?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Gives the oldest version that is still read.
+    fn publish(&self, waste: Waste) -> SeqNo {
+        let mut state = self.state.lock();
+        state.waste = Some(waste);
+        let open = state.open.as_mut().expect("a writer keeps the tree open");
+        let newest = open.visible.get();
+        if newest != *open.pin {
+            let old = std::mem::replace(&mut open.pin, Arc::new(newest));
+            open.old_pins.push(Arc::downgrade(&old));
+        }
+        open.old_pins.retain(|pin| pin.strong_count() > 0);
+        open.watermark()
+    }
+
+    /// See [`super::Store::write`].
+    pub fn write<E: From<StoreError>>(
+        &self,
+        fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.change(|lsm, watermark, waste| {
+            if lsm.l0_run_count() >= MOST_UNMERGED {
+                merge(lsm, watermark)?;
+            }
+            let mut batch = Batch::begin(lsm, waste.deleted_bytes)?;
+            fill(&mut batch)?;
+            waste.deleted_bytes = batch.commit()?;
+            Ok(())
+        })
+    }
+
+    /// See [`super::Store::is_untidy`].
+    pub fn is_untidy(&self, effort: Effort, is_loaded: bool) -> bool {
+        let Some(state) = self.state.try_lock() else {
+            return false;
+        };
+        let open = state.open.as_ref();
+        let is_idle = |open: &Open| !is_loaded && Arc::strong_count(&open.pin) == 1;
+        let waste = state.waste.unwrap_or_default();
+        open.is_some_and(Open::has_garbage)
+            || waste.unmerged >= MERGED_TABLES.into()
+            || (!open.is_some_and(Open::has_old_views)
+                && (open.is_some_and(is_idle) || waste.is_worth(effort)))
+    }
+
+    /// See [`super::Store::tidy`].
+    pub fn tidy(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
+        if !self.is_created() || self.is_retired() {
+            return Ok(());
+        }
+        let waste = self.change(|_, _, waste| Ok::<_, StoreError>(*waste))?;
+        // Under an old view a rewrite would only add files.
+        let is_pinned = (self.state.lock().open.as_ref()).is_some_and(Open::has_old_views);
+        if waste.unmerged >= MERGED_TABLES.into() {
+            self.change(|lsm, watermark, _| merge(lsm, watermark))?;
+        }
+        if effort == Effort::Complete || !is_pinned {
+            self.reclaim(effort, space)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn waste(&self) -> Waste {
+        self.state.lock().waste.unwrap_or_default()
+    }
+}
+
+/// Does the merges that are due. They rewrite tables, and no value files.
+fn merge(lsm: &AnyTree, watermark: SeqNo) -> Result<(), StoreError> {
+    let strategy = Leveled::default()
+        .with_l0_threshold(MERGED_TABLES)
+        .with_table_target_size(TABLE_BYTES);
+    let strategy = Arc::new(strategy);
+    loop {
+        let before = lsm.current_version().id();
+        guarded(|| lsm.compact(strategy.clone(), watermark))?;
+        if lsm.current_version().id() == before {
+            return Ok(());
+        }
+    }
+}
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        if !self.is_retired() {
+            return;
+        }
+        self.close();
+        // The rename comes first: a directory that had lost only its mark would count as a group again.
+        let mut trash = self.dir.clone().into_os_string();
+        trash.push(format!(".{TRASH}"));
+        let deleted = fs::rename(&self.dir, &trash)
+            .and_then(|()| self.dir.parent().map_or(Ok(()), sync_dir))
+            .and_then(|()| fs::remove_dir_all(&trash));
+        if let Err(error) = deleted {
+            tracing::warn!(group = %self.group, %error, "files of a deleted group stay until the next start");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Reads of one group's rows as they were at one moment.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
+use multiraft_engine::types::GroupId;
+
+use super::damaged_row;
+use super::tree::Tree;
+use crate::change::Change;
+use crate::error::StoreError;
+use crate::lease::checkpoint::Checkpoint;
+use crate::rows::head::{is_head, put_together};
+use crate::rows::key::{self, Part};
+use crate::rows::{Revision, RowKind, Summary};
+
+/// Keeps the files that it shows on disk, also after the group is restored or removed.
+pub(crate) struct View {
+    group: GroupId,
+    /// `None`: the group has no rows.
+    shown: Option<Shown>,
+}
+
+/// The fields are dropped in this order: the tree may be closed once the pin is gone.
+struct Shown {
+    lsm: AnyTree,
+    pin: Arc<SeqNo>,
+    _tree: Arc<Tree>,
+}
+
+impl View {
+    pub(super) fn new(group: GroupId, lsm: AnyTree, pin: Arc<SeqNo>, tree: Arc<Tree>) -> Self {
+        let shown = Some(Shown {
+            lsm,
+            pin,
+            _tree: tree,
+        });
+        Self { group, shown }
+    }
+
+    pub(super) fn empty(group: GroupId) -> Self {
+        Self { group, shown: None }
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let Some(Shown { lsm, pin, .. }) = &self.shown else {
+            return Ok(None);
+        };
+        Ok(lsm.get(key, **pin)?.as_ref().map(copy))
+    }
+
+    /// The rows from `first` up to `end` whose keys `wants` accepts. The values of the others are not read.
+    fn scan(
+        &self,
+        first: &[u8],
+        end: &[u8],
+        wants: fn(&Slice) -> bool,
+    ) -> impl Iterator<Item = Result<(Slice, Bytes), StoreError>> + use<'_> {
+        let shown = self.shown.as_ref();
+        let rows = shown.map(|Shown { lsm, pin, .. }| lsm.range(first..end, **pin, None));
+        let rows = rows.into_iter().flatten();
+        rows.filter_map(move |row| match row.into_inner_if(wants) {
+            Ok((key, value)) => Some(Ok((key, copy(&value?)))),
+            Err(error) => Some(Err(error.into())),
+        })
+    }
+
+    /// `None`: no checkpoint was written.
+    pub fn summary(&self) -> Result<Option<Summary>, StoreError> {
+        let (group, keyspace) = (self.group, "groups");
+        let decode =
+            |row: Bytes| Summary::decode(&row).ok_or(StoreError::Damaged { group, keyspace });
+        self.get(&key::SUMMARY)?.map(decode).transpose()
+    }
+
+    /// The last checkpoint of the group's leases, unless it is missing or damaged.
+    pub fn lease_checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
+        let row = self.get(&key::LEASE_CHECKPOINT)?;
+        Ok(row.and_then(|row| Checkpoint::from_row(&row)))
+    }
+
+    /// All settings, by key.
+    pub fn settings(&self) -> impl Iterator<Item = Result<(Vec<u8>, Bytes), StoreError>> {
+        let rows = self.scan(&key::setting(&[]), &key::LEASE_CHECKPOINT, |_| true);
+        rows.map(|row| row.map(|(key, value)| (key::of_setting(&key).to_vec(), value)))
+    }
+
+    /// `None`: the change is not stored, or not any more.
+    pub fn change(&self, revision: Revision) -> Result<Option<Arc<Change>>, StoreError> {
+        let head = self.get(&key::change(revision, Part::Head))?;
+        head.map(|head| self.complete(revision, head)).transpose()
+    }
+
+    /// A change of which the index says that it is there.
+    pub fn expect_change(&self, revision: Revision) -> Result<Arc<Change>, StoreError> {
+        self.change(revision)?.ok_or_else(|| self.damaged())
+    }
+
+    /// The rows of the changes from a revision on, without long values.
+    pub fn heads(
+        &self,
+        first: Revision,
+    ) -> impl Iterator<Item = Result<(Revision, Bytes), StoreError>> {
+        let first = key::change(first, Part::Head);
+        let rows = self.scan(&first, &key::setting(&[]), |key| !key::is_value(key));
+        rows.map(|row| {
+            let (key, head) = row?;
+            Ok((key::of_change(&key).ok_or_else(|| self.damaged())?, head))
+        })
+    }
+
+    /// The change of a row of [`Self::heads`].
+    pub fn complete(&self, revision: Revision, mut row: Bytes) -> Result<Arc<Change>, StoreError> {
+        if is_head(&row) {
+            let value = self.get(&key::change(revision, Part::Value))?;
+            let whole = value.and_then(|value| put_together(&row, value));
+            row = whole.ok_or_else(|| self.damaged())?;
+        }
+        let change = Change::decode(revision, row).ok_or_else(|| self.damaged())?;
+        Ok(Arc::new(change))
+    }
+
+    /// The changes from `first` up to `end`.
+    pub fn changes(
+        &self,
+        first: Revision,
+        end: Revision,
+    ) -> impl Iterator<Item = Result<Arc<Change>, StoreError>> {
+        let heads = self.heads(first);
+        let heads = heads.take_while(move |row| !matches!(row, Ok((at, _)) if *at >= end));
+        heads.map(|row| row.and_then(|(revision, head)| self.complete(revision, head)))
+    }
+
+    fn damaged(&self) -> StoreError {
+        damaged_row(self.group, RowKind::Revision)
+    }
+}
+
+/// A slice would keep its whole block in memory.
+fn copy(value: &Slice) -> Bytes {
+    Bytes::copy_from_slice(value)
+}

@@ -1,0 +1,84 @@
+//! How `--memory` is divided.
+
+use super::{ClientLimits, Config, Tuning};
+
+/// The least value of `--memory`.
+pub(super) const LEAST_BYTES: u64 = 128 << 20;
+/// A buffer must hold several requests of the largest size.
+const LEAST_BUFFER_BYTES: u64 = 16 << 20;
+/// The default of each buffer that has a flag of its own.
+const DEFAULT_BUFFER_BYTES: u64 = 256 << 20;
+
+/// Bytes for each consumer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MemoryShares {
+    /// Indexes, cached values and unstored changes.
+    pub machine: u64,
+    pub entry_cache: usize,
+    /// Committed entries on their way to the state machine.
+    pub applying: usize,
+    pub proposals: usize,
+    pub clients: ClientLimits,
+}
+
+impl MemoryShares {
+    pub fn of(config: &Config, tuning: Tuning, machine_bytes: Option<u64>) -> Self {
+        let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
+        let total = tuning.memory.unwrap_or_else(of_machine).max(LEAST_BYTES);
+        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        // A smaller buffer refuses requests, so only an explicit limit shrinks one.
+        let buffer = |bytes: u64, parts: u64| match tuning.memory {
+            Some(_) if bytes == DEFAULT_BUFFER_BYTES => {
+                size((total / parts).clamp(LEAST_BUFFER_BYTES, bytes))
+            }
+            Some(_) | None => size(bytes),
+        };
+        let limits = config.limits;
+        Self {
+            machine: total / 2,
+            entry_cache: size((total / 512).clamp(2 << 20, 64 << 20)),
+            applying: size((total / 32).min(64 << 20)),
+            proposals: buffer(config.queue_bytes, 16),
+            clients: ClientLimits {
+                request_bytes: buffer(limits.request_bytes as u64, 16),
+                answer_bytes: buffer(limits.answer_bytes as u64, 8),
+                ..limits
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_engine::types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn the_shares_fit_the_limit_and_flags_of_their_own_win() {
+        let mut config = Config::new(NodeId::new(1).expect("not zero"));
+        let shares = |config: &Config, memory| {
+            MemoryShares::of(
+                config,
+                Tuning {
+                    memory,
+                    ..Tuning::default()
+                },
+                Some(1 << 30),
+            )
+        };
+        for total in [256 << 20, 1 << 30, 64 << 30] {
+            let all = shares(&config, Some(total));
+            let (requests, answers) = (all.clients.request_bytes, all.clients.answer_bytes);
+            let buffers =
+                all.entry_cache + all.applying + all.proposals + 2 * requests + answers * 5 / 4;
+            assert!(all.machine + buffers as u64 <= total, "{all:?}");
+        }
+        assert_eq!(shares(&config, None).clients, config.limits);
+        config.limits.answer_bytes = 1 << 30;
+        assert_eq!(
+            shares(&config, Some(256 << 20)).clients.answer_bytes,
+            1 << 30
+        );
+    }
+}

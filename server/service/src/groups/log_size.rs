@@ -1,0 +1,151 @@
+//! Bounds the log that all groups share.
+//!
+//! The engine compacts each group's log by that group's thresholds, so many groups would keep many times as much. This task
+//! shortens the largest logs while their sum is over the node's limit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::host::Host;
+use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::types::GroupId;
+use multiraft_kv::KvMachine;
+use multiraft_logdb::LogDb;
+
+use super::events::EventHub;
+
+const PERIOD: Duration = Duration::from_secs(2);
+/// The node's limit is so many of a group's byte thresholds, and [`BYTES_PER_GROUP`] for each group.
+const THRESHOLDS: u64 = 4;
+const BYTES_PER_GROUP: u64 = 256 << 10;
+/// A nearly full disk empties each log of this size.
+const SMALL_BYTES: u64 = 1 << 20;
+/// A group that has shrunk to half its size, and by this much, gives up the deleted data in its log and its snapshot.
+const SHRUNK_BYTES: u64 = 8 << 20;
+
+/// One group on this node.
+#[derive(Debug, Clone, Copy)]
+struct Size {
+    group: GroupId,
+    entries: u64,
+    log_bytes: u64,
+    state_bytes: u64,
+    /// The only replica with data writes a whole snapshot to shorten its log.
+    is_alone: bool,
+}
+
+/// Chooses the logs to shorten.
+struct Planner {
+    threshold_bytes: u64,
+    /// The largest state of each group since its log was last emptied.
+    peaks: BTreeMap<GroupId, u64>,
+}
+
+impl Planner {
+    /// Gives groups, and the number of entries that each keeps.
+    fn plan(&mut self, mut sizes: Vec<Size>, lacks_room: bool) -> Vec<(GroupId, u64)> {
+        let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS))
+            .saturating_add(BYTES_PER_GROUP * sizes.len() as u64);
+        let (mut plan, peaks) = (Vec::new(), std::mem::take(&mut self.peaks));
+        sizes.retain(|size| {
+            let peak = peaks
+                .get(&size.group)
+                .map_or(0, |peak| *peak)
+                .max(size.state_bytes);
+            let has_shrunk = size.state_bytes + size.state_bytes.max(SHRUNK_BYTES) <= peak;
+            let is_cheap = !size.is_alone || size.log_bytes >= size.state_bytes / 4;
+            let is_emptied =
+                has_shrunk || (lacks_room && is_cheap && size.log_bytes >= SMALL_BYTES);
+            self.peaks
+                .insert(size.group, if is_emptied { 0 } else { peak });
+            plan.extend(is_emptied.then_some((size.group, 0)));
+            is_cheap && !is_emptied
+        });
+        let mut total: u64 = sizes.iter().map(|size| size.log_bytes).sum();
+        sizes.sort_unstable_by_key(|size| std::cmp::Reverse(size.log_bytes));
+        for size in sizes {
+            if total <= limit {
+                break;
+            }
+            // The newest quarter lets a peer that restarts catch up without a snapshot.
+            total -= size.log_bytes - size.log_bytes / 4;
+            plan.push((size.group, size.entries / 4));
+        }
+        plan
+    }
+}
+
+/// Never ends. `threshold_bytes` is the log size at which the engine compacts one group.
+pub(crate) async fn bound(
+    host: Arc<Host<KvMachine>>,
+    log: Arc<LogDb>,
+    events: Arc<EventHub>,
+    threshold_bytes: u64,
+) {
+    let mut planner = Planner {
+        threshold_bytes,
+        peaks: BTreeMap::new(),
+    };
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let size = |(group, entries, log_bytes)| Size {
+            group,
+            entries,
+            log_bytes,
+            state_bytes: host.machine().bytes_now(group),
+            is_alone: events.membership(group).is_some_and(|membership| {
+                let members = membership.members.values();
+                members
+                    .filter(|member| member.role == MemberRole::Voter)
+                    .count()
+                    < 2
+            }),
+        };
+        let sizes = log.sizes().into_iter().map(size).collect();
+        for (group, kept) in planner.plan(sizes, host.machine().lacks_room_to_grow()) {
+            host.shorten_log(group, kept);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn size(group: u32, log_mib: u64, state_mib: u64, is_alone: bool) -> Size {
+        Size {
+            group: GroupId(group),
+            entries: 100,
+            log_bytes: log_mib * MIB,
+            state_bytes: state_mib * MIB,
+            is_alone,
+        }
+    }
+
+    fn plan(planner: &mut Planner, sizes: &[Size], lacks_room: bool) -> Vec<(u32, u64)> {
+        let plan = planner.plan(sizes.to_vec(), lacks_room).into_iter();
+        plan.map(|(group, kept)| (group.0, kept)).collect()
+    }
+
+    #[test]
+    fn the_largest_logs_are_shortened_and_all_on_a_full_disk_or_after_a_deletion() {
+        let planner = &mut Planner {
+            threshold_bytes: 10 * MIB,
+            peaks: BTreeMap::new(),
+        };
+        let (small, costly) = (size(1, 5, 100, false), size(2, 90, 1000, true));
+        assert_eq!(
+            plan(planner, &[small, costly, size(3, 30, 1, false)], false),
+            []
+        );
+        let sizes = [small, costly, size(3, 30, 1, false), size(4, 32, 1, true)];
+        assert_eq!(plan(planner, &sizes, false), [(4, 25), (3, 25)]);
+        assert_eq!(plan(planner, &sizes, true), [(1, 0), (3, 0), (4, 0)]);
+        let shrunk = [small, size(2, 0, 400, true)];
+        assert_eq!(plan(planner, &shrunk, false), [(2, 0)]);
+        assert_eq!(plan(planner, &shrunk, false), []);
+    }
+}
