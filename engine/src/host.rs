@@ -253,7 +253,7 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Asks for [`Shard::shorten_log`]. A group that is moving or making a snapshot ignores the request.
+    /// Asks for [`Shard::shorten_log`]. A group that is moving to another shard ignores the request.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         let long_logs = &self.inner.long_logs[self.inner.shard_of(group)];
         long_logs.lock().push((group, kept));

@@ -124,7 +124,7 @@ pub enum Command {
     /// node's peer certificate needs the URI `multiraft://CLUSTER/node/NODE` as a subject alternative name. It must
     /// be valid for both server and client authentication.
     Certs(CertsArgs),
-    /// Benchmark the engine and the log on a disk.
+    /// Benchmark a cluster with many tenants, or the engine and the log on a disk.
     Bench(BenchArgs),
 }
 

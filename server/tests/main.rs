@@ -36,6 +36,7 @@ mod requests;
 mod settings;
 mod slow_link;
 mod support;
+mod tenants;
 mod tls;
 mod watch;
 mod watch_progress;

@@ -213,8 +213,8 @@ impl<P, R> Replica<P, R> {
         let is_durable = self.snapshots.index() >= log.applying();
         if self.is_witness {
             self.compact(turn, Index(log.applied().0.saturating_sub(kept)));
-        } else if !self.snapshots.is_making {
-            self.snapshots.shorten_to = Some(kept.min(turn.config.retain_entries));
+        } else {
+            self.snapshots.shorten_to = Some(kept);
             if is_durable && !(turn.keeps_state && self.has_heirs()) {
                 self.compact_behind(turn, self.snapshots.index());
             } else {
@@ -319,7 +319,10 @@ impl<P, R> Replica<P, R> {
         let mut end = Index((index.0).saturating_sub(kept.unwrap_or(turn.config.retain_entries)));
         let needed = self.raft.needed_by_peers();
         let held = &mut self.snapshots.held;
-        if needed < end && *held < MOST_HELD {
+        if needed < end && kept.is_some_and(|kept| kept > 0) {
+            // These requests come every few seconds, and would use up the peer's rounds before its snapshot has arrived.
+            end = needed;
+        } else if needed < end && *held < MOST_HELD {
             *held += 1;
             end = needed;
         } else {
@@ -494,7 +497,7 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Has a group make its state durable, and keep at most so many applied entries in its log. Entries that a live peer
-    /// still needs stay for a while. The next turn gives the effects.
+    /// still needs stay, or for a while if `kept` is zero. The next turn gives the effects.
     pub fn shorten_log(&mut self, group: GroupId, kept: u64) {
         self.with(group, |replica, turn| replica.shorten_log(turn, kept));
     }

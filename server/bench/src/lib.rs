@@ -1,4 +1,4 @@
-//! `multiraft bench`: groups on three nodes in this process (`groups/`), and the log alone, beside what the disk itself can do.
+//! `multiraft bench`: tenants against any etcd endpoint (`tenants`), groups on three nodes in this process (`groups/`), and the log alone, beside what the disk itself can do.
 //!
 //! ```text
 //! append            threads ─▶ store.rs ─▶ log_store.rs (the log) or raw.rs (a bare file, the ceiling)
@@ -33,6 +33,7 @@ mod store;
 mod stored;
 mod sweep;
 mod sync_counter;
+pub mod tenants;
 mod work_dir;
 
 use std::fs::File;

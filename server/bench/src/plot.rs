@@ -77,22 +77,30 @@ fn table(sweep: &Sweep) -> Table {
 
 /// Curves over the logarithm of the number of threads.
 fn chart(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
-    let writers = sweep.writers();
-    let (Some(first), Some(last)) = (writers.first(), writers.last()) else {
+    let curve = |groups| {
+        let row = sweep.row(groups);
+        row.map(|cell| (f64::from(cell.writers), figure(cell)))
+            .collect()
+    };
+    over_powers_of_two(&sweep.groups().into_iter().map(curve).collect::<Vec<_>>())
+}
+
+/// Curves over a logarithmic horizontal axis.
+pub(super) fn over_powers_of_two(curves: &[Vec<(f64, f64)>]) -> String {
+    let dots = |curve: &Vec<(f64, f64)>| {
+        curve
+            .iter()
+            .map(|(x, y)| (narrow(x.log2()), narrow(*y)))
+            .collect()
+    };
+    let curves: Vec<Vec<(f32, f32)>> = curves.iter().map(dots).collect();
+    let places = || curves.iter().flatten().map(|point| point.0);
+    let (Some(first), Some(last)) = (places().reduce(f32::min), places().reduce(f32::max)) else {
         return String::new();
     };
-    if first == last {
+    if first >= last {
         return "one point is no curve\n".to_owned();
     }
-    let curves: Vec<Vec<(f32, f32)>> = sweep
-        .groups()
-        .into_iter()
-        .map(|groups| {
-            let row = sweep.row(groups);
-            row.map(|cell| (place(cell.writers), narrow(figure(cell))))
-                .collect()
-        })
-        .collect();
     let highest = curves
         .iter()
         .flatten()
@@ -100,8 +108,7 @@ fn chart(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
         .fold(1.0, f32::max);
     let shapes: Vec<Shape<'_>> = curves.iter().map(|curve| Shape::Lines(curve)).collect();
     let (width, height) = CHART_DOTS;
-    let mut chart =
-        Chart::new_with_y_range(width, height, place(*first), place(*last), 0.0, highest);
+    let mut chart = Chart::new_with_y_range(width, height, first, last, 0.0, highest);
     let label = |value: f32| format!("{value:.0}");
     let mut drawn = chart
         .x_label_format(LabelFormat::Custom(Box::new(|log| {
@@ -114,10 +121,6 @@ fn chart(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     drawn.axis();
     drawn.figures();
     drawn.to_string()
-}
-
-fn place(writers: u32) -> f32 {
-    narrow(f64::from(writers).log2())
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "dots need no more figures")]

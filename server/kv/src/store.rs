@@ -54,7 +54,7 @@ impl Store {
     /// Opens or creates the store in `dir`, and migrates one of an earlier release. `cache_bytes` bounds the block cache.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         match Self::open_or_migrate(dir, cache_bytes) {
-            Err(error) if error.is_damage() => {
+            Err(error) if error.is_damage() && legacy::is_in_force(dir) => {
                 aside::move_aside(dir, &error)?;
                 Self::open_or_migrate(dir, cache_bytes)
             }
@@ -78,6 +78,7 @@ impl Store {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
         format::read(dir)?; // a newer format is left as it is
+        legacy::remove_work(dir)?;
         let groups = dir.join(GROUPS);
         fs::create_dir_all(&groups)?;
         let caches = Arc::new(Caches::new(cache_bytes));
@@ -145,7 +146,7 @@ impl Store {
             Some(tree) => tree,
             None => self.begin_generation(group)?,
         };
-        tree.write(fill)
+        tree.write(&self.space, fill)
     }
 
     /// Replaces a group's tree by an empty one, durably.

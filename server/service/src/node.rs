@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use multiraft_engine::config::Config as EngineConfig;
@@ -54,6 +54,8 @@ use crate::telemetry::traces::otlp;
 const HAND_OVER: Duration = Duration::from_secs(5);
 /// How long open calls may take to end when the node stops; watches never end by themselves.
 const DRAIN: Duration = Duration::from_millis(500);
+/// How long a start waits for its groups to apply their logs again.
+const REPLAY_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Why a node did not start, or did not stop cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -607,6 +609,18 @@ fn registry(node: &NodeParts, snapshots: &SnapshotDir, requests: &CallMetrics) -
 async fn wait_for_groups(host: &Host<KvMachine>) {
     for _ in 0..2 {
         host.status(&[]).await;
+    }
+    // After a crash a checkpoint may be minutes old. Nobody is to read it before the log is applied again.
+    let (began, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
+    while behind.as_ref().is_none_or(|behind| !behind.is_empty())
+        && began.elapsed() < REPLAY_PATIENCE
+    {
+        let groups = host.survey(&[]).await.into_iter();
+        let groups = groups.filter(|group| group.unapplied > 0 && !group.is_halted);
+        let was_behind =
+            |group: &GroupId| behind.as_ref().is_none_or(|behind| behind.contains(group));
+        behind = Some(groups.map(|group| group.group).filter(was_behind).collect());
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 

@@ -87,7 +87,7 @@ pub struct ConnectionArgs {
 
 impl ConnectionArgs {
     /// The same for the client library. Its warnings go to standard error.
-    pub(super) fn options(&self) -> Options {
+    pub(crate) fn options(&self) -> Options {
         let mut options = Options::default();
         options.endpoints.clone_from(&self.endpoint);
         options.timeout = self.timeout;

@@ -8,6 +8,7 @@ use super::backup_verbs::{BumpArgs, announce, import_with};
 use super::documentation::Documentation;
 use super::store::Store;
 use super::{Cli, ClientCommand, Command, Failure, GroupCommand, ImportArgs};
+use crate::bench::Tenants;
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -25,6 +26,7 @@ pub(crate) enum Extended {
     Alias(Alias),
     Documentation(Documentation),
     Store(Store),
+    Tenants(Tenants),
 }
 
 impl Extended {
@@ -32,6 +34,7 @@ impl Extended {
         match self {
             Self::Import(args, bump) => import_with(args, bump, announce).await,
             Self::Alias(alias) => alias.run().await,
+            Self::Tenants(command) => command.run().await,
             Self::Store(command) => command.run(),
             Self::Documentation(command) => command.run(Invocation::visible_command()),
         }
@@ -51,7 +54,11 @@ impl Invocation {
             clap::Command::new("more"),
         ));
         let more = more.get_subcommands().cloned();
+        let tenants = Tenants::augment_subcommands(clap::Command::new("tenants"));
         Cli::command()
+            .mut_subcommand("bench", |bench| {
+                bench.subcommands(tenants.get_subcommands().cloned())
+            })
             .mut_subcommand("group", |group| group.mut_subcommand("import", with_bump))
             .subcommands(more.map(|command| command.display_order(None)))
     }
@@ -88,6 +95,12 @@ impl FromArgMatches for Invocation {
         }
         if matches.subcommand_name().is_some_and(Store::has_subcommand) {
             return extended(Extended::Store(Store::from_arg_matches(matches)?));
+        }
+        let bench = matches.subcommand_matches("bench");
+        if let Some(bench) =
+            bench.filter(|bench| bench.subcommand_name().is_some_and(Tenants::has_subcommand))
+        {
+            return extended(Extended::Tenants(Tenants::from_arg_matches(bench)?));
         }
         let group = matches.subcommand_matches("group");
         let import = group.and_then(|group| group.subcommand_matches("import"));

@@ -245,20 +245,22 @@ impl Inner {
     }
 }
 
-/// Whether an idle group must be loaded for an entry. Elections, lease checkpoints and comparisons leave it idle.
+/// Whether an idle group must be loaded for an entry. Elections, lease checkpoints, comparisons and repeated
+/// compactions leave it idle.
 pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     let is_command = entry.kind == EntryKind::Normal;
     match is_command.then(|| decode(entry.payload.clone())) {
-        Some(Ok(Some((_, request)))) => is_edit(&request) || group.is_unswept(),
+        Some(Ok(Some((_, request)))) => is_edit(group, &request) || group.is_unswept(),
         Some(Ok(None) | Err(_)) | None => false,
     }
 }
 
-fn is_edit(request: &Request) -> bool {
-    !matches!(
-        request,
-        Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. })
-    )
+fn is_edit(group: &Group, request: &Request) -> bool {
+    match request {
+        Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. }) => false,
+        Request::Compact(to) | Request::AutoCompact(to) => to.revision > group.state.compacted,
+        _ => true,
+    }
 }
 
 /// An outer error stops the group before the entry, an inner one is the entry's result.
@@ -316,7 +318,7 @@ fn apply_entry(
 impl Writer<'_> {
     fn request(&mut self, caller: &Caller, request: Request) -> Result<Response, KvError> {
         self.check_caller(caller, &request)?;
-        if is_edit(&request) {
+        if is_edit(self.group, &request) {
             self.group.unstored.note_edit();
         }
         if matches!(

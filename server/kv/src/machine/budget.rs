@@ -11,7 +11,7 @@ const MIB: usize = 1 << 20;
 pub(super) struct Budget {
     /// Indexes of keys. Idle groups are unloaded to stay below it.
     pub indexes: usize,
-    /// Values that were written or read lately.
+    /// The most that cached values may take.
     pub values: usize,
     /// Changes that wait for a checkpoint.
     pub unstored: usize,
@@ -27,21 +27,26 @@ impl Budget {
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         Self {
             indexes: memory / 2,
-            values: (memory / 8).min(16 * MIB + memory / 128),
+            values: memory / 8,
             unstored: memory / 8,
             recent: (memory / 16).min(16 * MIB),
             blocks: (memory / 16).min(4 * MIB + memory / 1024),
         }
     }
 
-    /// The unstored bytes above which checkpoints begin. A checkpoint costs eight syncs, so more groups need more room.
+    /// The unstored bytes above which checkpoints begin. A checkpoint costs nine syncs, so more groups need more room.
     pub fn checkpoint_threshold(self, written_groups: usize) -> usize {
-        self.unstored.min(16 * MIB + written_groups * (128 << 10))
+        self.unstored.min(8 * MIB + written_groups * (128 << 10))
+    }
+
+    /// The limit of cached values. It grows with the bytes that readers have lately missed in the cache.
+    pub fn value_limit(self, missed_bytes: usize) -> usize {
+        self.values.min(8 * MIB + missed_bytes)
     }
 
     /// The unstored bytes above which the apply stage waits.
     pub fn apply_limit(self, checkpoint_threshold: usize) -> usize {
-        checkpoint_threshold + self.unstored.min(48 * MIB)
+        checkpoint_threshold + self.unstored.min(56 * MIB)
     }
 }
 

@@ -36,6 +36,16 @@ impl Jobs {
         }
     }
 
+    /// As [`Self::offer`], before all others.
+    pub fn offer_first(&self, group: GroupId) {
+        self.offer(group);
+        let order = &mut self.state.lock().order;
+        if let Some(at) = order.iter().rposition(|queued| *queued == group) {
+            order.remove(at);
+            order.push_front(group);
+        }
+    }
+
     /// Works on groups until the queue is closed.
     pub fn run(&self, work: impl Fn(GroupId)) {
         let mut state = self.state.lock();

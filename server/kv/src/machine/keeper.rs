@@ -47,6 +47,8 @@ pub(super) struct Keeper {
     alarm: Condvar,
     checkpoint_threshold: AtomicUsize,
     loaded_groups: AtomicUsize,
+    /// The bytes that gets have read from the store, in about the last half minute.
+    pub missed_bytes: AtomicUsize,
     /// Groups that were last used before this moment are unloaded.
     unload_before: Mutex<Option<Instant>>,
     /// The last group whose values were evicted.
@@ -107,6 +109,8 @@ impl Inner {
             self.evict();
             if now >= surveyed + PERIOD {
                 surveyed = now;
+                let missed = &self.keeper.missed_bytes;
+                missed.fetch_sub(missed.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
                 self.unload_idle(&slots, now);
                 self.find_chores(&slots, now);
             }
@@ -179,7 +183,7 @@ impl Inner {
                 continue;
             }
             if glance(slot, |group| group.unstored.is_urgent()) {
-                self.keeper.flushes.offer(*id);
+                self.keeper.flushes.offer_first(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
             if glance(slot, |group| {
@@ -228,14 +232,18 @@ impl Inner {
 
     /// Whether cached values cannot wait for the next round.
     pub(super) fn is_very_crowded(&self) -> bool {
-        self.cached.bytes() > self.budget.values + self.budget.values / 8
+        self.cached.bytes() > self.value_limit() / 8 * 9
+    }
+
+    pub(super) fn value_limit(&self) -> usize {
+        (self.budget).value_limit(self.keeper.missed_bytes.load(Ordering::Relaxed))
     }
 
     /// Evicts values beyond their limit, in short steps: those of one group after the other that has any.
     pub(super) fn evict(&self) {
         let mut evicted = self.keeper.evicted.lock();
         for _ in 0..EVICTION_STEPS {
-            if self.cached.bytes() <= self.budget.values {
+            if self.cached.bytes() <= self.value_limit() {
                 break;
             }
             let slots = self.slots.read();

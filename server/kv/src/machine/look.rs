@@ -216,6 +216,8 @@ impl KvMachine {
         if fetched.is_empty() || fetched.len() > MOST_CACHED {
             return;
         }
+        let bytes = fetched.iter().map(|change| change.bytes()).sum();
+        (self.inner.keeper.missed_bytes).fetch_add(bytes, Ordering::Relaxed);
         self.inner.with_loaded(id, |group| {
             if group.build == build {
                 for change in fetched {

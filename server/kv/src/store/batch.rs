@@ -1,7 +1,9 @@
 //! The rows of one checkpoint, written straight into new files of a tree.
 
-use lsm_tree::{AnyIngestion, AnyTree};
+use lsm_tree::{AbstractTree, AnyIngestion, AnyTree};
 
+use super::tree::VALUES;
+use super::{storage_error, sync_dir};
 use crate::digest::Sum;
 use crate::error::StoreError;
 use crate::keys::Dropped;
@@ -13,16 +15,20 @@ use crate::rows::{Revision, RowKind, Summary, revision_of};
 /// Rows must come in the order of their keys: changes by revision, settings by key, the lease checkpoint, the summary.
 pub(crate) struct Batch<'a> {
     rows: AnyIngestion<'a>,
-    /// Bytes of the rows that were deleted and are still in files.
+    lsm: &'a AnyTree,
+    /// Bytes of the changes that this batch deletes.
     deleted_bytes: u64,
+    has_long_rows: bool,
 }
 
 impl<'a> Batch<'a> {
-    pub(super) fn begin(lsm: &'a AnyTree, deleted_bytes: u64) -> Result<Self, StoreError> {
+    pub(super) fn begin(lsm: &'a AnyTree) -> Result<Self, StoreError> {
         let rows = lsm.ingestion()?;
         Ok(Self {
             rows,
-            deleted_bytes,
+            lsm,
+            deleted_bytes: 0,
+            has_long_rows: false,
         })
     }
 
@@ -30,11 +36,11 @@ impl<'a> Batch<'a> {
     pub fn put_change(&mut self, revision: Revision, row: &[u8]) -> Result<(), StoreError> {
         let head_key = key::change(revision, Part::Head);
         let Some((head, value)) = take_apart(row) else {
-            return Ok(self.rows.write(head_key, row)?);
+            return self.put_raw(&head_key, Some(row));
         };
-        self.rows.write(head_key, &*head)?;
+        self.put_raw(&head_key, Some(&head))?;
         let value_key = key::change(revision, Part::Value);
-        Ok(self.rows.write(value_key, &*value)?)
+        self.put_raw(&value_key, Some(&value))
     }
 
     /// Writes a sound row of a snapshot, and counts it in the summary.
@@ -75,6 +81,7 @@ impl<'a> Batch<'a> {
 
     /// Writes any row, or deletes it.
     pub fn put_raw(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
+        self.has_long_rows |= value.is_some_and(|value| value.len() >= MOST_WHOLE_BYTES);
         Ok(match value {
             Some(value) => self.rows.write(key, value),
             None => self.rows.write_tombstone(key),
@@ -83,7 +90,7 @@ impl<'a> Batch<'a> {
 
     /// Writes the last checkpoint of the group's leases.
     pub fn put_lease_checkpoint(&mut self, checkpoint: &Checkpoint) -> Result<(), StoreError> {
-        Ok((self.rows).write(key::LEASE_CHECKPOINT, checkpoint.to_row())?)
+        self.put_raw(&key::LEASE_CHECKPOINT, Some(&checkpoint.to_row()))
     }
 
     /// Writes the summary of the group as it is after this batch.
@@ -91,10 +98,20 @@ impl<'a> Batch<'a> {
         Ok(self.rows.write(key::SUMMARY, summary.encode())?)
     }
 
-    /// Gives the deleted bytes.
-    pub(super) fn commit(mut self) -> Result<u64, StoreError> {
-        (self.rows).write(key::DELETED_BYTES, self.deleted_bytes.to_le_bytes())?;
-        self.rows.finish()?;
-        Ok(self.deleted_bytes)
+    /// Stores the tree's count of deleted bytes too, and gives what this batch adds to it.
+    pub(super) fn commit(mut self, deleted_before: u64) -> Result<u64, StoreError> {
+        let deleted_bytes = self.deleted_bytes;
+        let total = (deleted_before + deleted_bytes).to_le_bytes();
+        self.put_raw(&key::DELETED_BYTES, Some(&total))?;
+        self.finish().map(|()| deleted_bytes)
+    }
+
+    pub(super) fn finish(self) -> Result<(), StoreError> {
+        if self.has_long_rows {
+            // The library syncs a value file, but not its directory.
+            let values = self.lsm.tree_config().path.join(VALUES);
+            sync_dir(&values).map_err(storage_error)?;
+        }
+        Ok(self.rows.finish()?)
     }
 }

@@ -28,6 +28,8 @@ mod upgrade;
 const KEYSPACES: &str = "keyspaces";
 /// This file asks to keep the database, because a group could not be read from it.
 const KEEP: &str = "keep-damaged";
+/// A downgrade builds the database in this directory of the store.
+const WORK: &str = "downgrade";
 const REMOVING: u8 = 2;
 const RESTORING: u8 = 3;
 const EMPTIED: u8 = 4;
@@ -70,6 +72,11 @@ fn row_key(group: GroupId, key: &[u8]) -> Vec<u8> {
     [&group.0.to_be_bytes(), key].concat()
 }
 
+/// Whether a directory holds a database that was not migrated.
+pub(super) fn is_in_force(dir: &Path) -> bool {
+    has_files(dir) && !matches!(super::format::read(dir), Ok(super::format::Format::Current))
+}
+
 /// Whether a directory holds a database.
 pub(super) fn has_files(dir: &Path) -> bool {
     dir.join(KEYSPACES).exists()
@@ -93,6 +100,16 @@ fn move_files(from: &Path, to: &Path) -> io::Result<()> {
         fs::rename(&file, to.join(file.file_name().unwrap_or_default()))?;
     }
     sync_dir(to)
+}
+
+/// Deletes what a downgrade has left.
+pub(super) fn remove_work(dir: &Path) -> io::Result<()> {
+    let work = dir.join(WORK);
+    if work.exists() {
+        fs::remove_dir_all(work)
+    } else {
+        Ok(())
+    }
 }
 
 /// Deletes the database from a store of the current format, or moves a damaged one aside.

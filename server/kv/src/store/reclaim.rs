@@ -1,11 +1,15 @@
 //! Giving back the space of deleted rows.
 //!
 //! 1. A merge of all tables drops the deleted rows, and the value files in which nothing is live.
-//! 2. If the other value files hold too much garbage, their live values are written again. That takes steps of at most
-//!    half the free space, so it works on a nearly full disk.
+//! 2. If the other value files hold too much garbage, their live values are written again. That takes steps which fit
+//!    the free space, so it works on a nearly full disk.
+
+use std::thread;
+use std::time::{Duration, Instant};
 
 use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
 
+use super::Batch;
 use super::manifest::guarded;
 use super::space::Space;
 use super::tree::{TABLE_BYTES, Tree, VALUE_FILE_BYTES};
@@ -14,7 +18,9 @@ use crate::rows::head::MOST_WHOLE_BYTES;
 use crate::rows::key;
 
 /// The most bytes of one step. The group's checkpoints wait for a step.
-const STEP_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 128 << 20 };
+const STEP_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
+/// How long a rewrite waits for the readers of the files that it has replaced.
+const VIEW_PATIENCE: Duration = Duration::from_secs(1);
 /// Less garbage than this is left alone, unless the effort is complete.
 const LEAST_BYTES: u64 = 64 << 10;
 
@@ -38,7 +44,7 @@ pub(super) struct Waste {
     pub unmerged: usize,
     /// Bytes in value files that no table refers to.
     stale_bytes: u64,
-    table_bytes: u64,
+    pub table_bytes: u64,
     value_bytes: u64,
     value_files: u64,
 }
@@ -50,21 +56,29 @@ impl Waste {
         let row = row.and_then(|row| <[u8; 8]>::try_from(&*row).ok());
         // A merge does not rewrite the row.
         let row = row.filter(|_| lsm.tombstone_count() > 0);
-        let mut waste = Self {
-            deleted_bytes: row.map_or(0, u64::from_le_bytes),
-            ..Self::default()
-        };
-        waste.measure(lsm);
-        Ok(waste)
+        Ok(Self::measure(lsm).with_deleted(row.map_or(0, u64::from_le_bytes)))
     }
 
-    pub fn measure(&mut self, lsm: &AnyTree) {
+    /// All but the deleted bytes, which the tree does not know.
+    pub fn measure(lsm: &AnyTree) -> Self {
         let version = lsm.current_version();
-        self.unmerged = lsm.level_table_count(0).unwrap_or(0);
-        self.stale_bytes = lsm.stale_blob_bytes();
-        self.value_bytes = version.blob_files.on_disk_size();
-        self.table_bytes = lsm.disk_space() - self.value_bytes;
-        self.value_files = version.blob_file_count() as u64;
+        Self {
+            deleted_bytes: 0,
+            unmerged: version.l0().table_count(),
+            stale_bytes: version.gc_stats().stale_bytes(),
+            table_bytes: (0..version.level_count())
+                .filter_map(|at| Some(version.level(at)?.size()))
+                .sum(),
+            value_bytes: version.blob_files.on_disk_size(),
+            value_files: version.blob_file_count() as u64,
+        }
+    }
+
+    pub fn with_deleted(self, deleted_bytes: u64) -> Self {
+        Self {
+            deleted_bytes,
+            ..self
+        }
     }
 
     pub fn is_worth(self, effort: Effort) -> bool {
@@ -100,25 +114,46 @@ impl Tree {
             return Ok(());
         }
         let mut next = Some(Slice::empty());
-        while let Some(first) = next.filter(|_| !self.is_retired() && !space.is_stopping()) {
-            let bytes = STEP_BYTES.min(self.waste().value_bytes);
-            let needed = 2 * (bytes + self.waste().table_bytes);
-            if space.check(needed).is_err() {
-                self.purge(space)?;
+        while next.is_some() && !self.is_retired() && !space.is_stopping() {
+            let mut room = space.room_to_rewrite().max(1);
+            while room > 0
+                && let Some(first) = next.take()
+            {
+                let bytes = room.min(STEP_BYTES);
+                next = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
+                room -= bytes;
             }
-            let bytes = bytes.min(space.free_bytes() / 2).max(1);
-            next = self.change(|lsm, _, _| copy_values(lsm, &first, bytes))?;
+            self.purge(space)?;
+            if next.is_some() && !self.outlasts_old_views() {
+                break; // a backup keeps the old files, so further steps would only fill the disk
+            }
         }
-        self.purge(space)
+        Ok(())
+    }
+
+    /// Waits for short reads, and deletes the files that they have kept.
+    fn outlasts_old_views(&self) -> bool {
+        let began = Instant::now();
+        while self.has_old_views() && began.elapsed() < VIEW_PATIENCE {
+            thread::sleep(VIEW_PATIENCE / 100);
+        }
+        !self.has_old_views() && self.change(|_, _| Ok::<_, StoreError>(())).is_ok()
     }
 
     /// Merges all tables. The library drops a dead value file in the merge after the one that finds it dead.
     fn purge(&self, space: &Space) -> Result<(), StoreError> {
         let merge = || {
-            self.change(|lsm, watermark, waste| {
-                space.check(waste.table_bytes.saturating_sub(waste.deleted_bytes))?;
+            self.change(|lsm, watermark| {
+                let waste = self.waste();
+                // Each tombstone cancels a row.
+                let (all, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
+                let bytes_per_row = waste.table_bytes / all.saturating_sub(tombstones).max(1);
+                space.check(bytes_per_row * all.saturating_sub(2 * tombstones))?;
                 guarded(|| lsm.major_compact(TABLE_BYTES, watermark))?;
-                waste.deleted_bytes = 0;
+                // An old view may have kept deleted rows in the merged tables.
+                if lsm.tombstone_count() == 0 || !self.has_old_views() {
+                    self.count_deleted(|now| now.saturating_sub(waste.deleted_bytes));
+                }
                 Ok::<_, StoreError>(())
             })
         };
@@ -132,7 +167,7 @@ impl Tree {
 
 /// Writes about `bytes` of the rows in value files again, from the key `first` on. Gives the next key.
 fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Slice>, StoreError> {
-    let mut rows = lsm.ingestion()?;
+    let mut batch = Batch::begin(lsm)?;
     let mut next = None;
     for row in lsm.range(first.clone().., SeqNo::MAX, None) {
         if bytes == 0 {
@@ -142,9 +177,9 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
         let (key, value) = row.into_inner()?;
         if value.len() >= MOST_WHOLE_BYTES {
             bytes = bytes.saturating_sub(value.len() as u64);
-            rows.write(key, value)?;
+            batch.put_raw(&key, Some(&value))?;
         }
     }
-    rows.finish()?;
+    batch.finish()?;
     Ok(next)
 }

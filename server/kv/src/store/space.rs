@@ -55,6 +55,13 @@ impl Space {
         Ok(())
     }
 
+    /// The bytes that a rewrite may add before it frees any. It stays out of the reserves, unless they are used already.
+    pub fn room_to_rewrite(&self) -> u64 {
+        let free = self.free_bytes();
+        let spare = free.saturating_sub(RESERVE_BYTES + CLEARING_BYTES);
+        (spare / 2).max((free / 3).min(CLEARING_BYTES / 2))
+    }
+
     /// Fails while less than half of the reserve is free.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
         self.check(RESERVE_BYTES / 2)

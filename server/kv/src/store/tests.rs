@@ -223,6 +223,46 @@ fn space_comes_back_on_a_disk_with_far_less_room_than_the_live_values() {
 }
 
 #[test]
+fn a_rewrite_under_a_backup_stops_before_it_fills_the_disk() {
+    let disk = match Disk::mount(64) {
+        Ok(disk) => disk,
+        Err(reason) => return skip::skip("reclaiming under a backup", &reason, &["mount"]),
+    };
+    let store = Store::open(&disk.path().join("kv"), CACHE_BYTES).unwrap();
+    put(&store, 1..=400, 100_000).unwrap();
+    delete(&store, (1..=400).step_by(2), 100_000);
+    disk.fill(9 << 20);
+    let backup = store.view(GROUP).unwrap();
+    store.tidy(GROUP, Effort::Complete).unwrap();
+    assert!(store.space.free_bytes() > 5 << 20);
+    assert_eq!(revisions(&backup).len(), 200);
+    drop(backup);
+    store.tidy(GROUP, Effort::Eager).unwrap();
+    assert!(store.space.free_bytes() > 26 << 20);
+}
+
+#[test]
+fn a_checkpoint_does_not_wait_for_a_merge() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=1, 2000).unwrap();
+    let tree = store.tree(GROUP).unwrap();
+    let _merge = tree.merging.lock();
+    put(&store, 2..=2, 2000).unwrap();
+    assert_eq!(revisions(&store.view(GROUP).unwrap()), [1, 2]);
+}
+
+#[test]
+fn a_tree_without_its_value_files_is_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=1, 2000).unwrap();
+    store.close(GROUP);
+    fs::remove_dir_all(dir.path().join("groups/1.0").join(tree::VALUES)).unwrap();
+    assert!(store.view(GROUP).is_err_and(|error| error.is_damage()));
+}
+
+#[test]
 fn an_open_store_and_a_newer_one_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CACHE_BYTES).unwrap();

@@ -14,7 +14,7 @@ use lsm_tree::{
     SequenceNumberCounter,
 };
 use multiraft_engine::types::GroupId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 use super::manifest::{self, guarded};
@@ -26,6 +26,9 @@ use crate::rows::head::MOST_WHOLE_BYTES;
 
 /// The file that marks a tree as deleted.
 const RETIRED: &str = "retired";
+/// The library's directories.
+const TABLES: &str = "tables";
+pub(super) const VALUES: &str = "blobs";
 /// The extension of a directory that is being deleted.
 const TRASH: &str = "trash";
 /// The size of tables after a merge. A merge rewrites only the tables that overlap.
@@ -64,7 +67,9 @@ pub(super) struct Tree {
     is_created: AtomicBool,
     is_retired: AtomicBool,
     disk_bytes: AtomicU64,
-    /// Held by whoever changes or closes the tree. Locked before `state`.
+    /// Held for merges and for all of [`Self::tidy`]. Locked first.
+    pub(super) merging: Mutex<()>,
+    /// Held while rows are written, which goes on beside a merge. Locked before `state`.
     writing: Mutex<()>,
     state: Mutex<State>,
 }
@@ -128,6 +133,7 @@ impl Tree {
             is_created: has(manifest::CURRENT)?,
             is_retired: has(RETIRED)?,
             disk_bytes: AtomicU64::new(0),
+            merging: Mutex::default(),
             writing: Mutex::default(),
             state: Mutex::default(),
             dir,
@@ -183,6 +189,10 @@ impl Tree {
     fn opened<'a>(&self, state: &'a mut State) -> Result<&'a mut Open, StoreError> {
         if state.open.is_none() {
             manifest::check(&self.dir)?;
+            if self.is_created() && !self.dir.join(VALUES).exists() && self.has_tables() {
+                // The library would forget the value files, and panic at the first read of one.
+                return Err(manifest::invalid("the directory of value files is missing"));
+            }
             let open = guarded(|| self.open())?;
             if state.waste.is_none() {
                 state.waste = Some(Waste::read(&open.lsm)?);
@@ -192,6 +202,10 @@ impl Tree {
             state.open = Some(open);
         }
         Ok(state.open.as_mut().expect("opened above"))
+    }
+
+    fn has_tables(&self) -> bool {
+        fs::read_dir(self.dir.join(TABLES)).is_ok_and(|mut tables| tables.next().is_some())
     }
 
     fn open(&self) -> lsm_tree::Result<Open> {
@@ -220,14 +234,12 @@ impl Tree {
         })
     }
 
-    /// Closes the tree unless it is being read or written.
+    /// Closes the tree unless it is being read or changed.
     pub fn close(&self) {
-        if let Some(writing) = self.writing.try_lock() {
-            self.close_unread(&writing);
-        }
-    }
-
-    fn close_unread(&self, _writing: &MutexGuard<'_, ()>) {
+        let (Some(_merging), Some(_writing)) = (self.merging.try_lock(), self.writing.try_lock())
+        else {
+            return;
+        };
         let mut state = self.state.lock();
         let is_unread =
             |open: &mut Open| Arc::strong_count(&open.pin) == 1 && !open.has_old_views();
@@ -240,48 +252,46 @@ impl Tree {
             let ids = files.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok());
             ids.map(|id: u64| (open.lsm.id(), id).into())
         };
-        ids("tables").for_each(|id| self.caches.files.remove_for_table(&id));
-        ids("blobs").for_each(|id| self.caches.files.remove_for_blob_file(&id));
+        ids(TABLES).for_each(|id| self.caches.files.remove_for_table(&id));
+        ids(VALUES).for_each(|id| self.caches.files.remove_for_blob_file(&id));
     }
 
     /// Makes a new version of the tree, shows it to later views, and deletes the versions that nobody reads.
     ///
-    /// `change` gets the tree, the oldest version that is read, and the tree's waste.
+    /// The caller holds `merging` or `writing`. `change` gets the tree and the oldest version that is read.
     pub(super) fn change<T, E: From<StoreError>>(
         &self,
-        change: impl FnOnce(&AnyTree, SeqNo, &mut Waste) -> Result<T, E>,
+        change: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
     ) -> Result<T, E> {
-        let writing = self.writing.lock();
-        let (lsm, watermark, mut waste) = {
+        let (lsm, watermark) = {
             let mut state = self.state.lock();
             let open = self.opened(&mut state)?;
-            let (lsm, watermark) = (open.lsm.clone(), open.watermark());
-            (lsm, watermark, state.waste.unwrap_or_default())
+            (open.lsm.clone(), open.watermark())
         };
-        match change(&lsm, watermark, &mut waste) {
-            Ok(done) => {
-                waste.measure(&lsm);
-                self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
-                let watermark = self.publish(waste);
-                let mut versions = lsm.get_version_history_lock();
-                (versions.maintenance(&self.dir, watermark)).map_err(StoreError::from)?;
-                Ok(done)
-            }
-            Err(error) => {
-                // Opening the tree again deletes the files of the failed attempt.
-                drop(lsm);
-                self.close_unread(&writing);
-                self.opened(&mut self.state.lock())?;
-                Err(error)
-            }
-        }
+        let done = change(&lsm, watermark)?;
+        let waste = Waste::measure(&lsm);
+        self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
+        let watermark = self.publish(waste);
+        let mut versions = lsm.get_version_history_lock();
+        (versions.maintenance(&self.dir, watermark)).map_err(StoreError::from)?;
+        Ok(done)
+    }
+
+    /// As [`Self::change`], for new rows.
+    pub(super) fn ingest<T, E: From<StoreError>>(
+        &self,
+        ingest: impl FnOnce(&AnyTree) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let _writing = self.writing.lock();
+        self.change(|lsm, _| ingest(lsm))
     }
 
     /// Gives the oldest version that is still read.
     fn publish(&self, waste: Waste) -> SeqNo {
         let mut state = self.state.lock();
-        state.waste = Some(waste);
-        let open = state.open.as_mut().expect("a writer keeps the tree open");
+        let deleted_bytes = state.waste.unwrap_or_default().deleted_bytes;
+        state.waste = Some(waste.with_deleted(deleted_bytes));
+        let open = state.open.as_mut().expect("a change keeps the tree open");
         let newest = open.visible.get();
         if newest != *open.pin {
             let old = std::mem::replace(&mut open.pin, Arc::new(newest));
@@ -291,20 +301,37 @@ impl Tree {
         open.watermark()
     }
 
+    /// Opening the tree again deletes the files of a failed attempt. That needs a moment without views.
+    fn clean_up_after<E>(&self, result: Result<(), E>) -> Result<(), E> {
+        if result.is_err() && !self.is_retired() {
+            self.close();
+            if let Err(error) = self.opened(&mut self.state.lock()) {
+                tracing::debug!(group = %self.group, %error, "the tree does not open after a failure");
+            }
+        }
+        result
+    }
+
     /// See [`super::Store::write`].
     pub fn write<E: From<StoreError>>(
         &self,
+        space: &Space,
         fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.change(|lsm, watermark, waste| {
-            if lsm.l0_run_count() >= MOST_UNMERGED {
-                merge(lsm, watermark)?;
-            }
-            let mut batch = Batch::begin(lsm, waste.deleted_bytes)?;
+        if self.waste().unmerged >= MOST_UNMERGED {
+            let merged = {
+                let _merging = self.merging.lock();
+                self.merge(space)
+            };
+            self.clean_up_after(merged)?;
+        }
+        self.clean_up_after(self.ingest(|lsm| {
+            let mut batch = Batch::begin(lsm)?;
             fill(&mut batch)?;
-            waste.deleted_bytes = batch.commit()?;
+            let deleted_bytes = batch.commit(self.waste().deleted_bytes)?;
+            self.count_deleted(|before| before + deleted_bytes);
             Ok(())
-        })
+        }))
     }
 
     /// See [`super::Store::is_untidy`].
@@ -326,34 +353,50 @@ impl Tree {
         if !self.is_created() || self.is_retired() {
             return Ok(());
         }
-        let waste = self.change(|_, _, waste| Ok::<_, StoreError>(*waste))?;
-        // Under an old view a rewrite would only add files.
-        let is_pinned = (self.state.lock().open.as_ref()).is_some_and(Open::has_old_views);
-        if waste.unmerged >= MERGED_TABLES.into() {
-            self.change(|lsm, watermark, _| merge(lsm, watermark))?;
-        }
-        if effort == Effort::Complete || !is_pinned {
-            self.reclaim(effort, space)?;
-        }
+        let tidy = || {
+            let _merging = self.merging.lock();
+            self.change(|_, _| Ok::<_, StoreError>(()))?;
+            if self.waste().unmerged >= MERGED_TABLES.into() {
+                self.merge(space)?;
+            }
+            // Under an old view a rewrite would only add files.
+            if effort == Effort::Complete || !self.has_old_views() {
+                self.reclaim(effort, space)?;
+            }
+            Ok(())
+        };
+        self.clean_up_after(tidy())
+    }
+
+    /// Does the merges that are due. They rewrite a few tables each, and no value files.
+    fn merge(&self, space: &Space) -> Result<(), StoreError> {
+        let strategy = Leveled::default()
+            .with_l0_threshold(MERGED_TABLES)
+            .with_table_target_size(TABLE_BYTES);
+        let strategy = Arc::new(strategy);
+        let step = |lsm: &AnyTree, watermark| {
+            let before = lsm.current_version();
+            let base_bytes = 2 * TABLE_BYTES * u64::from(MERGED_TABLES);
+            space.check((before.l0().size() + base_bytes).min(self.waste().table_bytes))?;
+            guarded(|| lsm.compact(strategy.clone(), watermark))?;
+            Ok::<_, StoreError>(lsm.current_version().id() != before.id())
+        };
+        while self.change(step)? && !space.is_stopping() {}
         Ok(())
+    }
+
+    /// Whether a view keeps an older version on disk.
+    pub(super) fn has_old_views(&self) -> bool {
+        (self.state.lock().open.as_ref()).is_some_and(Open::has_old_views)
     }
 
     pub(super) fn waste(&self) -> Waste {
         self.state.lock().waste.unwrap_or_default()
     }
-}
 
-/// Does the merges that are due. They rewrite tables, and no value files.
-fn merge(lsm: &AnyTree, watermark: SeqNo) -> Result<(), StoreError> {
-    let strategy = Leveled::default()
-        .with_l0_threshold(MERGED_TABLES)
-        .with_table_target_size(TABLE_BYTES);
-    let strategy = Arc::new(strategy);
-    loop {
-        let before = lsm.current_version().id();
-        guarded(|| lsm.compact(strategy.clone(), watermark))?;
-        if lsm.current_version().id() == before {
-            return Ok(());
+    pub(super) fn count_deleted(&self, count: impl FnOnce(u64) -> u64) {
+        if let Some(waste) = &mut self.state.lock().waste {
+            waste.deleted_bytes = count(waste.deleted_bytes);
         }
     }
 }

@@ -114,6 +114,12 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
         self.add_if(amount.saturating_sub(self.amount), Budget::fits)
     }
 
+    /// The same, if the holder could take so much more afterwards.
+    pub(super) fn grow_leaving(&mut self, amount: usize, left: usize) -> bool {
+        let fits = |budget: &Budget<K>, own, total| budget.fits(own + left, total + left);
+        self.add_if(amount.saturating_sub(self.amount), fits)
+    }
+
     pub(super) fn amount(&self) -> usize {
         self.amount
     }

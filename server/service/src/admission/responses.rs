@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use bytesize::ByteSize;
+use futures_util::future::OptionFuture;
 use multiraft_engine::types::GroupId;
 use prost::Message;
 use tonic::{Response as Reply, Status};
@@ -76,13 +77,16 @@ impl ResponseBudget {
         bytes: usize,
     ) -> Result<PartialResponse, Status> {
         let (mut held, mut progress) = (self.all.held(group), Instant::now());
-        let _first_of_group = self.queues.take(Some(group)).await;
+        // The answer to a get waits behind no list.
+        let queue =
+            |group| OptionFuture::from((bytes > WRITE_BYTES).then(|| self.queues.take(group)));
+        let _first_of_group = queue(Some(group)).await;
         let mut answer = self.begin(group);
         loop {
-            let _first = self.queues.take(None).await;
+            let _first = queue(None).await;
             let began = Instant::now();
             while began.elapsed() < TURN {
-                if answer.share.grow_to(bytes.min(self.most())) {
+                if answer.reserve(bytes.min(self.most())) {
                     return Ok(answer);
                 }
                 let before = std::mem::replace(&mut held, self.all.held(group));
@@ -162,7 +166,17 @@ impl PartialResponse {
     /// Whether there is room for so many more bytes.
     pub fn add(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
-        self.bytes <= self.most && self.share.grow_to(self.bytes / UNIT_BYTES * UNIT_BYTES)
+        self.bytes <= self.most && self.reserve(self.bytes / UNIT_BYTES * UNIT_BYTES)
+    }
+
+    /// Large answers leave room for their group's gets.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let headroom = if bytes > WRITE_BYTES {
+            (self.most - bytes).min(self.most / 64)
+        } else {
+            0
+        };
+        self.share.grow_leaving(bytes, headroom)
     }
 
     /// The size to wait for after [`Self::add`] has failed. `None`: no room is large enough.
@@ -222,6 +236,18 @@ mod tests {
         assert_eq!(first, [(1, true), (2, true)]);
         assert_eq!(served.lock()[2..], [(1, true); 2]);
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn lists_leave_room_for_a_get_of_their_group() {
+        let answers = ResponseBudget::new(256 * MIB);
+        let lists: Vec<_> = std::iter::from_fn(|| answers.hold(GroupId(1), 3 * MIB).ok()).collect();
+        assert!(lists.len() >= 60);
+        tokio::select! {
+            biased;
+            _ = answers.wait_for(GroupId(1), 3 * MIB) => panic!("a list has no room"),
+            get = answers.wait_for(GroupId(1), MIB) => assert!(get.is_ok()),
+        }
     }
 
     #[test]

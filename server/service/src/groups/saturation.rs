@@ -12,6 +12,8 @@ use crate::telemetry::process;
 
 /// The utilisation above which queues grow quickly.
 const SATURATED: f64 = 0.8;
+/// With less of its processors, throttling this node would not relieve a busy machine.
+const LEAST_OWN_SHARE: f64 = 0.1;
 /// A mean batch of this size shows that appends queue behind the disk.
 const FULL_BATCH_BYTES: u64 = 512 << 10;
 /// An older sample says nothing about the present.
@@ -40,12 +42,14 @@ impl Sample {
         let (busy, total) = self.machine_ticks;
         let batches = self.log_batches - before.log_batches;
         let shards = self.shard_times.iter().zip(&before.shard_times);
+        let own = share(self.process_time, before.process_time) / cores as f64;
+        let machine = ratio(
+            busy.saturating_sub(before.machine_ticks.0),
+            total.saturating_sub(before.machine_ticks.1),
+        );
         [
-            share(self.process_time, before.process_time) / cores as f64,
-            ratio(
-                busy.saturating_sub(before.machine_ticks.0),
-                total.saturating_sub(before.machine_ticks.1),
-            ),
+            own,
+            if own >= LEAST_OWN_SHARE { machine } else { 0.0 },
             ratio(
                 self.log_bytes - before.log_bytes,
                 batches.max(1) * FULL_BATCH_BYTES,
@@ -99,6 +103,7 @@ mod tests {
             (sample(10, 30, 700, 7, 3 << 20), false),
             (sample(10, 36, 700, 7, 3 << 20), true),
             (sample(10, 30, 900, 7, 3 << 20), true),
+            (sample(10, 1, 900, 1, 3 << 20), false),
             (sample(10, 30, 700, 9, 3 << 20), true),
             (sample(10, 30, 700, 7, 5 << 20), true),
         ] {

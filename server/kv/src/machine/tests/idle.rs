@@ -74,7 +74,12 @@ fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_n
     let noop = bench.entry(EntryKind::Noop, Bytes::new());
     let (_, checkpoint) = pass(100).pop().unwrap();
     let checkpoint = bench.entry(EntryKind::Normal, checkpoint);
-    machine.apply(&[noop, checkpoint]).unwrap();
+    let done = CompactionRequest {
+        revision: 0,
+        physical: false,
+    };
+    let done = bench.request_entry(Request::AutoCompact(done));
+    machine.apply(&[noop, checkpoint, done]).unwrap();
     assert_eq!(machine.applied(GROUP).unwrap(), bench.last());
     assert_eq!(machine.size(GROUP).unwrap(), known.0);
     assert_eq!(
@@ -131,4 +136,34 @@ fn checkpoints_keep_unstored_changes_within_their_budget() {
         }
     }
     until("checkpoints", || machine.usage().unstored_bytes <= 1 << 20);
+}
+
+#[test]
+fn the_cache_grows_for_values_that_are_read_and_not_for_those_that_are_written() {
+    let mut bench = Bench::new();
+    let dir = tempfile::tempdir().unwrap();
+    bench.machine = KvMachine::open_within(dir.path(), 1, 1 << 30).unwrap();
+    let keys = || (0..40).map(|key| Bytes::from(format!("{key}")));
+    for key in keys() {
+        let value = vec![1; 512 << 10].into();
+        bench
+            .put(PutRequest {
+                key,
+                value,
+                ..put("", "")
+            })
+            .unwrap();
+    }
+    bench.machine.flush().unwrap();
+    until("eviction", || bench.machine.usage().value_bytes <= 8 << 20);
+    until("the cache holds them all", || {
+        for key in keys() {
+            bench.range(&RangeRequest {
+                key,
+                ..range("", "")
+            });
+        }
+        bench.machine.inner.evict();
+        bench.machine.usage().value_bytes >= 18 << 20
+    });
 }

@@ -189,6 +189,7 @@ fn a_disk_that_is_too_small_is_named_before_anything_is_copied() {
     };
     let dir = disk.path().join("kv");
     copy_dir(legacy_store().path(), &dir);
+    edit(&dir, "groups", |_| ()); // trims the journal, which was copied with its holes filled
     let ballast = disk.fill(512 << 10);
     let error = KvMachine::open(&dir, KvConfig::default()).err().unwrap();
     assert!(

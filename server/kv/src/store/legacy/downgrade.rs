@@ -6,15 +6,13 @@ use std::{fs, io};
 use fjall::PersistMode;
 use multiraft_engine::types::GroupId;
 
-use super::{EMPTIED, Legacy, move_files, remove_files, row_key};
+use super::{EMPTIED, Legacy, WORK, move_files, remove_files, remove_work, row_key};
 use crate::error::StoreError;
 use crate::rows::head::{is_head, take_apart};
 use crate::rows::{Revision, RowKind, revision_key};
 use crate::store::format::{self, Format};
 use crate::store::{GROUPS, Store, damaged_row, sync_dir};
 
-/// The database is built in this directory of the store.
-const WORK: &str = "downgrade";
 const CACHE_BYTES: u64 = 8 << 20;
 
 /// Converts the store in `dir` to the format of release 09a7341. The store must not be open.
@@ -32,20 +30,17 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
     }
     let store = Store::open_trees(dir, CACHE_BYTES)?;
     let work = dir.join(WORK);
-    if work.exists() {
-        fs::remove_dir_all(&work)?;
-    }
     let copied = copy_all(&store, &work).and_then(|count| {
         remove_files(dir)?;
         move_files(&work, dir)?;
         fs::rename(work.join(format::FILE), dir.join(format::FILE))?;
         sync_dir(dir)?;
-        fs::remove_dir_all(dir.join(GROUPS))?;
+        // No tree may stay half deleted under its name.
+        fs::rename(dir.join(GROUPS), work.join(GROUPS))?;
+        sync_dir(dir)?;
         Ok(Some(count))
     });
-    if work.exists() {
-        fs::remove_dir_all(work)?;
-    }
+    remove_work(dir)?;
     copied
 }
 

@@ -1,0 +1,184 @@
+//! What the tenants have felt: a table, plots and JSON.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
+use comfy_table::{CellAlignment, Table};
+use hdrhistogram::Histogram;
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::args::TenantsArgs;
+use super::usage::Servers;
+use crate::measure::{count_f64, new_histogram};
+use crate::page::{self, Axis, Curve};
+use crate::{BenchError, Latency, plot};
+
+const AXIS: &str = "one in so many is slower";
+
+/// Collects the results of all tenants.
+#[derive(Default)]
+pub(super) struct Tally {
+    from: OnceLock<Instant>,
+    latencies: Mutex<BTreeMap<&'static str, Histogram<u64>>>,
+    problems: Mutex<Problems>,
+}
+
+#[derive(Debug, Default, Clone, Serialize)]
+struct Problems {
+    /// The failed calls in each second since 1970.
+    errors: BTreeMap<u64, u64>,
+    first_error: Option<String>,
+    /// Events that were skipped, repeated or never sent.
+    wrong_events: u64,
+}
+
+impl Tally {
+    pub fn measure_from(&self, from: Instant) {
+        self.from.get_or_init(|| from);
+    }
+
+    pub fn record(&self, what: &'static str, due: Instant) {
+        if self.from.get().is_some_and(|from| due >= *from) {
+            let nanos = u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            let mut latencies = self.latencies.lock();
+            *latencies.entry(what).or_insert_with(new_histogram) += nanos;
+        }
+    }
+
+    pub fn fail(&self, error: String) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let mut problems = self.problems.lock();
+        *problems
+            .errors
+            .entry(now.unwrap_or_default().as_secs())
+            .or_default() += 1;
+        problems.first_error.get_or_insert(error);
+    }
+
+    pub fn count_wrong_event(&self) {
+        self.problems.lock().wrong_events += 1;
+    }
+
+    pub fn report(&self, args: &TenantsArgs, missing: u64, servers: Option<Servers>) -> Report {
+        let mut problems = self.problems.lock().clone();
+        problems.wrong_events += missing;
+        let latencies = self.latencies.lock();
+        let figures = latencies
+            .iter()
+            .map(|(what, histogram)| (*what, Figures::of(histogram)));
+        Report {
+            tenants: args.tenants,
+            seconds: args.seconds,
+            calls: figures.collect(),
+            problems,
+            servers,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Figures {
+    count: u64,
+    latency_us: Latency,
+    /// The microseconds that one call in 2, 4, 8 and so on exceeds.
+    #[serde(skip)]
+    tail: Vec<(f64, f64)>,
+}
+
+impl Figures {
+    fn of(histogram: &Histogram<u64>) -> Self {
+        let point = |power: u32| {
+            let one_in = f64::from(power).exp2();
+            (
+                one_in,
+                count_f64(histogram.value_at_quantile(1.0 - 1.0 / one_in)) / 1e3,
+            )
+        };
+        Self {
+            count: histogram.len(),
+            latency_us: Latency::of(histogram),
+            tail: (1..=histogram.len().max(4).ilog2()).map(point).collect(),
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Report {
+    tenants: u32,
+    seconds: u64,
+    calls: BTreeMap<&'static str, Figures>,
+    #[serde(flatten)]
+    problems: Problems,
+    servers: Option<Servers>,
+}
+
+impl Report {
+    fn table(&self) -> String {
+        let mut table = Table::new();
+        table.load_style(UTF8_HORIZONTAL_ONLY);
+        table.set_header(["", "PER SECOND", "P50 ms", "P99 ms", "MAX ms"]);
+        for (what, figures) in &self.calls {
+            let Latency { p50, p99, max, .. } = figures.latency_us;
+            let rate = count_f64(figures.count) / count_f64(self.seconds);
+            let cells =
+                [rate, p50.0 / 1e3, p99.0 / 1e3, max.0 / 1e3].map(|cell| format!("{cell:.1}"));
+            table.add_row([(*what).to_owned()].into_iter().chain(cells));
+        }
+        for column in table.column_iter_mut().skip(1) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+        let problems = &self.problems;
+        let mut lines = vec![
+            format!("{table}"),
+            format!(
+                "Tenants: {}. Failed calls: {}. Lost or repeated events: {}.",
+                self.tenants,
+                problems.errors.values().sum::<u64>(),
+                problems.wrong_events
+            ),
+        ];
+        lines.extend((problems.first_error.iter()).map(|error| format!("First failure: {error}")));
+        lines.extend(self.servers.map(
+            |Servers {
+                 cores,
+                 written_mib_per_s,
+                 pss_mib,
+             }| {
+                format!(
+                    "Servers: {:.2} cores, {:.1} MiB/s written, {pss_mib} MiB of memory (PSS).",
+                    cores.0, written_mib_per_s.0
+                )
+            },
+        ));
+        lines.join("\n")
+    }
+
+    pub fn text(&self) -> String {
+        let plots = self.calls.iter().map(|(what, figures)| {
+            let chart = plot::over_powers_of_two(std::slice::from_ref(&figures.tail));
+            format!("{what}: µs, over \"{AXIS}\"\n{chart}")
+        });
+        plots.chain([self.table()]).collect::<Vec<_>>().join("\n")
+    }
+
+    pub fn page(&self) -> Result<String, BenchError> {
+        let curves = self.calls.iter().map(|(what, figures)| Curve {
+            name: (*what).to_owned(),
+            points: figures.tail.clone(),
+        });
+        let charts = vec![("latency, µs", curves.collect())];
+        // A server's error text is not trusted as markup.
+        let table = self.table().replace('&', "&amp;").replace('<', "&lt;");
+        page::figures(
+            "multiraft bench tenants",
+            Axis(AXIS),
+            charts,
+            &table,
+            &self.calls,
+        )
+    }
+}

@@ -1,0 +1,347 @@
+//! One tenant: its connections, its objects and its calls.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicUsize};
+use std::time::Duration;
+
+use bytes::Bytes;
+use multiraft_engine::types::GroupId;
+use multiraft_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use multiraft_proto::etcdserverpb::{
+    CompactionRequest, Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    request_op, response_op,
+};
+use multiraft_server_client::{Client, GroupRef, Options};
+use parking_lot::Mutex;
+use rand::RngCore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+use tonic::{Request, Status};
+
+use super::WHAT;
+use super::args::{Isolation, TenantsArgs};
+use super::report::Tally;
+use crate::CommandError;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The objects of one transaction of the set-up, and their bytes.
+const FILL_KEYS: usize = 50;
+const FILL_BYTES: usize = 1 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Call {
+    Write,
+    Read,
+    List,
+    Compact,
+}
+
+impl Call {
+    pub const ALL: [Self; 4] = [Self::Write, Self::Read, Self::List, Self::Compact];
+
+    fn name(self) -> &'static str {
+        ["write", "read", "list", "compact"][self as usize]
+    }
+}
+
+/// What is known of one object.
+#[derive(Default)]
+pub(super) struct Object {
+    /// The newest revision that a response has named.
+    pub written: AtomicI64,
+    /// The revision of the last event, or of the set-up.
+    pub seen: AtomicI64,
+}
+
+pub(super) struct Tenant {
+    pub args: Arc<TenantsArgs>,
+    pub tally: Arc<Tally>,
+    pub objects: Vec<Object>,
+    /// One for the tenant, or one for each kind.
+    pub clients: Vec<Mutex<Client>>,
+    /// Values begin with the nanoseconds from here to the moment when their write was due.
+    pub epoch: Instant,
+    number: u32,
+    options: Options,
+    next_endpoint: AtomicUsize,
+    /// The revision at the last compaction.
+    compactable: AtomicI64,
+}
+
+impl Tenant {
+    /// Connects, and writes each object once.
+    pub async fn start(
+        number: u32,
+        args: Arc<TenantsArgs>,
+        mut options: Options,
+        tally: Arc<Tally>,
+    ) -> Result<Arc<Self>, CommandError> {
+        if args.isolation == Isolation::Cluster {
+            let each = options.endpoints.len() / args.tenants as usize;
+            options.endpoints = options.endpoints[number as usize * each..][..each].to_vec();
+        }
+        let mut tenant = Self {
+            objects: (0..args.keys).map(|_| Object::default()).collect(),
+            clients: Vec::new(),
+            epoch: Instant::now(),
+            // A tenant's endpoint may or may not be its leader's.
+            next_endpoint: rand::random_range(0..options.endpoints.len()).into(),
+            compactable: AtomicI64::new(0),
+            args,
+            tally,
+            number,
+            options,
+        };
+        for _ in 0..if tenant.args.client_per_kind {
+            tenant.args.kinds
+        } else {
+            1
+        } {
+            let client = tenant.connect().await;
+            tenant.clients.push(Mutex::new(
+                client.map_err(|error| CommandError::failed(WHAT, error))?,
+            ));
+        }
+        tenant
+            .fill()
+            .await
+            .map_err(|status| tenant.refusal(&status))?;
+        Ok(Arc::new(tenant))
+    }
+
+    pub fn refusal(&self, status: &Status) -> CommandError {
+        let message = self.describe(status);
+        CommandError::Refused {
+            what: WHAT,
+            message,
+        }
+    }
+
+    pub fn describe(&self, status: &Status) -> String {
+        format!(
+            "tenant {}: {:?}: {}",
+            self.number + 1,
+            status.code(),
+            status.message()
+        )
+    }
+
+    /// Connects to the next endpoint.
+    pub async fn connect(&self) -> Result<Client, multiraft_server_client::Error> {
+        let endpoints = &self.options.endpoints;
+        let next = self.next_endpoint.fetch_add(1, Relaxed) % endpoints.len();
+        Client::connect(&endpoints[next], &self.options).await
+    }
+
+    pub fn request<T>(&self, client: &Client, message: T) -> Request<T> {
+        match self.args.isolation {
+            Isolation::Group => client.group_request(
+                &GroupRef::Id(GroupId(self.args.first_group + self.number)),
+                message,
+            ),
+            Isolation::Prefix | Isolation::Cluster => client.request(message),
+        }
+    }
+
+    fn prefix(&self) -> String {
+        format!("/multiraft-bench/{}/", self.number + 1)
+    }
+
+    /// The first key and the end of a kind's keys.
+    pub fn range_of_kind(&self, kind: usize) -> (Bytes, Bytes) {
+        let bound = |last: char| format!("{}kind{kind:03}{last}", self.prefix()).into();
+        (bound('/'), bound('0'))
+    }
+
+    fn key(&self, object: usize) -> Bytes {
+        let kind = object % self.args.kinds as usize;
+        format!(
+            "{}kind{kind:03}/namespace/object-{object:06}",
+            self.prefix()
+        )
+        .into()
+    }
+
+    pub fn object_of(&self, key: &[u8]) -> Option<&Object> {
+        let number = str::from_utf8(key).ok()?.rsplit('-').next()?;
+        self.objects.get(number.parse::<usize>().ok()?)
+    }
+
+    fn client(&self, object: usize) -> Client {
+        let kind = object % self.args.kinds as usize;
+        self.clients[kind % self.clients.len()].lock().clone()
+    }
+
+    fn put(&self, object: usize, due: Instant) -> RequestOp {
+        let mut value = vec![0; self.args.value_size as usize];
+        rand::rng().fill_bytes(&mut value);
+        let nanos = u64::try_from((due - self.epoch).as_nanos()).unwrap_or(u64::MAX);
+        value[..8].copy_from_slice(&nanos.to_le_bytes());
+        let put = PutRequest {
+            key: self.key(object),
+            value: value.into(),
+            ..PutRequest::default()
+        };
+        let request = Some(request_op::Request::RequestPut(put));
+        RequestOp { request }
+    }
+
+    fn get(&self, object: usize) -> RangeRequest {
+        RangeRequest {
+            key: self.key(object),
+            ..RangeRequest::default()
+        }
+    }
+
+    async fn fill(&self) -> Result<(), Status> {
+        let (client, step) = (
+            self.client(0),
+            FILL_KEYS.min(FILL_BYTES / self.args.value_size as usize),
+        );
+        for first in (0..self.objects.len()).step_by(step) {
+            let objects = first..self.objects.len().min(first + step);
+            let txn = TxnRequest {
+                success: objects
+                    .clone()
+                    .map(|object| self.put(object, Instant::now()))
+                    .collect(),
+                ..TxnRequest::default()
+            };
+            let header = client
+                .kv()
+                .txn(self.request(&client, txn))
+                .await?
+                .into_inner()
+                .header;
+            let revision = header.unwrap_or_default().revision;
+            for object in &self.objects[objects] {
+                object.written.store(revision, Relaxed);
+                object.seen.store(revision, Relaxed);
+            }
+        }
+        Ok(())
+    }
+
+    /// The newest revision that a response has named.
+    pub fn revision(&self) -> i64 {
+        let written = self
+            .objects
+            .iter()
+            .map(|object| object.written.load(Relaxed));
+        written.max().unwrap_or(0)
+    }
+
+    /// The objects whose last acknowledged write has had no event.
+    pub fn unseen_writes(&self) -> u64 {
+        let is_unseen = |object: &&Object| object.seen.load(Relaxed) < object.written.load(Relaxed);
+        self.objects.iter().filter(is_unseen).count() as u64
+    }
+
+    /// Starts calls until `end`, whether or not the earlier ones have ended.
+    pub async fn drive(self: Arc<Self>, call: Call, end: Instant) {
+        let mean_seconds = match call {
+            Call::Write => self.args.writes.recip(),
+            Call::Read => self.args.reads.recip(),
+            Call::List => self.args.lists.recip(),
+            Call::Compact if self.args.compact_every == 0 => f64::INFINITY,
+            Call::Compact => self.args.compact_every.into(),
+        };
+        let (mut due, mut calls) = (Instant::now(), JoinSet::new());
+        // Compactions are periodic, and the other calls are a Poisson process.
+        let mut share: f64 = rand::random();
+        loop {
+            if call != Call::Compact {
+                share = -(1.0 - rand::random::<f64>()).ln();
+            }
+            match Duration::try_from_secs_f64(mean_seconds * std::mem::replace(&mut share, 1.0)) {
+                Ok(pause) if due + pause < end => due += pause,
+                Ok(_) | Err(_) => break,
+            }
+            sleep_until(due).await;
+            while calls.try_join_next().is_some() {}
+            calls.spawn(Arc::clone(&self).attempt(call, due));
+        }
+        calls.join_all().await;
+    }
+
+    async fn attempt(self: Arc<Self>, call: Call, due: Instant) {
+        let object = rand::random_range(0..self.objects.len());
+        let done = timeout(CALL_TIMEOUT, self.call(call, object, due)).await;
+        match done.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in 10 s"))) {
+            Ok(()) => self.tally.record(call.name(), due),
+            Err(status) => self.tally.fail(self.describe(&status)),
+        }
+    }
+
+    async fn call(&self, call: Call, object: usize, due: Instant) -> Result<(), Status> {
+        let client = self.client(object);
+        let (range, count) = match call {
+            Call::Write => return self.update(&client, object, due).await,
+            Call::Compact => {
+                let revision = self.compactable.swap(self.revision(), Relaxed);
+                if revision > 0 && revision < self.revision() {
+                    let compaction = CompactionRequest {
+                        revision,
+                        physical: false,
+                    };
+                    client
+                        .kv()
+                        .compact(self.request(&client, compaction))
+                        .await?;
+                }
+                return Ok(());
+            }
+            Call::Read => (self.get(object), 1),
+            Call::List => {
+                let all = RangeRequest {
+                    key: self.range_of_kind(0).0,
+                    range_end: self.range_of_kind(self.args.kinds as usize - 1).1,
+                    ..RangeRequest::default()
+                };
+                (all, self.objects.len())
+            }
+        };
+        let found = client.kv().range(self.request(&client, range)).await?;
+        if found.get_ref().kvs.len() < count {
+            return Err(Status::data_loss("an object is missing"));
+        }
+        Ok(())
+    }
+
+    /// Repeats on a conflict, as an API server does.
+    async fn update(&self, client: &Client, object: usize, due: Instant) -> Result<(), Status> {
+        let written = &self.objects[object].written;
+        loop {
+            let txn = TxnRequest {
+                compare: vec![Compare {
+                    key: self.key(object),
+                    target: CompareTarget::Mod as i32,
+                    target_union: Some(TargetUnion::ModRevision(written.load(Relaxed))),
+                    ..Compare::default()
+                }],
+                success: vec![self.put(object, due)],
+                failure: vec![RequestOp {
+                    request: Some(request_op::Request::RequestRange(self.get(object))),
+                }],
+            };
+            let mut answer = client
+                .kv()
+                .txn(self.request(client, txn))
+                .await?
+                .into_inner();
+            if answer.succeeded {
+                written.fetch_max(answer.header.unwrap_or_default().revision, Relaxed);
+                return Ok(());
+            }
+            let found = match answer.responses.pop().and_then(|op| op.response) {
+                Some(response_op::Response::ResponseRange(RangeResponse { mut kvs, .. })) => {
+                    kvs.pop()
+                }
+                _ => None,
+            };
+            let found = found.ok_or_else(|| Status::data_loss("an object is missing"))?;
+            written.fetch_max(found.mod_revision, Relaxed);
+        }
+    }
+}

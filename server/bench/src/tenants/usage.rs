@@ -1,0 +1,71 @@
+//! What the servers' processes spend, from `/proc`.
+
+use std::fs::read_to_string;
+
+use serde::Serialize;
+
+use crate::measure::count_f64;
+use crate::{CommandError, Figure};
+
+/// Linux reports CPU time in hundredths of a second.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Sums over processes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Usage {
+    cpu_ticks: u64,
+    written_bytes: u64,
+    pss_kib: u64,
+}
+
+/// The servers during the measurement.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct Servers {
+    pub cores: Figure,
+    pub written_mib_per_s: Figure,
+    pub pss_mib: u64,
+}
+
+impl Usage {
+    pub fn of(pids: &[u32]) -> Result<Self, CommandError> {
+        let mut usage = Self::default();
+        for pid in pids {
+            let read = |name: &str| {
+                let path = format!("/proc/{pid}/{name}").into();
+                read_to_string(&path).map_err(|source| CommandError::File { path, source })
+            };
+            // The process's name may hold spaces.
+            let stat = read("stat")?;
+            let fields = stat
+                .rsplit(')')
+                .next()
+                .unwrap_or_default()
+                .split_whitespace();
+            let times = fields
+                .skip(11)
+                .take(2)
+                .filter_map(|ticks| ticks.parse::<u64>().ok());
+            usage.cpu_ticks += times.sum::<u64>();
+            usage.written_bytes += field(&read("io")?, "write_bytes:");
+            usage.pss_kib += field(&read("smaps_rollup")?, "Pss:");
+        }
+        Ok(usage)
+    }
+
+    pub fn since(self, before: Self, seconds: u64) -> Servers {
+        let rate = |now: u64, then: u64| count_f64(now.saturating_sub(then)) / count_f64(seconds);
+        Servers {
+            cores: Figure(rate(self.cpu_ticks, before.cpu_ticks) / TICKS_PER_SECOND),
+            written_mib_per_s: Figure(
+                rate(self.written_bytes, before.written_bytes) / f64::from(1 << 20),
+            ),
+            pss_mib: self.pss_kib >> 10,
+        }
+    }
+}
+
+fn field(text: &str, name: &str) -> u64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(name));
+    let number = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
+    number.unwrap_or(0)
+}

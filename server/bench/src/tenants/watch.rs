@@ -1,0 +1,138 @@
+//! A tenant's watches: one stream on each connection. A stream that ends resumes at the next endpoint, and takes the
+//! connection's calls with it.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
+use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use multiraft_proto::mvccpb::Event;
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
+use tonic::metadata::MetadataValue;
+use tonic::{Status, Streaming};
+
+use super::tenant::Tenant;
+use crate::CommandError;
+
+const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+
+/// The watches of one connection. A watch's id is its position here, plus one.
+struct Watches {
+    tenant: Arc<Tenant>,
+    connection: usize,
+    /// Each kind, and the revision from which its watch goes on.
+    kinds: Vec<(usize, i64)>,
+}
+
+/// Opens all streams of a tenant, and reads them in `tasks`.
+pub(super) async fn start(
+    tenant: &Arc<Tenant>,
+    tasks: &mut JoinSet<()>,
+) -> Result<(), CommandError> {
+    let (connections, next) = (tenant.clients.len(), tenant.revision() + 1);
+    for connection in 0..connections {
+        let kinds = (connection..tenant.args.kinds as usize).step_by(connections);
+        let watches = Watches {
+            tenant: Arc::clone(tenant),
+            connection,
+            kinds: kinds.map(|kind| (kind, next)).collect(),
+        };
+        let stream = watches
+            .open()
+            .await
+            .map_err(|status| tenant.refusal(&status))?;
+        tasks.spawn(watches.run(stream));
+    }
+    Ok(())
+}
+
+impl Watches {
+    async fn open(&self) -> Result<Streaming<WatchResponse>, Status> {
+        let create = |(&(kind, start_revision), watch_id)| {
+            let (key, range_end) = self.tenant.range_of_kind(kind);
+            let create = WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                watch_id,
+                prev_kv: true,
+                progress_notify: true,
+                ..WatchCreateRequest::default()
+            };
+            let request_union = Some(RequestUnion::CreateRequest(create));
+            WatchRequest { request_union }
+        };
+        let creates: Vec<_> = self.kinds.iter().zip(1..).map(create).collect();
+        let requests = tokio_stream::iter(creates).chain(tokio_stream::pending());
+        let client = self.tenant.clients[self.connection].lock().clone();
+        let mut request = self.tenant.request(&client, requests);
+        (request.metadata_mut()).insert("hasleader", MetadataValue::from_static("true"));
+        Ok(client.watch().watch(request).await?.into_inner())
+    }
+
+    async fn run(mut self, stream: Streaming<WatchResponse>) {
+        let mut opened = Ok(stream);
+        loop {
+            let ended = match opened {
+                Ok(stream) => self.read(stream).await,
+                Err(status) => status,
+            };
+            self.tenant.tally.fail(self.tenant.describe(&ended));
+            tokio::time::sleep(RECONNECT_PAUSE).await;
+            if let Ok(client) = self.tenant.connect().await {
+                *self.tenant.clients[self.connection].lock() = client;
+            }
+            opened = self.open().await;
+        }
+    }
+
+    /// Gives the reason why the stream has ended.
+    async fn read(&mut self, mut stream: Streaming<WatchResponse>) -> Status {
+        loop {
+            let response = match stream.message().await {
+                Ok(Some(response)) => response,
+                Ok(None) => return Status::unavailable("the watch stream has ended"),
+                Err(status) => return status,
+            };
+            let position = usize::try_from(response.watch_id - 1).ok();
+            let Some((_, next)) = position.and_then(|position| self.kinds.get_mut(position)) else {
+                return Status::unknown(format!("a watch was refused: {}", response.cancel_reason));
+            };
+            if response.canceled {
+                *next = response.compact_revision.max(*next);
+                return Status::unknown(format!(
+                    "a watch was cancelled at revision {next}: {}",
+                    response.cancel_reason
+                ));
+            }
+            if response.events.is_empty() && !response.created {
+                *next = (response.header.unwrap_or_default().revision + 1).max(*next);
+            }
+            for event in &response.events {
+                match see(&self.tenant, event) {
+                    Some(revision) => *next = revision + 1,
+                    None => self.tenant.tally.count_wrong_event(),
+                }
+            }
+        }
+    }
+}
+
+/// Gives the revision of an event that follows the last one of its object.
+fn see(tenant: &Tenant, event: &Event) -> Option<i64> {
+    let kv = event.kv.as_ref()?;
+    let last = tenant
+        .object_of(&kv.key)?
+        .seen
+        .swap(kv.mod_revision, Relaxed);
+    let due = Duration::from_nanos(u64::from_le_bytes(*kv.value.first_chunk()?));
+    tenant.tally.record("event", tenant.epoch.checked_add(due)?);
+    // A compaction may have taken the previous value.
+    let follows = event
+        .prev_kv
+        .as_ref()
+        .is_none_or(|previous| previous.mod_revision == last);
+    (follows && last < kv.mod_revision).then_some(kv.mod_revision)
+}

@@ -1,0 +1,124 @@
+//! Many tenants on real nodes: their benchmark, their memory and their disk space.
+
+use std::path::Path;
+
+use multiraft_proto::etcdserverpb::DefragmentRequest;
+use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+
+use crate::support::cli::{done, refused, until};
+use crate::support::damage::tree_of;
+use crate::support::pages::until_page;
+use crate::support::{Cluster, Process, all, group_status, to_group};
+
+const GROUPS: u32 = 4;
+
+fn bytes_of(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| bytes_of(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |about| about.len()),
+    }
+}
+
+/// Runs the benchmark for a second, and gives its output.
+fn bench(nodes: &[&Process], flags: &str) -> String {
+    let command =
+        format!("bench tenants --tenants {GROUPS} --kinds 5 --warmup 0 --seconds 1 {flags}");
+    done(nodes, &command.split_whitespace().collect::<Vec<_>>())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    cluster.bootstrap_on(&[1], 1..=GROUPS).await;
+    let flags = format!(
+        "--keys 20 --writes 20 --reads 20 --lists 20 --pids {}",
+        std::process::id()
+    );
+    let report = bench(&[node], &format!("{flags} --client-per-kind --json"));
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+    for call in ["write", "read", "list", "event"] {
+        assert!(
+            report["calls"][call]["count"].as_u64() > Some(0),
+            "{report}"
+        );
+    }
+    assert_eq!(report["wrong_events"], 0);
+    assert!(report["servers"]["pss_mib"].as_u64() > Some(0));
+
+    let page = node.data_dir.join("page.html");
+    let text = bench(
+        &[node],
+        &format!("{flags} --isolation prefix --html {}", page.display()),
+    );
+    assert!(text.contains("Lost or repeated events: 0."), "{text}");
+    assert!(std::fs::read_to_string(page).unwrap().contains("<svg"));
+    let missing = refused(
+        &[node],
+        &["bench", "tenants", "--tenants=1", "--first-group=9"],
+    );
+    assert!(missing.contains("group 9"), "{missing}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_nothing() {
+    let mut cluster = Cluster::start(2);
+    for node in &mut cluster.nodes {
+        node.restart_with(&["--snapshot-byte-threshold=256KiB"]);
+    }
+    cluster.bootstrap_on(&[1, 2], 1..=GROUPS).await;
+    let node = &cluster.nodes[0];
+    // Each group's ten entries are fewer than it retains by itself, and all together are four times the node's limit.
+    bench(&[node], "--keys 500 --value-size 4000 --writes 0 --reads 0");
+    let first_indexes = async || {
+        let mut sum = 0;
+        for group in 1..=GROUPS {
+            sum += group_status(node, group).await.unwrap().first_index;
+        }
+        sum
+    };
+    let began = std::time::Instant::now();
+    while first_indexes().await < 7 * u64::from(GROUPS) {
+        assert!(
+            began.elapsed() < crate::support::PATIENCE,
+            "the logs stay long"
+        );
+        tokio::time::sleep(crate::support::load::LOOK).await;
+    }
+
+    let delete = |group: &str, prefix: &str| {
+        done(
+            &[node],
+            &["kv", "del", "--group", group, "--prefix", prefix],
+        );
+        done(&[node], &["kv", "put", "--group", group, "k", "v"]);
+        done(&[node], &["kv", "compact", "--group", group]);
+    };
+    let size = |group| bytes_of(&tree_of(node, group));
+    delete("1", "/");
+    until("the space of group 1", || {
+        (size(1) < 100_000, size(1).to_string())
+    })
+    .await;
+    delete("2", "/multiraft-bench/2/kind000/");
+    let mut client = MaintenanceClient::new(node.channel().await);
+    client
+        .defragment(to_group(2, DefragmentRequest {}))
+        .await
+        .unwrap();
+    assert!(size(2) < 1_750_000, "{}", size(2));
+
+    let dir = node.data_dir.to_str().unwrap();
+    let program = env!("CARGO_BIN_EXE_multiraft");
+    let downgrade = std::process::Command::new(program)
+        .args(["store", "downgrade", dir])
+        .output();
+    let said = String::from_utf8(downgrade.unwrap().stderr).unwrap();
+    assert!(said.contains("stop its node"), "{said}");
+    cluster.nodes[0].restart_with(&["--memory=256MiB"]);
+    let node = &cluster.nodes[0];
+    until_page(node, "/metrics", "\nmultiraft_groups_without_leader 0\n").await;
+    until_page(node, "/metrics", "\nmultiraft_store_loaded_groups 0\n").await;
+    assert_eq!(all(node.channel().await, 2).await.unwrap().len(), 401);
+    until_page(node, "/metrics", "\nmultiraft_store_loaded_groups 1\n").await;
+}
