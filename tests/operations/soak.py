@@ -6,6 +6,7 @@ Usage: soak.py PROGRAM BASE-PORT [MINUTES [TENANTS]]. It needs etcdctl and a rel
 
 import itertools
 import json
+import secrets
 import signal
 import statistics
 import subprocess
@@ -44,10 +45,12 @@ def add_tenant(group, endpoints):
 
 
 class SlowBackups:
-    """Saves the default group again and again, with a client that runs for a fiftieth of the time."""
+    """Saves the default group again and again, with a client that runs for 5 ms in each second."""
 
     def __init__(self, node):
         self.node, self.process, self.saved = node, None, 0
+        for key in range(30):  # more than the sockets buffer
+            run(PROGRAM, "kv", "put", f"ballast/{key}", "--endpoint", node.api, input=secrets.token_urlsafe(750_000))
 
     def step(self):
         if self.process and self.process.poll() is not None:
@@ -56,7 +59,7 @@ class SlowBackups:
         if not self.process:
             self.process = spawn("backup", "etcdctl", "--endpoints", self.node.api, "snapshot", "save", "backup.db")
         self.process.send_signal(signal.SIGCONT)
-        time.sleep(0.02)
+        time.sleep(0.005)
         self.process.send_signal(signal.SIGSTOP)
 
 
@@ -66,13 +69,14 @@ def test():
     endpoints = ",".join(node.api for node in nodes)
     for group in range(1, TENANTS + 1):
         run(PROGRAM, "group", "create", group, "--endpoint", endpoints)
+    backups = SlowBackups(nodes[0])
     command = [PROGRAM, "bench", "tenants", "--endpoint", endpoints, "--tenants", str(TENANTS), *WORKLOAD]
     with open("report.json", "w") as out:
         bench = subprocess.Popen([*command, "--seconds", str(round(60 * MINUTES))], stdout=out)
     cleanup.callback(bench.kill)
 
     # Node 1 is never killed, so its memory shows a leak.
-    backups, victims = SlowBackups(nodes[0]), itertools.cycle(nodes[1:])
+    victims = itertools.cycle(nodes[1:])
     kills, memory, excess, extra = [], [], [], TENANTS
     for second in itertools.count(1):
         time.sleep(1)

@@ -15,7 +15,7 @@ use crate::handshake::Peer;
 use crate::link::{Common, Link, Next};
 use crate::stream::{Reader, Stream, Writer};
 
-/// The receive buffer has at least this much room, so that one read takes small frames as a whole.
+/// The size of the receive buffer. Small frames share one, and a read takes them as a whole.
 const READ_BYTES: usize = 64 << 10;
 /// The receive buffer grows by at most this much ahead of what has arrived.
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -102,9 +102,6 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
     let silence = config.silence_timeout;
     let mut buffer = BytesMut::new();
     loop {
-        if buffer.is_empty() {
-            buffer = BytesMut::new(); // an idle connection does not keep its last large frame
-        }
         fill(&mut reader, &mut buffer, HEADER_BYTES, silence, receiving).await?;
         let header = buffer.split_to(HEADER_BYTES);
         let header = header.first_chunk().expect("filled to this length");
@@ -116,6 +113,9 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
             filled.map_err(|_| Error::Silent)??;
         }
         let body = buffer.split_to(body_bytes).freeze();
+        if body_bytes > READ_BYTES && buffer.is_empty() {
+            buffer = BytesMut::new(); // an idle connection does not keep its last large frame
+        }
         let received = (HEADER_BYTES + body_bytes) as u64;
         let bytes_received = &metrics.bytes_received;
         bytes_received.get_or_create(&link.label).inc_by(received);
@@ -161,7 +161,9 @@ pub(crate) async fn fill(
         let missing = (bytes - buffer.len()).min(READ_AHEAD_BYTES);
         // Not for the end of a long frame, which would be copied.
         let following = READ_BYTES.saturating_sub(buffer.len());
-        buffer.reserve(missing.max(following));
+        if buffer.capacity() - buffer.len() < missing.max(following / 4) {
+            buffer.reserve(missing.max(following));
+        }
         let read = tokio::time::timeout(silence, reader.read_buf(buffer)).await;
         if read.map_err(|_| Error::Silent)?? == 0 {
             return Err(Error::Closed);

@@ -11,7 +11,6 @@
 //! their frames pile up.
 
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,16 +39,15 @@ pub(crate) struct Batches {
 
 impl Batches {
     /// Polls `connection`, with one batch of frames for each poll.
-    pub async fn drive<T>(&self, connection: impl Future<Output = T>) -> T {
-        let mut connection = pin!(connection);
-        poll_fn(|cx| {
+    pub fn drive<F: Future>(self: Arc<Self>, connection: F) -> impl Future<Output = F::Output> {
+        let mut connection = Box::pin(connection);
+        poll_fn(move |cx| {
             self.frames_left.store(BATCH_FRAMES, Relaxed);
             let polled = connection.as_mut().poll(cx);
             let mut readers = self.readers.lock();
             while readers.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
             polled
         })
-        .await
     }
 
     /// Polls `reader` after each batch. The caller runs within [`Self::drive`].

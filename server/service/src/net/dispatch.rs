@@ -378,11 +378,13 @@ pub(crate) async fn serve<K>(
         } else {
             &builder
         };
-        let (builder, mut stopping) = (builder.clone(), stopping.clone());
+        let mut stopping = stopping.clone();
+        // An async block would hold each of these twice for the life of the connection: as captured, and as pinned.
+        let served = builder.serve_connection(TokioIo::new(connection), client);
+        let mut served = Box::pin(served.into_owned());
+        let (lapse, unwelcome, judged) = (Box::pin(lapse), Box::pin(unwelcome), Box::pin(judged));
         let serving = async move {
             let _place = place;
-            let served = builder.serve_connection(TokioIo::new(connection), client);
-            let mut served = pin!(served);
             let ended = tokio::select! {
                 ended = served.as_mut() => ended,
                 () = lapse => Err("its certificate has expired, or is revoked".into()),
@@ -403,7 +405,7 @@ pub(crate) async fn serve<K>(
                 tracing::debug!(error, "a client's connection has failed");
             }
         };
-        clients.spawn(async move { batches.drive(serving).await });
+        clients.spawn(batches.drive(serving));
     }
     drop((port, tunnels));
     drop(stopping);
