@@ -39,8 +39,18 @@ mod tests {
 
     use super::*;
 
+    /// A signal reaches all tests of its process, so this test runs again in a process of its own.
     #[tokio::test]
     async fn a_signal_that_comes_while_nobody_waits_is_not_lost() {
+        const ALONE: &str = "STOP_TEST_ALONE";
+        if std::env::var_os(ALONE).is_none() {
+            let mut alone = Command::new(std::env::current_exe().expect("it has a path"));
+            let alone = alone.arg("stop::tests::a_signal").env(ALONE, "1").output();
+            let said = alone.expect("it starts").stdout;
+            let said = String::from_utf8_lossy(&said);
+            assert!(said.contains("ok. 1 passed"), "{said}");
+            return;
+        }
         for name in ["-INT", "-TERM"] {
             let mut signals = StopSignals::new().expect("they can be had");
             let own = id().to_string();

@@ -20,6 +20,7 @@ use crate::support::{Cluster, PATIENCE, Process, all, group_status, put, to_grou
 const GROUP: u32 = 1;
 const KEY: &str = "a key that is not written again";
 const SOUND: &str = "a sound value";
+const LONG: &str = "the start of a long value";
 const ROTTEN: &str = "a wrong value";
 
 /// Changes a value in a stopped node's files. The checksum of its block no longer fits.
@@ -118,11 +119,17 @@ async fn a_damaged_replica_is_refilled_from_its_log_its_snapshot_or_a_peer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
     let lose_store = |node: &Process| std::fs::remove_dir_all(node.data_dir.join("kv")).unwrap();
-    for (hurt, cause) in [
-        (rot as fn(&Process), "ChecksumMismatch"),
-        (lose_store, "the state is missing"),
+    let rot_long = |node: &Process| rot_store(node, GROUP, LONG);
+    // A read finds the damage of a value file. The start finds that of the only table, and gives the state up.
+    for (hurt, cause, logged) in [
+        (rot_long as fn(&Process), "ChecksumMismatch", ""),
+        (rot, "the state is missing", "ChecksumMismatch"),
+        (lose_store, "the state is missing", ""),
     ] {
         let mut cluster = written(1).await;
+        let long = format!("{LONG}{}", "-".repeat(2000));
+        let channel = cluster.nodes[0].channel().await;
+        put(channel, GROUP, "long", &long).await.unwrap();
         compact_log(&cluster.nodes[0]);
         damage(&mut cluster, |node| {
             hurt(node);
@@ -131,8 +138,9 @@ async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
         let node = &cluster.nodes[0];
         let began = Instant::now();
         loop {
+            let read = value(node).await.unwrap_err();
             let written = put(node.channel().await, GROUP, "key", "value").await;
-            let refusals = [value(node).await.unwrap_err(), written.unwrap_err()];
+            let refusals = [read, written.unwrap_err()];
             let says_why = |status: &Status| status.message().contains("it is damaged, missing");
             if refusals.iter().all(says_why) {
                 break;
@@ -142,6 +150,7 @@ async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
         }
         let (_, status) = multiraft(&[node], &["group", "status", &GROUP.to_string()]);
         assert!(status.contains(cause), "{status}");
+        assert!(node.log().contains(logged), "{}", node.log());
     }
 }
 

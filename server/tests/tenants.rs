@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use multiraft_proto::etcdserverpb::DefragmentRequest;
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use multiraft_proto::etcdserverpb::{DefragmentRequest, RangeRequest};
 
 use crate::support::cli::{done, refused, until};
 use crate::support::damage::tree_of;
 use crate::support::pages::until_page;
-use crate::support::{Cluster, Process, all, group_status, to_group};
+use crate::support::{Cluster, Process, group_status, to_group};
 
 const GROUPS: u32 = 4;
 
@@ -110,15 +111,28 @@ async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_noth
 
     let dir = node.data_dir.to_str().unwrap();
     let program = env!("CARGO_BIN_EXE_multiraft");
-    let downgrade = std::process::Command::new(program)
-        .args(["store", "downgrade", dir])
-        .output();
-    let said = String::from_utf8(downgrade.unwrap().stderr).unwrap();
-    assert!(said.contains("stop its node"), "{said}");
+    for (dir, cause) in [
+        (dir, "stop its node"),
+        (program, "is not a directory"),
+        ("missing", "missing is not a directory"),
+    ] {
+        let downgrade = std::process::Command::new(program)
+            .args(["store", "downgrade", dir])
+            .output();
+        let said = String::from_utf8(downgrade.unwrap().stderr).unwrap();
+        assert!(said.contains(cause), "{said}");
+    }
     cluster.nodes[0].restart_with(&["--memory=256MiB"]);
     let node = &cluster.nodes[0];
     until_page(node, "/metrics", "\nmultiraft_groups_without_leader 0\n").await;
     until_page(node, "/metrics", "\nmultiraft_store_loaded_groups 0\n").await;
-    assert_eq!(all(node.channel().await, 2).await.unwrap().len(), 401);
+    let keys = RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        ..RangeRequest::default()
+    };
+    let mut client = KvClient::new(node.channel().await);
+    let keys = client.range(to_group(2, keys)).await.unwrap();
+    assert_eq!(keys.into_inner().kvs.len(), 401);
     until_page(node, "/metrics", "\nmultiraft_store_loaded_groups 1\n").await;
 }

@@ -32,11 +32,15 @@ pub(crate) enum StoreCommand {
 impl Store {
     pub(super) fn run(self) -> Result<(), Failure> {
         let Self::Store(StoreCommand::Downgrade { dir }) = self;
-        let converted =
-            multiraft_kv::downgrade(&dir.join("kv")).map_err(|error| Failure::Refused {
-                what: "store downgrade",
-                message: error.to_string(),
-            })?;
+        let refused = |message| Failure::Refused {
+            what: "store downgrade",
+            message,
+        };
+        if !dir.is_dir() {
+            return Err(refused(format!("{} is not a directory", dir.display())));
+        }
+        let converted = multiraft_kv::downgrade(&dir.join("kv"));
+        let converted = converted.map_err(|error| refused(error.to_string()))?;
         print_line(&converted.map_or_else(
             || "The store has the format of release 09a7341 already.".to_owned(),
             |groups| format!("The store has the format of release 09a7341 now. Groups: {groups}."),

@@ -41,11 +41,13 @@ pub fn tree_of(node: &Process, group: u32) -> PathBuf {
     trees.flatten().find(is_own).unwrap().path()
 }
 
-/// Flips a bit of this text in the tables of a stopped node's group.
+/// Flips a bit of this text in the tables and value files of a stopped node's group.
 pub fn rot_store(node: &Process, group: u32, text: &str) {
     let mut hurt = 0;
-    for table in fs::read_dir(tree_of(node, group).join("tables")).unwrap() {
-        let path = table.unwrap().path();
+    let tree = tree_of(node, group);
+    let folders = ["tables", "blobs"].map(|folder| fs::read_dir(tree.join(folder)).unwrap());
+    for file in folders.into_iter().flatten() {
+        let path = file.unwrap().path();
         let mut bytes = fs::read(&path).unwrap();
         if let Some(at) = bytes
             .windows(text.len())
@@ -56,5 +58,5 @@ pub fn rot_store(node: &Process, group: u32, text: &str) {
             hurt += 1;
         }
     }
-    assert!(hurt > 0, "no table has {text}");
+    assert!(hurt > 0, "no file has {text}");
 }

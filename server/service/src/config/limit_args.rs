@@ -86,7 +86,7 @@ pub struct LimitArgs {
     #[arg(long, env = "MULTIRAFT_WATCH_PROGRESS_NOTIFY_INTERVAL", value_name = "TIME", value_parser = parse_duration,
         default_value = "60s", help_heading = heading::LIMITS)]
     pub watch_progress_notify_interval: Duration,
-    /// The memory for indexes, caches and buffers together.
+    /// The memory for indexes, caches and buffers together, at least 128MiB.
     ///
     /// The default is half of the machine's or cgroup's memory. Idle groups are unloaded to stay within it. An explicit
     /// value also shrinks --queue-size, --request-memory and --answer-memory, if they have their defaults.
@@ -124,10 +124,8 @@ pub struct LimitArgs {
 }
 
 fn parse_memory(text: &str) -> Result<ByteSize, String> {
-    let (size, least) = (
-        text.parse::<ByteSize>()?,
-        ByteSize(super::memory::LEAST_BYTES),
-    );
+    let size: ByteSize = text.parse().map_err(|_| "give a size, such as 4GiB")?;
+    let least = ByteSize(super::memory::LEAST_BYTES);
     if size < least {
         return Err(format!("a node needs at least {least}"));
     }
