@@ -2,6 +2,7 @@
 //! that runs nodes of its own build can be the node's process as well.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Parser;
 use tracing::level_filters::LevelFilter;
@@ -11,6 +12,10 @@ use crate::cli::{
 };
 use crate::{bench, certs, dev, log_tool, serve};
 use multiraft_kv::is_contained;
+
+/// Idle blocking threads take tasks in turn. With tokio's 10 s, a few reads per second would keep all threads of the
+/// largest burst alive, each with a heap of its own.
+const IDLE_THREAD_LIFE: Duration = Duration::from_millis(100);
 
 /// All that the program does, from its arguments to its exit code.
 pub fn run() -> ExitCode {
@@ -40,6 +45,7 @@ fn abort_on_panic() {
 fn execute(invocation: Invocation) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .on_thread_park(std::thread::yield_now) // as the engine's threads do: see its `mailbox`
+        .thread_keep_alive(IDLE_THREAD_LIFE)
         .enable_all()
         .build();
     let runtime = runtime.map_err(|source| Failure::node("start the async runtime", source))?;
