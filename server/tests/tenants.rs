@@ -27,6 +27,11 @@ fn bench(nodes: &[&Process], flags: &str) -> String {
     done(nodes, &command.split_whitespace().collect::<Vec<_>>())
 }
 
+async fn starts_unloaded(node: &Process) {
+    until_page(node, "/metrics", "\nmultiraft_groups_without_leader 0\n").await;
+    until_page(node, "/metrics", "\nmultiraft_store_loaded_groups 0\n").await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
     let cluster = Cluster::start(1);
@@ -122,10 +127,13 @@ async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_noth
         let said = String::from_utf8(downgrade.unwrap().stderr).unwrap();
         assert!(said.contains(cause), "{said}");
     }
+    // The stop stores what was just written. From then on the groups are idle, and a crash loads none either.
+    assert_eq!(cluster.nodes[0].stop(), Some(0));
+    cluster.nodes[0].start();
+    starts_unloaded(&cluster.nodes[0]).await;
     cluster.nodes[0].restart_with(&["--memory=256MiB"]);
     let node = &cluster.nodes[0];
-    until_page(node, "/metrics", "\nmultiraft_groups_without_leader 0\n").await;
-    until_page(node, "/metrics", "\nmultiraft_store_loaded_groups 0\n").await;
+    starts_unloaded(node).await;
     let keys = RangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
