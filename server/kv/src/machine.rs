@@ -31,6 +31,7 @@ use names::Names;
 use parking_lot::{Mutex, RwLock};
 pub use reach::Reach;
 use replace::Claims;
+use scans::ScanBudget;
 use slot::{Memory, Slot};
 use tokio::sync::broadcast;
 
@@ -55,6 +56,7 @@ mod names;
 mod reach;
 mod replace;
 mod room;
+mod scans;
 mod slot;
 mod tidy;
 
@@ -140,6 +142,7 @@ struct Inner {
     /// Groups whose entries wait for their index.
     loads: Jobs,
     budget: Budget,
+    scan_budget: ScanBudget,
     cached: Arc<Cached>,
     /// The sum over all slots.
     unstored_bytes: Arc<AtomicUsize>,
@@ -179,6 +182,7 @@ impl KvMachine {
             keeper: Keeper::new(budget.checkpoint_threshold(0)),
             loads: Jobs::default(),
             budget,
+            scan_budget: ScanBudget::new(budget.scans),
             cached: Arc::default(),
             unstored_bytes: Arc::default(),
             member,

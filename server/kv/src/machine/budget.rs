@@ -17,6 +17,8 @@ pub(super) struct Budget {
     pub unstored: usize,
     /// Stored changes that stay for watchers.
     pub recent: usize,
+    /// Scans of stored history that watchers share.
+    pub scans: usize,
     /// The store's block cache.
     pub blocks: usize,
 }
@@ -29,7 +31,8 @@ impl Budget {
             indexes: memory / 2,
             values: memory / 8,
             unstored: memory / 8,
-            recent: (memory / 16).min(16 * MIB),
+            recent: (memory / 32).min(16 * MIB),
+            scans: (memory / 32).min(32 * MIB),
             blocks: (memory / 16).min(4 * MIB + memory / 1024),
         }
     }

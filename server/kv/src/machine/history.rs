@@ -7,12 +7,10 @@ use multiraft_engine::types::GroupId;
 use tokio::sync::watch;
 
 use super::KvMachine;
+use super::scans::Stored;
 use crate::change::Change;
 use crate::error::KvError;
 use crate::group::Group;
-use crate::rows::head::Head;
-use crate::rows::{Revision, RowKind};
-use crate::store::damaged_row;
 
 /// About so many bytes of changes are told by a call that must not take long.
 const NOW_BYTES: usize = 4 << 20;
@@ -101,10 +99,10 @@ impl KvMachine {
             self.inner.check_sound(group)?;
             Ok::<_, KvError>(match recent(group, from, most_bytes) {
                 Some(told) => Ok(told),
-                None => Err((store.view(id)?, group.first_unstored())),
+                None => Err(Stored::new(group, store.view(id)?)),
             })
         })??;
-        let (view, end) = match source {
+        let stored = match source {
             Ok(mut told) => {
                 if let Ok(Changes { changes, .. }) = &mut told {
                     changes.retain(|change| {
@@ -119,31 +117,26 @@ impl KvMachine {
             changes: Vec::new(),
             next: from,
         };
+        let slot = self.inner.find(id).ok_or(KvError::BeingRestored(id))?;
         let mut bytes = 0;
-        let start = Revision {
-            main: from.max(0), // others do not sort
-            sub: 0,
-        };
-        let damaged = || damaged_row(id, RowKind::Revision);
-        for row in view.heads(start) {
-            let (revision, row) = row?;
-            if revision >= end {
-                break;
+        while told.next < stored.end && bytes < most_bytes.max(1) {
+            let scan = slot.scans.at(&stored, told.next, &self.inner.scan_budget)?;
+            for row in scan.rows_from(told.next) {
+                let revision = row.revision.main;
+                if bytes >= most_bytes.max(1) && revision >= told.next {
+                    return Ok(Ok(told));
+                }
+                told.next = revision + 1;
+                if wants(revision, &row.key, row.bytes) {
+                    let change = stored.view.complete(row.revision, row.head.clone())?;
+                    bytes += change.bytes();
+                    told.changes.push(change);
+                } else {
+                    bytes += row.memory();
+                }
             }
-            if bytes >= most_bytes.max(1) && revision.main >= told.next {
-                return Ok(Ok(told));
-            }
-            told.next = revision.main + 1;
-            let head = Head::decode(&row).ok_or_else(damaged)?;
-            if wants(revision.main, &head.kv.key, head.bytes) {
-                let change = view.complete(revision, row)?;
-                bytes += change.bytes();
-                told.changes.push(change);
-            } else {
-                bytes += size_of::<Head>() + row.len();
-            }
+            told.next = scan.revisions.end;
         }
-        told.next = told.next.max(end.main);
         Ok(Ok(told))
     }
 

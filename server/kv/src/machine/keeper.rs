@@ -117,6 +117,7 @@ impl Inner {
             if now >= aged + AGING_PERIOD {
                 aged = now;
                 for (_, slot) in &slots {
+                    slot.scans.age();
                     if glance(slot, |group| group.recent.is_young()) {
                         slot.edit(|group| group.recent.age());
                     }

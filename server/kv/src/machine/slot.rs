@@ -8,6 +8,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::load::Late;
+use super::scans::Scans;
 use crate::auth::TokenKey;
 use crate::group::Group;
 
@@ -67,6 +68,7 @@ pub(super) struct Slot {
     pub storing: Mutex<()>,
     /// The newest revision, for watchers. Whoever borrows it does not wait for the memory meanwhile.
     pub news: watch::Sender<i64>,
+    pub scans: Scans,
     /// Whether the index is in memory.
     pub is_loaded: AtomicBool,
     /// Whether the index was needed since the keeper's last round.
@@ -107,6 +109,7 @@ impl Slot {
             late: Mutex::default(),
             storing: Mutex::default(),
             news: watch::Sender::new(0),
+            scans: Scans::default(),
             is_loaded: AtomicBool::new(false),
             is_used: AtomicBool::new(false),
             last_used: Mutex::new(Instant::now()),

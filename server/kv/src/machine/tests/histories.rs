@@ -278,3 +278,21 @@ fn news_come_before_the_group_changes_again() {
     bench.set("k", "2");
     assert_eq!(*listener.found.lock(), Some((true, false)));
 }
+
+#[test]
+fn watchers_that_are_behind_share_the_rows_of_a_scan() {
+    let mut bench = Bench::new();
+    for _ in 0..40 {
+        set_both(&mut bench, "1");
+    }
+    bench.machine.flush().unwrap();
+    let bench = restarted(bench);
+    let read = |from| bench.machine.changes(GROUP, from, ALL).unwrap().unwrap();
+    // The keeper drops old scans at any time.
+    until("a shared scan", || {
+        let (first, second) = (read(2).changes, read(20).changes);
+        assert_eq!((first.len(), &first[36..]), (80, &second[..]));
+        let mut pairs = first[36..].iter().zip(&second);
+        pairs.all(|(one, other)| one.row().as_ptr() == other.row().as_ptr())
+    });
+}

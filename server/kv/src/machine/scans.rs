@@ -1,0 +1,174 @@
+//! Scans of a group's stored history, shared by the watchers that are behind.
+//!
+//! A stored row after the compacted revision never changes. One scan of a stretch therefore serves each watcher that passes it
+//! soon afterwards, and each watcher reads the long values of its own matches only.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
+
+use crate::error::StoreError;
+use crate::group::Group;
+use crate::rows::head::Head;
+use crate::rows::{Revision, RowKind};
+use crate::store::{View, damaged_row};
+
+/// A scan ends with the first revision beyond so many bytes. Tests have few keys.
+const SCAN_BYTES: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
+
+/// The stored history of a group at one moment.
+pub(super) struct Stored {
+    pub view: View,
+    /// The first revision that the view lacks.
+    pub end: i64,
+    id: GroupId,
+    build: u64,
+    compacted: i64,
+}
+
+/// A change without its long value.
+pub(super) struct Row {
+    pub revision: Revision,
+    pub key: Bytes,
+    /// The size of the whole change.
+    pub bytes: usize,
+    pub head: Bytes,
+}
+
+/// The rows of some whole revisions.
+pub(super) struct Scan {
+    pub revisions: Range<i64>,
+    rows: Vec<Row>,
+    build: u64,
+    bytes: usize,
+    all_bytes: Arc<AtomicUsize>,
+}
+
+/// The latest scans of one group. Its lock is held during a scan, so that other readers wait for the result.
+#[derive(Default)]
+pub(super) struct Scans(Mutex<VecDeque<Arc<Scan>>>);
+
+/// The memory of the scans of all groups.
+pub(super) struct ScanBudget {
+    bytes: Arc<AtomicUsize>,
+    limit: usize,
+}
+
+impl Stored {
+    pub fn new(group: &Group, view: View) -> Self {
+        Self {
+            view,
+            end: group.first_unstored().main,
+            id: group.id,
+            build: group.build,
+            compacted: group.state.compacted,
+        }
+    }
+
+    fn scan(&self, from: i64, budget: &ScanBudget) -> Result<Scan, StoreError> {
+        let (mut rows, mut bytes, mut end) = (Vec::<Row>::new(), 0, self.end);
+        let first = Revision {
+            main: from.max(0), // others do not sort
+            sub: 0,
+        };
+        for row in self.view.heads(first) {
+            let (revision, head) = row?;
+            let is_next = rows
+                .last()
+                .is_some_and(|last| last.revision.main < revision.main);
+            if revision.main >= self.end || (is_next && bytes >= SCAN_BYTES) {
+                end = end.min(revision.main);
+                break;
+            }
+            let decoded = Head::decode(&head);
+            let decoded = decoded.ok_or_else(|| damaged_row(self.id, RowKind::Revision))?;
+            let row = Row {
+                revision,
+                key: decoded.kv.key,
+                bytes: decoded.bytes,
+                head,
+            };
+            bytes += row.memory();
+            rows.push(row);
+        }
+        budget.bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(Scan {
+            revisions: from..end,
+            rows,
+            build: self.build,
+            bytes,
+            all_bytes: Arc::clone(&budget.bytes),
+        })
+    }
+}
+
+impl Row {
+    pub fn memory(&self) -> usize {
+        size_of::<Self>() + self.head.len()
+    }
+}
+
+impl Scan {
+    /// The rows from this revision on.
+    pub fn rows_from(&self, revision: i64) -> &[Row] {
+        let before = self
+            .rows
+            .partition_point(|row| row.revision.main < revision);
+        &self.rows[before..]
+    }
+}
+
+impl Drop for Scan {
+    fn drop(&mut self) {
+        self.all_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl ScanBudget {
+    pub fn new(limit: usize) -> Self {
+        Self {
+            bytes: Arc::default(),
+            limit,
+        }
+    }
+}
+
+impl Scans {
+    /// A scan that includes the revision `from`, and nothing that the view lacks.
+    pub fn at(
+        &self,
+        stored: &Stored,
+        from: i64,
+        budget: &ScanBudget,
+    ) -> Result<Arc<Scan>, StoreError> {
+        let mut scans = self.0.lock();
+        // A sweep may still drop rows of the compacted revision itself.
+        let fits = |scan: &&Arc<Scan>| {
+            scan.build == stored.build
+                && from > stored.compacted
+                && scan.revisions.contains(&from)
+                && scan.revisions.end <= stored.end
+        };
+        if let Some(scan) = scans.iter().rev().find(fits) {
+            return Ok(Arc::clone(scan));
+        }
+        let scan = Arc::new(stored.scan(from, budget)?);
+        scans.push_back(Arc::clone(&scan));
+        while budget.bytes.load(Ordering::Relaxed) > budget.limit && scans.pop_front().is_some() {}
+        Ok(scan)
+    }
+
+    /// Drops the older half of the scans, unless one is being made.
+    pub fn age(&self) {
+        if let Some(mut scans) = self.0.try_lock() {
+            let kept = scans.len() / 2;
+            let old = scans.len() - kept;
+            *scans = scans.split_off(old);
+        }
+    }
+}
