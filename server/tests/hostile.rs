@@ -407,6 +407,7 @@ async fn unread_previous_values_are_bounded_and_silence_no_other_watcher() {
     }
     put(node.channel().await, 1, "small", "v").await.unwrap();
     assert_eq!(first_events(node, b's', 1).await.unwrap().events.len(), 1);
+    assert!(first_events(node, b'p', 33).await.unwrap().events == whole.events);
     serves(node).await;
     node.restart_with(&["--answer-memory=16MiB"]);
     serves(node).await;

@@ -27,8 +27,8 @@ const WRITE_BYTES: usize = 2 << 20;
 /// How long the first of the queue holds up the others before it goes to the back.
 const TURN: Duration = Duration::from_millis(100);
 const POLL_PERIOD: Duration = Duration::from_millis(5);
-/// A group that holds half of its room and reads nothing for so long is refused instead of queued.
-const STUCK_TIME: Duration = Duration::from_secs(3);
+/// A client that reads nothing for so long is stuck. A stuck group with half of its room is refused instead of queued.
+pub(crate) const STUCK_TIME: Duration = Duration::from_secs(3);
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]

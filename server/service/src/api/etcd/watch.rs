@@ -6,9 +6,10 @@
 //! ```
 //! A stream is a session with any number of watchers, and each watcher is a position in the group's history. The group's
 //! [`dispatcher`] wakes a session when one of its watchers has a match. The session then reads the history from there, from
-//! memory or from the store. A client that does not read holds up its own session, and with many sessions its own group. It
-//! loses nothing: what it missed is in the history, unless that is compacted.
+//! memory or from the store. A client that does not read holds up its own session only ([`backlog`]). It loses
+//! nothing: what it missed is in the history, unless that is compacted.
 
+mod backlog;
 mod dispatcher;
 mod encoding;
 mod filter;
@@ -36,7 +37,6 @@ use tonic::server::NamedService;
 use tonic::{Request, Status, Streaming};
 
 use self::dispatcher::Dispatchers;
-use self::encoding::EncodedBody;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::{Gate, needs_leader};
@@ -80,8 +80,9 @@ impl<B: Backend> WatchService<B> {
         self.gate.barrier(group, true).await?;
         let needs_leader = needs_leader(request.metadata());
         let (answers, stream) = mpsc::channel(MOST_WAITING);
-        let body = EncodedBody::new(stream, self.gate.answers().clone(), group);
         let dispatcher = self.dispatchers.of(&self.gate, group);
+        let budget = self.gate.answers().clone();
+        let body = dispatcher.backlogs.body(stream, budget, group);
         let session = Session::new(self.gate, dispatcher, binding, from, needs_leader, answers);
         tokio::spawn(session.run(request.into_inner()));
         let mut response = http::Response::new(Body::new(body));

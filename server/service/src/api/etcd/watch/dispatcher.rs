@@ -15,6 +15,7 @@ use tokio::sync::{Notify, SetOnce, watch};
 use tokio::task::AbortHandle;
 
 use super::CHUNK_BYTES;
+use super::backlog::Backlogs;
 use super::index::{Inbox, Index, Wait};
 use super::newcomers::Newcomers;
 use super::ranges::KeyRange;
@@ -23,10 +24,15 @@ use crate::groups::{Backend, Gate};
 
 /// The dispatchers of a node. Each lives as long as a session of its group.
 #[derive(Debug, Default)]
-pub(super) struct Dispatchers(Mutex<HashMap<GroupId, Weak<Dispatcher>>>);
+pub(super) struct Dispatchers {
+    by_group: Mutex<HashMap<GroupId, Weak<Dispatcher>>>,
+    backlogs: Arc<Backlogs>,
+}
 
 #[derive(Debug)]
 pub(super) struct Dispatcher {
+    /// Those of all groups, which share the memory for responses.
+    pub backlogs: Arc<Backlogs>,
     shared: Arc<Shared>,
     task: AbortHandle,
 }
@@ -56,7 +62,7 @@ struct Keys {
 
 impl Dispatchers {
     pub fn of<B: Backend>(&self, gate: &Gate<B>, group: GroupId) -> Arc<Dispatcher> {
-        let mut all = self.0.lock();
+        let mut all = self.by_group.lock();
         let known = all.get(&group).and_then(Weak::upgrade);
         if let Some(known) = known.filter(|known| !known.shared.closed.initialized()) {
             return known;
@@ -68,6 +74,7 @@ impl Dispatchers {
         let news = gate.backend().machine().news(group);
         let task = tokio::spawn(Arc::clone(&shared).run(gate.clone(), group, news));
         let new = Arc::new(Dispatcher {
+            backlogs: Arc::clone(&self.backlogs),
             shared,
             task: task.abort_handle(),
         });

@@ -3,28 +3,20 @@
 //! A thousand watchers are told the same. So key and value are encoded once, when the change is applied: they are a part
 //! of its row. And the events of one answer are put together once for all watchers of a stream who want the same.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use hyper::HeaderMap;
-use hyper::body::{Body, Frame};
-use multiraft_engine::types::GroupId;
 use multiraft_kv::Change;
 use multiraft_proto::etcdserverpb::WatchResponse;
 use multiraft_proto::mvccpb::event::EventType;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-use tokio::sync::mpsc;
 use tonic::Status;
-
-use crate::admission::responses::ResponseBudget;
 
 /// Bytes of events in one answer, about.
 const PART_BYTES: usize = 1 << 20;
-/// Bytes of small answers that are sent together.
-const BATCH_BYTES: usize = 32 << 10;
+/// The most room that is made for events ahead of their copy.
+const RESERVED_BYTES: usize = 32 << 10;
 /// The numbers of `WatchResponse.events` and of an event's fields.
 const EVENTS: u32 = 11;
 const TYPE: u32 = 1;
@@ -57,6 +49,21 @@ impl From<WatchResponse> for EncodedResponse {
             answer: Box::new(answer),
             events,
         }
+    }
+}
+
+impl EncodedResponse {
+    /// Writes the message up to its events, and returns those. A message's fields may come in any order.
+    pub fn begin(self, out: &mut BytesMut) -> Result<Bytes, Status> {
+        let length = u32::try_from(self.answer.encoded_len() + self.events.len());
+        let length = length.map_err(|_| {
+            Status::resource_exhausted("multiraft: the revision is too large for one message")
+        })?;
+        out.reserve(64 + self.events.len().min(RESERVED_BYTES));
+        out.put_u8(0); // not compressed
+        out.put_u32(length);
+        self.answer.encode(out).expect("the buffer grows");
+        Ok(self.events)
     }
 }
 
@@ -120,87 +127,6 @@ fn put_event(buffer: &mut BytesMut, change: &Change, before: Option<&Change>) {
             encode_key(field, WireType::LengthDelimited, buffer);
             encode_varint(kv.len() as u64, buffer);
             buffer.put_slice(kv);
-        }
-    }
-}
-
-/// The answers of a stream. An encoder of tonic would copy large events for each stream, and keep that room for good.
-pub struct EncodedBody {
-    told: mpsc::Receiver<Result<EncodedResponse, Status>>,
-    answers: ResponseBudget,
-    group: GroupId,
-    /// What follows the last batch: large events, or the trailers.
-    next: Option<Frame<Bytes>>,
-    has_ended: bool,
-}
-
-impl EncodedBody {
-    pub fn new(
-        told: mpsc::Receiver<Result<EncodedResponse, Status>>,
-        answers: ResponseBudget,
-        group: GroupId,
-    ) -> Self {
-        Self {
-            told,
-            answers,
-            group,
-            next: None,
-            has_ended: false,
-        }
-    }
-
-    /// A message's fields may come in any order, so its events follow the others.
-    fn add(
-        &mut self,
-        batch: &mut BytesMut,
-        EncodedResponse { answer, events }: EncodedResponse,
-    ) -> Result<(), Status> {
-        let length = u32::try_from(answer.encoded_len() + events.len());
-        let length = length.map_err(|_| {
-            Status::resource_exhausted("multiraft: the revision is too large for one message")
-        })?;
-        batch.reserve(64 + events.len().min(BATCH_BYTES));
-        batch.put_u8(0); // not compressed
-        batch.put_u32(length);
-        answer.encode(batch).expect("the buffer grows");
-        if events.len() < BATCH_BYTES {
-            batch.put(events);
-        } else {
-            self.next = Some(Frame::data(events));
-        }
-        Ok(())
-    }
-}
-
-impl Body for EncodedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let mut batch = BytesMut::new();
-        while self.next.is_none()
-            && !self.has_ended
-            && batch.len() < BATCH_BYTES
-            && let Poll::Ready(told) = self.told.poll_recv(cx)
-        {
-            let told = told.unwrap_or_else(|| Err(Status::ok("")));
-            if let Err(status) = told.and_then(|told| self.add(&mut batch, told)) {
-                let mut trailers = HeaderMap::new();
-                status.add_header(&mut trailers)?;
-                (self.next, self.has_ended) = (Some(Frame::trailers(trailers)), true);
-            }
-        }
-        if !batch.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(
-                self.answers.count(self.group, batch.freeze()),
-            ))));
-        }
-        match self.next.take() {
-            None if !self.has_ended => Poll::Pending,
-            next => Poll::Ready(next.map(Ok)),
         }
     }
 }

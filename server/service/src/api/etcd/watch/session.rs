@@ -399,8 +399,9 @@ impl<B: Backend> Session<B> {
         self.gate.ask_on(Lane::Watches, group, read).await
     }
 
-    /// Other clients of the group have to read their answers first.
+    /// Other clients have to read their responses first, or lose them.
     async fn wait_for_room(&self) -> Result<bool, Ended> {
+        self.dispatcher.backlogs.evict_unread();
         tokio::time::sleep(ROOM_PAUSE.mul_f64(rand::random())).await;
         if self.answers.is_closed() {
             Err(Ended)

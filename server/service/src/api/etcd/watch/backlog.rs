@@ -1,0 +1,166 @@
+//! The responses that wait for the client of a stream, as the body of its call.
+//!
+//! HTTP/2 keeps what it was given until the client reads it, so it is given small pieces. The rest stays here. When a stream
+//! finds no memory for its events, the streams that are not read lose their backlog and end. Their clients resume from their
+//! last event.
+
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hyper::HeaderMap;
+use hyper::body::{Body, Frame};
+use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::encoding::EncodedResponse;
+use crate::admission::responses::{ResponseBudget, STUCK_TIME};
+
+/// The most bytes of events that HTTP/2 is given at once.
+const PIECE_BYTES: usize = 32 << 10;
+/// The shortest time between two looks at all streams.
+const LOOK_PERIOD: Duration = Duration::from_millis(250);
+
+type Responses = mpsc::Receiver<Result<EncodedResponse, Status>>;
+
+/// The backlogs of all streams of a node.
+#[derive(Debug, Default)]
+pub(super) struct Backlogs(Mutex<Registry>);
+
+#[derive(Debug, Default)]
+struct Registry {
+    all: Vec<Weak<Mutex<Backlog>>>,
+    looked: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Backlog {
+    /// `None`: no further response follows.
+    responses: Option<Responses>,
+    /// The rest of the response that was begun.
+    events: Bytes,
+    /// The status for the trailers, until they are sent.
+    end: Option<Status>,
+    /// When HTTP/2 took the last piece, unless it has asked for another one since.
+    blocked: Option<Instant>,
+}
+
+/// The body of a stream. An encoder of tonic would copy large events for each stream, and keep that room for good.
+pub(super) struct BacklogBody {
+    backlog: Arc<Mutex<Backlog>>,
+    budget: ResponseBudget,
+    group: GroupId,
+}
+
+impl Backlogs {
+    pub fn body(
+        &self,
+        responses: Responses,
+        budget: ResponseBudget,
+        group: GroupId,
+    ) -> BacklogBody {
+        let backlog = Arc::new(Mutex::new(Backlog {
+            responses: Some(responses),
+            events: Bytes::new(),
+            end: None,
+            blocked: None,
+        }));
+        let all = &mut self.0.lock().all;
+        if all.len() == all.capacity() {
+            all.retain(|backlog| backlog.strong_count() > 0);
+            all.reserve(all.len());
+        }
+        all.push(Arc::downgrade(&backlog));
+        BacklogBody {
+            backlog,
+            budget,
+            group,
+        }
+    }
+
+    /// Ends the streams that are not read. Their sessions then free what they hold.
+    pub fn evict_unread(&self) {
+        let mut registry = self.0.lock();
+        if registry.looked.is_some_and(|at| at.elapsed() < LOOK_PERIOD) {
+            return;
+        }
+        registry.looked = Some(Instant::now());
+        registry.all.retain(|backlog| {
+            backlog
+                .upgrade()
+                .is_some_and(|backlog| !backlog.lock().evict_if_unread())
+        });
+    }
+}
+
+impl Backlog {
+    fn evict_if_unread(&mut self) -> bool {
+        let is_unread = self.blocked.is_some_and(|at| at.elapsed() >= STUCK_TIME);
+        if is_unread && (self.responses.is_some() || !self.events.is_empty()) {
+            self.events = Bytes::new();
+            self.finish(Status::unavailable(
+                "multiraft: the stream was not read while others needed its memory: watch again from the last event",
+            ));
+        }
+        is_unread
+    }
+
+    fn finish(&mut self, status: Status) {
+        (self.responses, self.end) = (None, Some(status));
+    }
+
+    /// Small responses share a piece, and a large one takes several.
+    fn next_piece(&mut self, cx: &mut Context<'_>) -> BytesMut {
+        let mut piece = BytesMut::new();
+        while piece.len() < PIECE_BYTES {
+            if !self.events.is_empty() {
+                let room = PIECE_BYTES - piece.len();
+                piece.put((&mut self.events).take(room));
+                continue;
+            }
+            let polled = self.responses.as_mut().map(|all| all.poll_recv(cx));
+            let Some(Poll::Ready(response)) = polled else {
+                break;
+            };
+            let response = response.unwrap_or_else(|| Err(Status::ok("")));
+            match response.and_then(|response| response.begin(&mut piece)) {
+                Ok(events) => self.events = events,
+                Err(status) => self.finish(status),
+            }
+        }
+        if self.events.is_empty() {
+            self.events = Bytes::new(); // an empty rest would keep the whole counted
+        }
+        piece
+    }
+}
+
+impl Body for BacklogBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut backlog = self.backlog.lock();
+        let piece = backlog.next_piece(cx);
+        backlog.blocked = (!piece.is_empty()).then(Instant::now);
+        if !piece.is_empty() {
+            let piece = self.budget.count(self.group, piece.freeze());
+            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        }
+        if backlog.responses.is_some() {
+            return Poll::Pending;
+        }
+        Poll::Ready(backlog.end.take().map(|status| {
+            let mut trailers = HeaderMap::new();
+            status.add_header(&mut trailers)?;
+            Ok(Frame::trailers(trailers))
+        }))
+    }
+}
