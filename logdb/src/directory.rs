@@ -159,6 +159,18 @@ fn lock(file: File, dir: &Path) -> Result<DirectoryLock, Error> {
     }
 }
 
+/// Whose log this is. `None`: the directory has no log yet.
+pub fn stored_identity(dir: &Path) -> Result<Option<Identity>, Error> {
+    let Some(file) = read_identity(dir)? else {
+        return Ok(None);
+    };
+    let path = dir.join(IDENTITY);
+    Ok(Some(Identity {
+        cluster_id: file.cluster_id,
+        node: NodeId::new(file.node).ok_or(Error::IdentityDamaged { path })?,
+    }))
+}
+
 fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, Error> {
     let path = dir.join(IDENTITY);
     let text = match std::fs::read(&path) {

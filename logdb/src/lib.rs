@@ -81,7 +81,7 @@ use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
 
 pub use compact::{SPACE_FACTOR, SPACE_SEGMENTS};
-pub use directory::create_private_dir;
+pub use directory::{create_private_dir, stored_identity};
 pub use disk::{Access, Disk, DiskFile, FsDisk, Writes};
 pub use dump::StoppedLog;
 pub use error::Error;

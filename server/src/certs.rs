@@ -228,6 +228,24 @@ fn params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
     Ok(params)
 }
 
+/// Writes a certificate that its own key has signed, and beside it that key.
+pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), Failure> {
+    let (dir, name) = (
+        file.parent().unwrap_or(file),
+        file.file_stem().unwrap_or_default(),
+    );
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    made.map_err(|source| file_failure(dir, source))?;
+    let mut params = params("multiraft", days)?;
+    params.subject_alt_names = names(hosts)?;
+    let key = KeyPair::generate().map_err(failure)?;
+    let certificate = params.self_signed(&key).map_err(failure)?;
+    save(
+        dir,
+        &[(name.to_string_lossy().into_owned(), certificate, key)],
+    )
+}
+
 fn names(hosts: &[String]) -> Result<Vec<SanType>, Failure> {
     let params = CertificateParams::new(hosts).map_err(failure)?;
     Ok(params.subject_alt_names)

@@ -27,6 +27,7 @@ mod new_member;
 mod operator_args;
 mod output;
 mod parsers;
+mod port_verb;
 mod recover_verb;
 mod source;
 mod status_table;

@@ -9,11 +9,13 @@ use std::time::{Duration, Instant, SystemTime};
 use indicatif::{ProgressBar, ProgressStyle};
 use multiraft_engine::types::NodeId;
 use multiraft_proto::admin::admin_client::AdminClient;
-use multiraft_proto::admin::{BootstrapGroupsRequest, StatusRequest, StatusResponse};
+use multiraft_proto::admin::{
+    BootstrapGroupsRequest, SetGroupPortRequest, StatusRequest, StatusResponse,
+};
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, MemberConfig, WatchRequest};
-use multiraft_server_service::config::Config;
+use multiraft_server_service::config::{Config, Tuning};
 use multiraft_server_service::node::{Node, NodeError};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -30,6 +32,8 @@ use crate::stop::StopSignals;
 const LISTED_GROUPS: u32 = 16;
 /// How long all groups may take to get a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// Node i serves group 1 alone on the base port + this + i.
+const GROUP_PORT_OFFSET: u16 = 50;
 /// Groups that one call bootstraps.
 const GROUPS_A_CALL: usize = 5_000;
 
@@ -57,7 +61,9 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     bar.set_message(format!("starting {} nodes", args.nodes));
     let mut nodes = Vec::new();
     for id in 1..=args.nodes {
-        match Node::start(&config(&args, id)?).await {
+        let mut tuning = Tuning::default();
+        tuning.group_port_offset = id - 1;
+        match Node::start_tuned(&config(&args, id)?, tuning).await {
             Ok(node) => nodes.push(node),
             Err(error) => {
                 stop(nodes).await;
@@ -73,11 +79,12 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     }
     let clients = connect(&nodes).await?;
     let formed = form(&args, &clients, &bar).await?;
+    let port = first_group_port(&args, &formed, &clients).await;
     bar.finish_and_clear();
     // Before it is said how to stop: else one that comes while an event is printed is lost.
     let mut signals = StopSignals::new()?;
     let shown_at = SystemTime::now();
-    greet(&args, &formed, began.elapsed())?;
+    greet(&args, &formed, port, began.elapsed())?;
     let (events, mut seen) = mpsc::channel(1024);
     let mut watchers = JoinSet::new();
     for (node, channel) in nodes.iter().zip(clients) {
@@ -232,6 +239,29 @@ async fn form(
     }
 }
 
+/// The port of group 1 on node 1. The group gets one if it has none, and if the ports of all nodes fit below the Raft ports.
+async fn first_group_port(
+    args: &DevArgs,
+    nodes: &[StatusResponse],
+    clients: &[Channel],
+) -> Option<u32> {
+    let group = nodes
+        .first()?
+        .groups
+        .iter()
+        .find(|group| group.group_id == 1)?;
+    if group.port != 0 || args.nodes >= GROUP_PORT_OFFSET {
+        return Some(group.port).filter(|port| *port != 0);
+    }
+    let port = u32::from(args.base_port + GROUP_PORT_OFFSET + 1);
+    let set = admin(&clients[0])
+        .set_group_port(SetGroupPortRequest { group_id: 1, port })
+        .await;
+    set.inspect_err(|status| tracing::warn!(cause = status.message(), "group 1 gets no port"))
+        .ok()?;
+    Some(port)
+}
+
 fn refuse_data(args: &DevArgs, what: &str) -> Result<(), Failure> {
     let data = args.data_dir.display();
     Err(Failure::Refused {
@@ -348,7 +378,12 @@ fn refused(what: &'static str, status: tonic::Status) -> Failure {
 }
 
 /// Tables, and what to try next.
-fn greet(args: &DevArgs, nodes: &[StatusResponse], took: Duration) -> Result<(), Failure> {
+fn greet(
+    args: &DevArgs,
+    nodes: &[StatusResponse],
+    port: Option<u32>,
+    took: Duration,
+) -> Result<(), Failure> {
     let (ready, groups) = led(nodes, args.groups);
     print_line(&node_table(nodes))?;
     print_line(&summary_table(nodes, groups.min(LISTED_GROUPS)))?;
@@ -363,6 +398,11 @@ fn greet(args: &DevArgs, nodes: &[StatusResponse], took: Duration) -> Result<(),
     let program = program.display();
     let api = |id: u16| format!("127.0.0.1:{}", args.base_port + id);
     let (first, last) = (api(1), api(args.nodes));
+    if let Some(port) = port {
+        print_line(&format!(
+            "group 1 has a port of its own: etcdctl --endpoints 127.0.0.1:{port} get greeting\n"
+        ))?;
+    }
     print_line(&format!(
         "see it: http://{first}/\n\n\
          try, in another terminal:\n  \

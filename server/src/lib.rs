@@ -9,6 +9,7 @@ pub mod certs;
 pub mod cli;
 mod compat;
 pub mod dev;
+mod drop_in;
 mod log_files;
 pub mod log_repair;
 pub mod log_tool;

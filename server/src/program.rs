@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use multiraft_kv::is_contained;
 use tracing::level_filters::LevelFilter;
 
 use crate::cli::{
     Command, ConfigCommand, Failure, Invocation, print_line, run_client, start_logging,
 };
-use crate::{bench, certs, dev, log_tool, serve};
-use multiraft_kv::is_contained;
+use crate::{bench, certs, dev, drop_in, log_tool, serve};
 
 /// Idle blocking threads take tasks in turn. With tokio's 10 s, a few reads per second would keep all threads of the
 /// largest burst alive, each with a heap of its own.
@@ -20,7 +20,9 @@ const IDLE_THREAD_LIFE: Duration = Duration::from_millis(100);
 /// All that the program does, from its arguments to its exit code.
 pub fn run() -> ExitCode {
     abort_on_panic();
-    match execute(Invocation::parse()) {
+    match execute(Invocation::parse_from(drop_in::with_subcommand(
+        std::env::args_os(),
+    ))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             failure.report();

@@ -15,11 +15,8 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
     let (mut signals, mut hang_up) = (StopSignals::new()?, signal(SignalKind::hangup())?);
     let settings = given.load()?;
     let logging = start_logging(&settings.logging, LevelFilter::INFO)?;
-    match raise_open_files() {
-        Ok(files) => tracing::debug!(files, "files that may be open"),
-        Err(error) => tracing::warn!(%error, "the limit of open files stays as it is (ulimit -n)"),
-    }
-    let node = Node::start_tuned(&settings.config, settings.tuning)
+    raise_file_limit();
+    let node = Node::start_tuned(&settings.config, settings.tuning.clone())
         .await
         .map_err(|error| Failure::node("serve", error))?;
     notify(NotifyState::Ready);
@@ -35,6 +32,17 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
         () = signals.recv() => {}
         _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
     }
+    stop(node).await
+}
+
+pub(crate) fn raise_file_limit() {
+    match raise_open_files() {
+        Ok(files) => tracing::debug!(files, "files that may be open"),
+        Err(error) => tracing::warn!(%error, "the limit of open files stays as it is (ulimit -n)"),
+    }
+}
+
+pub(crate) async fn stop(node: Node) -> Result<(), Failure> {
     tracing::info!("stopping");
     notify(NotifyState::Stopping);
     node.shut_down()
@@ -63,7 +71,7 @@ fn reload(given: &Given, first: &Settings, node: &Node, logging: &Logging) -> Re
 }
 
 /// A node whose runtime or shards hang gives no sign of life.
-async fn feed_watchdog(node: &Node) {
+pub(crate) async fn feed_watchdog(node: &Node) {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
@@ -74,7 +82,7 @@ async fn feed_watchdog(node: &Node) {
     }
 }
 
-fn notify(state: NotifyState) {
+pub(crate) fn notify(state: NotifyState) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "systemd was not notified");
     }

@@ -140,7 +140,11 @@ fn deliver(link: &Link, incarnation: u64, items: Vec<Item>) {
         incarnation,
         message: item.message,
     };
-    observer.on_messages(items.into_iter().map(envelope).collect());
+    let envelopes: Vec<Envelope> = items.into_iter().map(envelope).collect();
+    (link.traffic).count(from, &envelopes, |counted, bytes| {
+        counted.received_bytes += bytes;
+    });
+    observer.on_messages(envelopes);
 }
 
 /// Reads until the buffer has `bytes`, with no pause longer than `silence` between two of them.

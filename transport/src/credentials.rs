@@ -23,6 +23,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::certificates::{CertificateError, CertificateFiles, Certificates, Renewed, provider};
 use crate::error::Error;
+use crate::hosts::{AnyCertificate, PeerCheck};
 use crate::secret::Secret;
 use crate::verifier::ServerVerifier;
 
@@ -58,6 +59,7 @@ pub struct Ends {
     /// For those that it dials.
     pub connector: TlsConnector,
     verifier: Arc<dyn ClientCertVerifier>,
+    pub(crate) check: Arc<PeerCheck>,
 }
 
 impl Ends {
@@ -80,12 +82,22 @@ impl Credentials {
         cluster_id: u64,
         node: NodeId,
     ) -> Result<Self, CertificateError> {
+        Self::open_with(authentication, PeerCheck::Node, cluster_id, node)
+    }
+
+    /// The same with another check of the peers' certificates.
+    pub fn open_with(
+        authentication: &Authentication,
+        check: PeerCheck,
+        cluster_id: u64,
+        node: NodeId,
+    ) -> Result<Self, CertificateError> {
         Ok(match authentication {
             Authentication::None => Self::None,
             Authentication::Secret(secret) => Self::Secret(secret.clone()),
             Authentication::Certificates(files) => {
-                let uri = node_uri(cluster_id, node);
-                let make = move |files: &CertificateFiles, found| ends(files, found, &uri);
+                let (uri, check) = (node_uri(cluster_id, node), Arc::new(check));
+                let make = move |files: &CertificateFiles, found| ends(files, found, &uri, &check);
                 Self::Certificates(Renewed::open(files.clone(), make)?)
             }
         })
@@ -139,6 +151,7 @@ fn ends(
     files: &CertificateFiles,
     found: Certificates,
     uri: &str,
+    check: &Arc<PeerCheck>,
 ) -> Result<Ends, CertificateError> {
     let Certificates {
         chain,
@@ -148,12 +161,20 @@ fn ends(
         only_restricts,
         ..
     } = found;
-    let (authorities, verifier) = authorities.zip(verifier).ok_or_else(|| {
-        files
-            .certificate
-            .unusable("peers need an authority of their certificates beside it")
-    })?;
-    check_uri(&chain[0], uri).map_err(|error| files.certificate.unusable(error))?;
+    let (verifier, of_nodes) = match authorities.zip(verifier) {
+        _ if **check == PeerCheck::Nothing => AnyCertificate::verifiers(),
+        Some((authorities, verifier)) => {
+            let of_nodes = ServerVerifier::of_nodes(authorities, Arc::clone(&verifier));
+            (verifier, Arc::new(of_nodes) as _)
+        }
+        None => {
+            let reason = "peers need an authority of their certificates beside it";
+            return Err(files.certificate.unusable(reason));
+        }
+    };
+    if **check == PeerCheck::Node {
+        check_uri(&chain[0], uri).map_err(|error| files.certificate.unusable(error))?;
+    }
     let provider = provider();
     let unusable = |error| files.key.unusable(error);
 
@@ -188,8 +209,7 @@ fn ends(
         .with_protocol_versions(&[&TLS13])
         .map_err(unusable)?;
     let builder = builder.dangerous();
-    let of_nodes = ServerVerifier::of_nodes(authorities, Arc::clone(&verifier));
-    let builder = builder.with_custom_certificate_verifier(Arc::new(of_nodes));
+    let builder = builder.with_custom_certificate_verifier(of_nodes);
     let mut client = builder
         .with_client_auth_cert(chain, key)
         .map_err(unusable)?;
@@ -199,5 +219,6 @@ fn ends(
         acceptor: TlsAcceptor::from(Arc::new(server)),
         connector: TlsConnector::from(Arc::new(client)),
         verifier,
+        check: Arc::clone(check),
     })
 }

@@ -41,6 +41,9 @@ pub enum Error {
         "the certificate is for {found} and not for {expected}, which has to be among its alternative names as a URI"
     )]
     Identity { expected: String, found: String },
+    /// The same where peers are known by their hosts.
+    #[error("the certificate is for {found} and not for {expected}")]
+    Host { expected: String, found: String },
     /// One end does not know it.
     #[error("the cluster's secret: {0}")]
     Secret(&'static str),
@@ -135,6 +138,7 @@ impl Error {
             self,
             Self::Tls(_)
                 | Self::Identity { .. }
+                | Self::Host { .. }
                 | Self::Secret(_)
                 | Self::Version { .. }
                 | Self::Duplicate(_)

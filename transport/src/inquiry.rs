@@ -7,7 +7,7 @@
 
 #![deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)]
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::config::Config;
+use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::handshake;
 use crate::link::Common;
@@ -112,9 +114,51 @@ pub(crate) async fn inquire(
     question: &[u8],
 ) -> Result<Vec<u8>, Error> {
     let mut stream = handshake::connect_to_inquire(common, peer, address).await?;
-    write(&mut stream, question).await?;
-    let head = read_head(&mut stream).await?;
-    read(&mut stream, head, ANSWER_BYTES).await
+    exchange(&mut stream, question).await
+}
+
+pub(crate) async fn round_trip(
+    common: &Common,
+    peer: NodeId,
+    address: &PeerAddress,
+    question: &[u8],
+) -> Result<Duration, Error> {
+    let mut stream = handshake::connect_to_inquire(common, peer, address).await?;
+    let asked = Instant::now();
+    exchange(&mut stream, question).await?;
+    Ok(asked.elapsed())
+}
+
+/// Asks the node at an address before the caller has an id of its own. Returns that node's cluster id and its answer.
+///
+/// `guess` is the expected cluster and node. A node that refuses a hello still answers it, which corrects a wrong guess.
+pub async fn inquire_as_visitor(
+    credentials: &Credentials,
+    (mut cluster_id, mut peer): (u64, NodeId),
+    address: &PeerAddress,
+    question: &[u8],
+) -> Result<(u64, Vec<u8>), Error> {
+    let visitor = NodeId::new(u32::MAX).ok_or(Error::Closed)?;
+    let mut corrections = 0..2;
+    loop {
+        let config = Config::new(cluster_id, visitor, u64::MAX);
+        let common = Common::new(config, credentials.clone(), address.clone());
+        match inquire(&common, peer, address, question).await {
+            Err(Error::Cluster { theirs, .. }) if corrections.next().is_some() => {
+                cluster_id = theirs;
+            }
+            Err(Error::Node { found, .. }) if corrections.next().is_some() => {
+                peer = NodeId::new(found).ok_or(Error::Malformed("a hello of node 0"))?;
+            }
+            answer => return Ok((cluster_id, answer?)),
+        }
+    }
+}
+
+async fn exchange(stream: &mut Stream, question: &[u8]) -> Result<Vec<u8>, Error> {
+    write(stream, question).await?;
+    let head = read_head(stream).await?;
+    read(stream, head, ANSWER_BYTES).await
 }
 
 async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {

@@ -33,6 +33,7 @@ use crate::error::Error;
 use crate::handshake::Peer;
 use crate::metrics::{Metrics, PeerLabel, label};
 use crate::queue::Queue;
+use crate::traffic::Traffic;
 
 /// Who is told, if anybody is.
 pub type ObserverSlot = Arc<Mutex<Option<Arc<dyn TransportObserver>>>>;
@@ -86,6 +87,7 @@ pub struct Link {
     pub common: Arc<Common>,
     /// For its figures.
     pub label: PeerLabel,
+    pub(crate) traffic: Arc<Traffic>,
     state: Mutex<State>,
     /// Wakes all who wait for a state.
     changed: Notify,
@@ -140,6 +142,7 @@ impl Link {
             node,
             common,
             label: label(node),
+            traffic: Arc::default(),
             state: Mutex::default(),
             changed: Notify::new(),
         }
@@ -349,6 +352,11 @@ impl Link {
         let mut dropped = envelopes.len() as u64;
         let mut unsent = Vec::new();
         let mut state = self.state.lock();
+        let is_up = state.connection.is_some();
+        self.traffic.count(self.node, &envelopes, |counted, bytes| {
+            counted.sent_bytes += if is_up { bytes } else { 0 };
+            counted.unsent += u64::from(!is_up);
+        });
         if let Some(up) = &mut state.connection {
             for envelope in envelopes {
                 let is_known = codec::is_known(&envelope.message, up.peer.minor);

@@ -22,10 +22,12 @@ use crate::handshake::{self, Peer};
 use crate::introduce::introduce_forever;
 use crate::link::{Common, Link, Reached, Seek};
 use crate::stream::Stream;
+use crate::traffic::Traffic;
 
 /// See the module's documentation.
 pub struct Links {
     common: Arc<Common>,
+    pub(crate) traffic: Arc<Traffic>,
     /// Held while a link gets an address or a connection, so that it is not removed meanwhile.
     known: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     runtime: Handle,
@@ -41,6 +43,7 @@ impl Links {
     pub fn new(common: Arc<Common>, runtime: Handle) -> Arc<Self> {
         Arc::new(Self {
             common,
+            traffic: Arc::default(),
             known: Mutex::default(),
             runtime,
             started: SetOnce::new(),
@@ -80,6 +83,12 @@ impl Links {
             }
         }
         unsent
+    }
+
+    fn new_link(&self, node: NodeId) -> Link {
+        let mut link = Link::new(node, Arc::clone(&self.common));
+        link.traffic = Arc::clone(&self.traffic);
+        link
     }
 
     /// The groups of this node name a peer at these addresses.
@@ -127,7 +136,7 @@ impl Links {
     }
 
     fn known_or_new(&self, links: &mut BTreeMap<NodeId, Arc<Link>>, node: NodeId) -> Arc<Link> {
-        let new = || Arc::new(Link::new(node, Arc::clone(&self.common)));
+        let new = || Arc::new(self.new_link(node));
         Arc::clone(links.entry(node).or_insert_with(new))
     }
 

@@ -22,6 +22,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 
 use crate::credentials::{Credentials, check_identity};
 use crate::error::Error;
+use crate::hosts::PeerCheck;
 
 /// Bytes of a connection that the kernel holds unsent: a heartbeat waits behind them, whatever lane it has.
 /// By itself the kernel takes up to 4 MiB, 3 s on a link of 10 Mbit/s.
@@ -43,6 +44,8 @@ pub struct Stream {
     pub remote: IpAddr,
     /// The certificates that it has shown, its own first.
     pub(crate) chain: Vec<CertificateDer<'static>>,
+    /// Its certificate must be for its node.
+    names_node: bool,
 }
 
 /// What comes.
@@ -71,10 +74,12 @@ impl Stream {
         };
         // Nobody sees or checks this name: a certificate is for a node, wherever it is.
         let name = ServerName::try_from("multiraft").expect("a name");
-        let (remote, connector) = (stream.peer_addr()?.ip(), certificates.current().connector);
+        let (remote, ends) = (stream.peer_addr()?.ip(), certificates.current());
         let stream = BufReader::with_capacity(READ_BYTES, stream);
-        let stream = connector.connect(name, stream).await?;
-        Ok(Self::tls(stream.into(), remote))
+        let stream = ends.connector.connect(name, stream).await?;
+        let stream = Self::tls(stream.into(), remote, &ends.check);
+        ends.check.check_dialled(&stream.chain, &address.host)?;
+        Ok(stream)
     }
 
     /// Takes a connection that somebody else has made.
@@ -83,10 +88,12 @@ impl Stream {
         let Credentials::Certificates(certificates) = credentials else {
             return Self::plain(stream);
         };
-        let (remote, acceptor) = (stream.peer_addr()?.ip(), certificates.current().acceptor);
+        let (remote, ends) = (stream.peer_addr()?.ip(), certificates.current());
         let stream = BufReader::with_capacity(READ_BYTES, stream);
-        let stream = acceptor.accept(stream).await?;
-        Ok(Self::tls(stream.into(), remote))
+        let stream = ends.acceptor.accept(stream).await?;
+        let stream = Self::tls(stream.into(), remote, &ends.check);
+        ends.check.check_accepted(&stream.chain, remote).await?;
+        Ok(stream)
     }
 
     fn plain(stream: TcpStream) -> Result<Self, Error> {
@@ -97,10 +104,11 @@ impl Stream {
             writer: Writer::Plain(writer),
             remote,
             chain: Vec::new(),
+            names_node: false,
         })
     }
 
-    fn tls(stream: Socket, remote: IpAddr) -> Self {
+    fn tls(stream: Socket, remote: IpAddr, check: &PeerCheck) -> Self {
         let shown = stream.get_ref().1.peer_certificates();
         let chain = shown.unwrap_or_default().to_vec();
         let (reader, writer) = split(stream);
@@ -109,6 +117,7 @@ impl Stream {
             writer: Writer::Tls(writer),
             remote,
             chain,
+            names_node: *check == PeerCheck::Node,
         }
     }
 
@@ -117,10 +126,10 @@ impl Stream {
     /// # Errors
     /// Its certificate is for another.
     pub fn check_identity(&self, cluster_id: u64, node: NodeId) -> Result<(), Error> {
-        match (&self.reader, self.chain.first()) {
-            (Reader::Plain(_), _) => Ok(()),
-            (Reader::Tls(_), Some(certificate)) => check_identity(certificate, cluster_id, node),
-            (Reader::Tls(_), None) => Err(Error::Refused("it has shown no certificate")),
+        match self.chain.first() {
+            _ if !self.names_node => Ok(()),
+            Some(certificate) => check_identity(certificate, cluster_id, node),
+            None => Err(Error::Refused("it has shown no certificate")),
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::config::Config;
 use crate::credentials::{Authentication, Credentials};
 use crate::error::Error;
 use crate::handshake::{self, Accepted, Purpose};
+use crate::hosts::PeerCheck;
 use crate::inquiry::{self, Inquiries, Inquiry};
 use crate::link::{Common, Reached};
 use crate::links::Links;
@@ -27,6 +28,7 @@ use crate::pending::{Pending, Place};
 use crate::snapshot_net::Snapshots;
 use crate::stream::Stream;
 use crate::throttle::Throttle;
+use crate::traffic::Traffic;
 use crate::tunnel::{self, Tunnel, Tunnels};
 
 /// The way to the other nodes, over TCP.
@@ -52,6 +54,16 @@ impl TcpTransport {
         snapshots: Arc<dyn SnapshotStore>,
         runtime: Handle,
     ) -> Result<Arc<Self>, Error> {
+        Self::bind_with(config, PeerCheck::Node, snapshots, runtime).await
+    }
+
+    /// The same with another check of the peers' certificates.
+    pub async fn bind_with(
+        config: Config,
+        check: PeerCheck,
+        snapshots: Arc<dyn SnapshotStore>,
+        runtime: Handle,
+    ) -> Result<Arc<Self>, Error> {
         config.validate()?;
         let failed = |source| {
             let address = PeerAddress {
@@ -70,8 +82,12 @@ impl TcpTransport {
         if is_open && !config.is_exposed && !local.ip().to_canonical().is_loopback() {
             return Err(Error::Exposed(local));
         }
-        let credentials =
-            Credentials::open(&config.authentication, config.cluster_id, config.node)?;
+        let credentials = Credentials::open_with(
+            &config.authentication,
+            check,
+            config.cluster_id,
+            config.node,
+        )?;
         let own = config.own_address(local);
         let common = Arc::new(Common::new(config, credentials, own));
         let shared = Arc::new(Shared {
@@ -135,6 +151,24 @@ impl TcpTransport {
         tokio::time::timeout(patience, asking)
             .await
             .unwrap_or(Err(Error::Silent))
+    }
+
+    /// The time from a question to its answer, on a connection that is set up already.
+    pub async fn round_trip(
+        &self,
+        peer: NodeId,
+        address: &PeerAddress,
+        question: &[u8],
+        patience: Duration,
+    ) -> Result<Duration, Error> {
+        let asking = inquiry::round_trip(&self.shared.common, peer, address, question);
+        let asked = tokio::time::timeout(patience, asking).await;
+        asked.unwrap_or(Err(Error::Silent))
+    }
+
+    /// The messages of single groups.
+    pub fn traffic(&self) -> &Traffic {
+        &self.shared.links.traffic
     }
 
     /// The questions of other nodes from now on. Without a call of this they are refused.

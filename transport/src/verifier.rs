@@ -43,7 +43,7 @@ const SEQUENCE: u8 = 0x30;
 /// The field that makes a certificate one of version 3.
 const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
 
-fn algorithms() -> WebPkiSupportedAlgorithms {
+pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
     provider().signature_verification_algorithms
 }
 

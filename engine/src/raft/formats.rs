@@ -8,6 +8,9 @@
 //!
 //! Nodes may be upgraded one after the other, and back again, as long as one has the old version. When all have had
 //! the new one, its commands may be in the log: the number never falls, and an older node waits at the first of them.
+//!
+//! A group also knows the format in which it was founded, so that a new version can treat new groups differently. That number
+//! is stored and sent in the upper half of the others, where versions without it keep it unchanged.
 
 use std::collections::BTreeMap;
 
@@ -18,24 +21,52 @@ use crate::types::NodeId;
 /// The form of commands that every version knows.
 pub const FIRST_FORMAT: u32 = 1;
 
+/// The bits of a stored number that hold a format.
+const FORMAT_BITS: u32 = 16;
+
+/// A format, and the format of the founders, as one number.
+fn pack(format: u32, founded_in: u32) -> u32 {
+    format | founded_in << FORMAT_BITS
+}
+
+fn unpack(number: u32) -> (u32, u32) {
+    (number % (1 << FORMAT_BITS), number >> FORMAT_BITS)
+}
+
 /// What a group knows of the forms of commands.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
-    /// Above [`FIRST_FORMAT`]; zero stands for that.
+    /// Above [`FIRST_FORMAT`]; zero stands for that. Packed with [`Self::founded_in`].
     pub(super) risen_to: u32,
     /// The newest that members know, of those that know more than the first.
     pub(super) known: BTreeMap<NodeId, u32>,
 }
 
 impl Formats {
+    /// Those of a group that begins on a node with this format. They permit no command: another founder may be older.
+    pub fn founding(format: u32) -> Self {
+        Self {
+            risen_to: pack(0, format),
+            known: BTreeMap::new(),
+        }
+    }
+
+    /// The format that all founders had, if they were given [`Self::founding`]; otherwise zero.
+    ///
+    /// Founders that differ agree on the lowest number once each has told its format.
+    pub fn founded_in(&self) -> u32 {
+        unpack(self.risen_to).1
+    }
+
     /// The newest form that may be proposed.
     pub fn in_force(&self) -> u32 {
-        self.risen_to.max(FIRST_FORMAT)
+        unpack(self.risen_to).0.max(FIRST_FORMAT)
     }
 
     /// The newest form that a member has said to know.
     pub fn of(&self, node: NodeId) -> u32 {
-        self.known.get(&node).copied().unwrap_or(FIRST_FORMAT)
+        let known = self.known.get(&node);
+        known.map_or(FIRST_FORMAT, |&number| unpack(number).0)
     }
 
     /// After some members have told theirs, in a membership of which these `apply` commands.
@@ -44,15 +75,18 @@ impl Formats {
         told: &BTreeMap<NodeId, u32>,
         apply: impl Iterator<Item = NodeId>,
     ) -> Self {
-        let all: BTreeMap<NodeId, u32> = apply
-            .map(|id| (id, told.get(&id).copied().unwrap_or_else(|| self.of(id))))
-            .collect();
+        let format_of = |id| told.get(&id).map_or_else(|| self.of(id), |&n| unpack(n).0);
+        let all: BTreeMap<NodeId, u32> = apply.map(|id| (id, format_of(id))).collect();
         let least = all.values().min().copied().unwrap_or(FIRST_FORMAT);
-        let risen_to = if least > FIRST_FORMAT {
-            least.max(self.risen_to)
-        } else {
-            self.risen_to
-        };
+        let (mut risen_to, founded_in) = unpack(self.risen_to);
+        if least > FIRST_FORMAT {
+            risen_to = risen_to.max(least);
+        }
+        // A member that was rolled back knows nothing of the founders.
+        let claims = told.values().map(|&number| unpack(number));
+        let claims = claims.filter(|(format, _)| *format > FIRST_FORMAT);
+        let founded_in = claims.fold(founded_in, |least, (_, claim)| least.min(claim));
+        let risen_to = pack(risen_to, founded_in);
         let is_newer = |known: &(NodeId, u32)| known.1 > FIRST_FORMAT;
         let known = all.into_iter().filter(is_newer).collect();
         Self { risen_to, known }
@@ -69,7 +103,7 @@ impl Group {
     }
 
     /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again
-    /// until it is so: the request, or its entry, may be lost.
+    /// until it is so: the request, or its entry, may be lost. Another change that overtakes it ends the wait.
     pub(super) fn tell_format(&mut self) {
         if !self.has_news_of_format() || self.is_joining() || self.configuration.is_joint() {
             self.format_wait = 0;
@@ -79,10 +113,10 @@ impl Group {
             self.format_wait -= 1;
             return;
         }
-        self.format_wait = self.limits.election_ticks;
+        let told = pack(self.format, self.membership.formats.founded_in());
         let change = ConfChange {
             expected: Some(self.membership.index),
-            formats: BTreeMap::from([(self.node, self.format)]),
+            formats: BTreeMap::from([(self.node, told)]),
             ..ConfChange::new(Transition::Auto, vec![Change::Update(self.node)])
         };
         if matches!(self.role, Role::Leader(_)) {
@@ -91,6 +125,7 @@ impl Group {
             }
         } else if let Some(leader) = self.leader {
             let request = 0; // nobody waits for this number
+            self.format_wait = self.limits.election_ticks;
             self.forward_conf_change(leader, request, change);
         }
     }
@@ -126,5 +161,19 @@ mod tests {
             );
         }
         assert_eq!(formats.of(id(1)), FIRST_FORMAT, "who left is forgotten");
+    }
+
+    #[test]
+    fn founders_agree_on_the_oldest_of_their_formats() {
+        let tell = |formats: &Formats, node, told| {
+            formats.changed(&[(id(node), told)].into(), [1, 2].map(id).into_iter())
+        };
+        let (new, old) = (Formats::founding(2), Formats::default());
+        assert_eq!((new.founded_in(), new.in_force()), (2, 1));
+        let both = tell(&tell(&new, 1, pack(2, 2)), 2, pack(2, 2));
+        assert_eq!((both.founded_in(), both.in_force()), (2, 2));
+        assert_eq!(tell(&both, 1, FIRST_FORMAT).founded_in(), 2, "a rollback");
+        let [new, old] = [new, old].map(|own| tell(&tell(&own, 1, pack(2, 2)), 2, 2));
+        assert_eq!((new.founded_in(), &new), (0, &old));
     }
 }

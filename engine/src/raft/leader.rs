@@ -401,6 +401,7 @@ impl Group {
         self.configuration = Arc::new(membership.configuration());
         self.judged = self.judged.max(membership.index);
         self.membership = Arc::new(membership);
+        self.format_wait = 0;
         self.wake_removed();
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {

@@ -85,4 +85,10 @@ pub enum Warning {
     Skipped(Error),
     #[error("node {node} does not answer: a group that it alone has may be called {name} too")]
     NameUnchecked { node: u32, name: String },
+    #[error("node {node} does not answer: a group that it alone has may have port {port} too")]
+    PortUnchecked { node: u32, port: u16 },
+    #[error(
+        "{cause}; it keeps trying, and nodes that share an address need `serve --group-port-offset`"
+    )]
+    PortNotServed { cause: String },
 }

@@ -2,6 +2,7 @@
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::name::check_name;
+use multiraft_proto::admin::GroupStatus;
 use tonic::Status;
 
 /// The metadata that chooses a group: its id, decimal, or its name.
@@ -20,6 +21,14 @@ impl GroupRef {
     /// Whether the node is to choose the group: by certificate, host name or default. The empty name stands for that.
     pub fn is_unspecified(&self) -> bool {
         matches!(self, Self::Name(name) if name.is_empty())
+    }
+
+    /// Whether this is the group of a replica.
+    pub(crate) fn is(&self, replica: &GroupStatus) -> bool {
+        match self {
+            Self::Id(group) => replica.group_id == group.0,
+            Self::Name(name) => replica.name == *name,
+        }
     }
 
     /// The group that the first label of a host name selects: `g7` by id, `orders` by name.

@@ -20,13 +20,12 @@ use bytes::Bytes;
 use multiraft_proto::authpb::permission::Type;
 use multiraft_proto::authpb::{self, Permission, Role};
 use prost::Message;
-
 pub use refusal::AuthRefusal;
 pub(crate) use request::Guard;
 pub use request::Need;
 pub(crate) use rows::AuthRow;
-pub use token::Credentials;
 pub(crate) use token::TokenKey;
+pub use token::{Credentials, TOKEN_LIFE};
 
 use crate::ranges::Ranges;
 use crate::rows::SETTING_BYTES;

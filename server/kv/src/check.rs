@@ -23,6 +23,12 @@ pub const MAX_TXN_OPS: usize = 128;
 /// that etcd asks for, allows millions: the groups that share a thread with this one would wait for them.
 pub const MAX_NESTED_TXN_OPS: usize = 32 * MAX_TXN_OPS;
 
+/// The same for a node that permits more than [`MAX_TXN_OPS`].
+pub const MAX_LARGE_TXN_OPS: usize = 8000;
+
+/// The highest limit of a request's size that a node can have. A follower forwards a proposal in one message.
+pub const MAX_LARGE_REQUEST_BYTES: usize = 6 << 20;
+
 /// The most keys that one request may delete. All of them go at one revision, which costs each member up to a kilobyte of
 /// memory a key, at once. Tests have few keys.
 pub const MAX_DELETED_KEYS: u64 = if cfg!(test) { 8 } else { 250_000 };
@@ -66,11 +72,35 @@ pub fn check_range(request: &RangeRequest) -> Result<(), Refusal> {
 
 /// Whether a transaction can be proposed.
 pub fn check_txn(request: &TxnRequest) -> Result<(), Refusal> {
-    let mut all = MAX_NESTED_TXN_OPS;
-    check_ops(request, MAX_TXN_OPS, &mut all)?;
+    check_txn_within(request, MAX_TXN_OPS)
+}
+
+/// The same with another limit in place of [`MAX_TXN_OPS`].
+pub fn check_txn_within(request: &TxnRequest, most_ops: usize) -> Result<(), Refusal> {
+    let mut all = if most_ops > MAX_TXN_OPS {
+        MAX_LARGE_TXN_OPS
+    } else {
+        MAX_NESTED_TXN_OPS
+    };
+    check_ops(request, most_ops, &mut all)?;
     Changed::of(&request.success)?;
     Changed::of(&request.failure)?;
     Ok(())
+}
+
+/// Whether a transaction needs [command format](crate::command::FORMAT) 2.
+pub fn is_large_txn(request: &TxnRequest) -> bool {
+    check_ops(request, MAX_TXN_OPS, &mut { MAX_NESTED_TXN_OPS }) == Err(Refusal::TooManyOps)
+}
+
+/// Whether a transaction may put a key.
+pub fn has_puts(request: &TxnRequest) -> bool {
+    let mut ops = request.success.iter().chain(&request.failure);
+    ops.any(|op| match &op.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestTxn(txn)) => has_puts(txn),
+        Some(_) | None => false,
+    })
 }
 
 /// Whether a lease can be granted.

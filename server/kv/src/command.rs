@@ -1,56 +1,168 @@
 //! The payload of a log entry of the key-value machine.
 
 use bytes::Bytes;
-use multiraft_proto::kv_command::Command;
+use multiraft_proto::etcdserverpb::AlarmRequest;
 pub use multiraft_proto::kv_command::command::Command as Request;
+use multiraft_proto::kv_command::command2::Command as Request2;
+use multiraft_proto::kv_command::{Command, Command2};
 use prost::Message;
 
 use super::auth::Caller;
-use super::check::MAX_REQUEST_BYTES;
+use super::check::{MAX_LARGE_REQUEST_BYTES, MAX_REQUEST_BYTES, is_large_txn};
 use super::error::Refusal;
 
 /// The newest form of commands that this version applies. A new kind of request, or a new field that matters, takes the
 /// next number, and is proposed to a group only where [`Formats::in_force`] has come that far: an older member would
 /// stop at it.
 ///
+/// Format 2 has large transactions and [`OptionChange`]s.
+///
 /// [`Formats::in_force`]: multiraft_engine::raft::formats::Formats::in_force
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
+
+/// A change of a group's options.
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
+pub enum OptionChange {
+    /// The group's own port; 0: none.
+    Port(u16),
+    /// A client raises or disarms an alarm.
+    Alarm(AlarmRequest),
+}
+
+/// What an entry asks for, in any format.
+pub(crate) enum Order {
+    /// With the limits of format 1, unless it is a large transaction.
+    Request {
+        caller: Caller,
+        request: Request,
+        is_large: bool,
+    },
+    Options(OptionChange),
+}
 
 /// Encodes a request from nobody in particular; see [`encode_command_of`].
 pub fn encode_command(request: Request) -> Result<Bytes, Refusal> {
     encode_command_of(Caller::default(), request)
 }
 
-/// Encodes a request for the log; refuses one over [`MAX_REQUEST_BYTES`].
+/// Encodes a request for the log in format 1; refuses one over [`MAX_REQUEST_BYTES`].
 pub fn encode_command_of(caller: Caller, request: Request) -> Result<Bytes, Refusal> {
-    let command = Command {
-        command: Some(request),
-        user: caller.user,
-        auth_revision: caller.revision,
-    };
-    if command.encoded_len() > MAX_REQUEST_BYTES {
-        return Err(Refusal::TooLarge);
+    encode_as(caller, request, false, MAX_REQUEST_BYTES)
+}
+
+/// The lowest format that can carry a request.
+pub fn format_of(request: &Request) -> u32 {
+    1 + u32::from(matches!(request, Request::Txn(txn) if is_large_txn(txn)))
+}
+
+/// Encodes a request in the format of [`format_of`]; refuses one over `most_bytes`.
+///
+/// The limits of the proposing node decide. A replica applies an entry whatever its own limits are.
+pub fn encode_within(
+    caller: Caller,
+    request: Request,
+    most_bytes: usize,
+) -> Result<Bytes, Refusal> {
+    let is_large = format_of(&request) > 1;
+    encode_as(caller, request, is_large, most_bytes)
+}
+
+fn encode_as(
+    caller: Caller,
+    request: Request,
+    is_large: bool,
+    most_bytes: usize,
+) -> Result<Bytes, Refusal> {
+    fn within(command: &impl Message, most_bytes: usize) -> Result<Bytes, Refusal> {
+        let fits = command.encoded_len() <= most_bytes;
+        let encoded = fits.then(|| command.encode_to_vec().into());
+        encoded.ok_or(Refusal::TooLarge)
     }
-    Ok(command.encode_to_vec().into())
+    let (user, auth_revision) = (caller.user, caller.revision);
+    match request {
+        Request::Txn(txn) if is_large => {
+            let command = Command2 {
+                command: Some(Request2::LargeTxn(txn)),
+                user,
+                auth_revision,
+            };
+            within(&command, most_bytes)
+        }
+        request => {
+            let command = Command {
+                command: Some(request),
+                user,
+                auth_revision,
+            };
+            within(&command, most_bytes)
+        }
+    }
+}
+
+/// Encodes a change of options, in format 2.
+pub fn encode_options(change: OptionChange) -> Bytes {
+    let command = Some(match change {
+        OptionChange::Port(port) => Request2::SetPort(port.into()),
+        OptionChange::Alarm(alarm) => Request2::ClientAlarm(alarm),
+    });
+    let command = Command2 {
+        command,
+        ..Command2::default()
+    };
+    command.encode_to_vec().into()
 }
 
 /// The same request as in a payload that was encoded here, by another caller.
 pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
-    let (_, request) = decode(payload)?.ok_or(Refusal::Undecodable)?;
-    encode_command_of(caller, request)
+    match decode_order(payload)? {
+        Some(Order::Request {
+            request, is_large, ..
+        }) => encode_as(caller, request, is_large, MAX_LARGE_REQUEST_BYTES),
+        Some(Order::Options(_)) | None => Err(Refusal::Undecodable),
+    }
 }
 
-/// Decodes a payload: who asks, and for what. `None`: well formed, but a kind of request that a newer version brought.
+/// Decodes a payload: who asks, and for what. `None`: well formed, but a change of options, or a kind of request that a newer
+/// version brought.
 ///
 /// An empty payload is no command of any version.
 pub fn decode(payload: Bytes) -> Result<Option<(Caller, Request)>, Refusal> {
+    Ok(match decode_order(payload)? {
+        Some(Order::Request {
+            caller, request, ..
+        }) => Some((caller, request)),
+        Some(Order::Options(_)) | None => None,
+    })
+}
+
+/// `None`: a command of a newer version.
+pub(crate) fn decode_order(payload: Bytes) -> Result<Option<Order>, Refusal> {
     if payload.is_empty() {
         return Err(Refusal::Undecodable);
     }
-    let command = Command::decode(payload).map_err(|_| Refusal::Undecodable)?;
+    let command = Command::decode(payload.clone()).map_err(|_| Refusal::Undecodable)?;
     let caller = Caller {
         user: command.user,
         revision: command.auth_revision,
     };
-    Ok(command.command.map(|request| (caller, request)))
+    let order = |request, is_large| Order::Request {
+        caller,
+        request,
+        is_large,
+    };
+    if let Some(request) = command.command {
+        return Ok(Some(order(request, false)));
+    }
+    // A replica of format 1 stops at whatever has no command of its own, so no replica may skip such an entry.
+    let command = Command2::decode(payload).ok();
+    Ok(match command.and_then(|command| command.command) {
+        Some(Request2::LargeTxn(txn)) => Some(order(Request::Txn(txn), true)),
+        Some(Request2::SetPort(port)) => {
+            let port = u16::try_from(port).ok();
+            port.map(|port| Order::Options(OptionChange::Port(port)))
+        }
+        Some(Request2::ClientAlarm(alarm)) => Some(Order::Options(OptionChange::Alarm(alarm))),
+        None => None,
+    })
 }

@@ -99,6 +99,12 @@ pub enum Refusal {
     /// This member's data is not that of the others, or nobody knows whose is right.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
+    /// A client has raised the alarm NOSPACE.
+    #[error("etcdserver: mvcc: database space exceeded")]
+    NoSpace,
+    /// Clients have raised as many alarms as a group keeps.
+    #[error("multiraft: the group has too many alarms: disarm some")]
+    TooManyAlarms,
     /// The payload of a log entry is no command; the entry changed nothing.
     #[error("multiraft: the log entry is not a command of the key-value machine")]
     Undecodable,

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::ResponseHeader;
+use multiraft_proto::kv_command::GroupOptions;
 use multiraft_proto::mvccpb::KeyValue;
 
 use self::unstored::Unstored;
@@ -80,6 +81,7 @@ pub(crate) struct Group {
     pub auth: Auth,
     /// Members whose data is not that of the others.
     pub corrupt: BTreeSet<u64>,
+    pub options: GroupOptions,
     pub recent: Recent,
     /// What the next checkpoint has to store.
     pub unstored: Unstored,
@@ -115,6 +117,7 @@ impl Group {
             name: String::new(),
             auth: Auth::default(),
             corrupt: BTreeSet::new(),
+            options: GroupOptions::default(),
             recent: Recent::behind(state.revision),
             unstored: Unstored::behind(state.applied),
             settings: Settings::default(),

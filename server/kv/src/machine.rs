@@ -28,7 +28,9 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_proto::kv_command::HistoryCheck;
 use names::Names;
+use options::Ports;
 use parking_lot::{Mutex, RwLock};
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub use reach::Reach;
 use replace::Claims;
 use scans::ScanBudget;
@@ -53,6 +55,7 @@ mod leases;
 mod load;
 mod look;
 mod names;
+mod options;
 mod reach;
 mod replace;
 mod room;
@@ -96,7 +99,7 @@ pub struct ApplyOutcome {
 /// The answer to a request. Headers have revision and term; the service adds who answers.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Response {
-    /// An entry that is not the machine's: it only moves the applied index.
+    /// An entry without a result: one that is not the machine's, or a new port.
     None,
     /// Applied before, or later: its group is not in memory yet. Nobody waits for it.
     Skipped,
@@ -152,6 +155,9 @@ struct Inner {
     /// The ends of leases that were proposed lately, by group and id.
     ending: Mutex<BTreeMap<(GroupId, i64), Ending>>,
     names: Names,
+    ports: Ports,
+    /// The duration of each checkpoint.
+    checkpoint_seconds: Histogram,
 }
 
 impl KvMachine {
@@ -189,6 +195,8 @@ impl KvMachine {
             checks: broadcast::Sender::new(MOST_CHECKS),
             ending: Mutex::default(),
             names: Names::default(),
+            ports: Ports::default(),
+            checkpoint_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
         });
         jobs::for_each(&inner.store.groups(), |id| inner.open_stored(id))?;
         let mut machine = Self {

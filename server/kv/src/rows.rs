@@ -5,7 +5,8 @@
 //! 1, main u64, sub u32, 0     a change: kind u8, previous main u64, sub u32, KeyValue
 //!                             or kind u8 = 3: a long change without its value (`head`)
 //! 1, main u64, sub u32, 1     the value of a long change
-//! 2, kind u8, name            a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the name, 6 alarms
+//! 2, kind u8, name            a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the name, 6 alarms,
+//!                             7 the options
 //! 3                           the last lease checkpoint
 //! 4                           the summary: 1 u8, applied u64, term u64, revision u64, compacted u64,
 //!                             sum of changes u64, sum of settings u64, changes u64, their bytes u64, swept u64
@@ -21,6 +22,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::MAX_BLOCK_BYTES;
 use multiraft_engine::types::{Index, Term};
+use multiraft_proto::kv_command::GroupOptions;
 use multiraft_proto::mvccpb::KeyValue;
 use prost::Message;
 
@@ -250,6 +252,8 @@ const SETTING_LEASE: u8 = 1;
 const SETTING_NAME: u8 = 5;
 /// A member whose data is not that of the others: its number, and no value.
 const SETTING_CORRUPT: u8 = 6;
+/// Exists only in a group that has applied a command of format 2.
+const SETTING_OPTIONS: u8 = 7;
 
 /// A row of `settings`: what a group has beside its keys.
 #[derive(Debug, Clone, PartialEq)]
@@ -266,11 +270,16 @@ pub(crate) enum Setting {
     Auth(AuthRow),
     /// The member has the alarm CORRUPT.
     Corrupt(u64),
+    /// The group's port, and the alarms of its clients.
+    Options(GroupOptions),
 }
 
 impl Setting {
     /// The key of the row with the group's name, without the group.
     pub const NAME_KEY: [u8; 1] = [SETTING_NAME];
+
+    /// The key of the row with the group's options.
+    pub const OPTIONS_KEY: [u8; 1] = [SETTING_OPTIONS];
 
     /// The key of a lease's row, without the group.
     pub fn lease_key(id: i64) -> Vec<u8> {
@@ -295,6 +304,7 @@ impl Setting {
             Self::Name(name) => name.into_bytes(),
             Self::Auth(row) => row.encode(),
             Self::Corrupt(_) => Vec::new(),
+            Self::Options(options) => options.encode_to_vec(),
         }
     }
 
@@ -321,6 +331,9 @@ impl Setting {
             SETTING_CORRUPT => {
                 let member = u64::from_be_bytes(name.try_into().ok()?);
                 value.is_empty().then_some(Self::Corrupt(member))
+            }
+            SETTING_OPTIONS if name.is_empty() => {
+                GroupOptions::decode(value).ok().map(Self::Options)
             }
             _ => AuthRow::decode(kind, name, value).map(Self::Auth),
         }

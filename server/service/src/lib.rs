@@ -11,6 +11,7 @@
 //! | [`access`] | Certificates, tokens and the audit log |
 //! | [`admission`] | Budgets, rate limits and concurrency limits |
 //! | [`telemetry`] | Call metrics and traces |
+//! | [`transcode`] | The JSON of etcd's gateway, to and from protobuf |
 //! | `methods` | The table of RPC methods |
 //! | [`config`] | Settings and their sources |
 //! | [`error`] | Why a request was not served |
@@ -27,3 +28,4 @@ mod methods;
 mod net;
 pub mod node;
 pub mod telemetry;
+pub mod transcode;

@@ -69,6 +69,8 @@ pub(crate) struct Method {
     pub shape: Shape,
     /// The console's page may call it with JSON.
     is_in_console: bool,
+    /// Its paths below `/v3/`, in etcd's JSON gateway.
+    gateway: &'static [&'static str],
 }
 
 struct Service {
@@ -83,92 +85,97 @@ const SERVICES: &[Service] = &[
         name: "etcdserverpb.KV",
         unlisted: Keys,
         methods: &[
-            unary("Range", Keys).in_console(),
-            responses("RangeStream", Keys),
-            unary("Put", Keys),
-            unary("DeleteRange", Keys),
-            unary("Txn", Keys),
-            unary("Compact", Keys),
+            unary("Range", Keys).at(&["kv/range"]).in_console(),
+            responses("RangeStream", Keys).at(&["kv/rangestream"]),
+            unary("Put", Keys).at(&["kv/put"]),
+            unary("DeleteRange", Keys).at(&["kv/deleterange"]),
+            unary("Txn", Keys).at(&["kv/txn"]),
+            unary("Compact", Keys).at(&["kv/compaction"]),
         ],
     },
     Service {
         name: "etcdserverpb.Watch",
         unlisted: Watch,
-        methods: &[duplex("Watch", Watch)],
+        methods: &[duplex("Watch", Watch).at(&["watch"])],
     },
     Service {
         name: "etcdserverpb.Lease",
         unlisted: Lease,
         methods: &[
-            unary("LeaseGrant", Lease),
-            unary("LeaseRevoke", Lease),
-            duplex("LeaseKeepAlive", Lease),
-            unary("LeaseTimeToLive", Lease),
-            unary("LeaseLeases", Lease),
+            unary("LeaseGrant", Lease).at(&["lease/grant"]),
+            unary("LeaseRevoke", Lease).at(&["lease/revoke", "kv/lease/revoke"]),
+            duplex("LeaseKeepAlive", Lease).at(&["lease/keepalive"]),
+            unary("LeaseTimeToLive", Lease).at(&["lease/timetolive", "kv/lease/timetolive"]),
+            unary("LeaseLeases", Lease).at(&["lease/leases", "kv/lease/leases"]),
         ],
     },
     Service {
         name: "v3lockpb.Lock",
         unlisted: Recipe,
-        methods: &[unary("Lock", Recipe), unary("Unlock", Recipe)],
+        methods: &[
+            unary("Lock", Recipe).at(&["lock/lock"]),
+            unary("Unlock", Recipe).at(&["lock/unlock"]),
+        ],
     },
     Service {
         name: "v3electionpb.Election",
         unlisted: Recipe,
         methods: &[
-            unary("Campaign", Recipe),
-            unary("Proclaim", Recipe),
-            unary("Leader", Recipe),
-            responses("Observe", Recipe),
-            unary("Resign", Recipe),
+            unary("Campaign", Recipe).at(&["election/campaign"]),
+            unary("Proclaim", Recipe).at(&["election/proclaim"]),
+            unary("Leader", Recipe).at(&["election/leader"]),
+            responses("Observe", Recipe).at(&["election/observe"]),
+            unary("Resign", Recipe).at(&["election/resign"]),
         ],
     },
     Service {
         name: "etcdserverpb.Auth",
         unlisted: Auth,
         methods: &[
-            unary("AuthEnable", Auth),
-            unary("AuthDisable", Auth),
-            unary("AuthStatus", Auth),
-            unary("Authenticate", Auth).in_console(),
-            unary("UserAdd", Auth),
-            unary("UserGet", Auth),
-            unary("UserList", Auth),
-            unary("UserDelete", Auth),
-            unary("UserChangePassword", Auth),
-            unary("UserGrantRole", Auth),
-            unary("UserRevokeRole", Auth),
-            unary("RoleAdd", Auth),
-            unary("RoleGet", Auth),
-            unary("RoleList", Auth),
-            unary("RoleDelete", Auth),
-            unary("RoleGrantPermission", Auth),
-            unary("RoleRevokePermission", Auth),
+            unary("AuthEnable", Auth).at(&["auth/enable"]),
+            unary("AuthDisable", Auth).at(&["auth/disable"]),
+            unary("AuthStatus", Auth).at(&["auth/status"]),
+            unary("Authenticate", Auth)
+                .at(&["auth/authenticate"])
+                .in_console(),
+            unary("UserAdd", Auth).at(&["auth/user/add"]),
+            unary("UserGet", Auth).at(&["auth/user/get"]),
+            unary("UserList", Auth).at(&["auth/user/list"]),
+            unary("UserDelete", Auth).at(&["auth/user/delete"]),
+            unary("UserChangePassword", Auth).at(&["auth/user/changepw"]),
+            unary("UserGrantRole", Auth).at(&["auth/user/grant"]),
+            unary("UserRevokeRole", Auth).at(&["auth/user/revoke"]),
+            unary("RoleAdd", Auth).at(&["auth/role/add"]),
+            unary("RoleGet", Auth).at(&["auth/role/get"]),
+            unary("RoleList", Auth).at(&["auth/role/list"]),
+            unary("RoleDelete", Auth).at(&["auth/role/delete"]),
+            unary("RoleGrantPermission", Auth).at(&["auth/role/grant"]),
+            unary("RoleRevokePermission", Auth).at(&["auth/role/revoke"]),
         ],
     },
     Service {
         name: "etcdserverpb.Cluster",
         unlisted: Membership,
         methods: &[
-            unary("MemberList", Local),
-            unary("MemberAdd", Membership),
-            unary("MemberRemove", Membership),
-            unary("MemberUpdate", Membership),
-            unary("MemberPromote", Membership),
+            unary("MemberList", Local).at(&["cluster/member/list"]),
+            unary("MemberAdd", Membership).at(&["cluster/member/add"]),
+            unary("MemberRemove", Membership).at(&["cluster/member/remove"]),
+            unary("MemberUpdate", Membership).at(&["cluster/member/update"]),
+            unary("MemberPromote", Membership).at(&["cluster/member/promote"]),
         ],
     },
     Service {
         name: "etcdserverpb.Maintenance",
         unlisted: Local,
         methods: &[
-            unary("Alarm", Local),
-            unary("Status", Local),
-            unary("Defragment", Local),
-            unary("Hash", Local),
-            unary("HashKV", Local),
-            unary("Downgrade", Local),
-            responses("Snapshot", GroupRoot),
-            unary("MoveLeader", GroupRoot),
+            unary("Alarm", Local).at(&["maintenance/alarm"]),
+            unary("Status", Local).at(&["maintenance/status"]),
+            unary("Defragment", Local).at(&["maintenance/defragment"]),
+            unary("Hash", Local).at(&["maintenance/hash"]),
+            unary("HashKV", Local).at(&["maintenance/hashkv"]),
+            unary("Downgrade", Local).at(&["maintenance/downgrade"]),
+            responses("Snapshot", GroupRoot).at(&["maintenance/snapshot"]),
+            unary("MoveLeader", GroupRoot).at(&["maintenance/transfer-leadership"]),
         ],
     },
     Service {
@@ -195,6 +202,7 @@ const SERVICES: &[Service] = &[
             unary("DemoteMember", Admin(Operate)),
             unary("RecoverQuorum", Admin(Operate)),
             unary("NameGroup", Admin(Operate)),
+            unary("SetGroupPort", Admin(Operate)),
             unary("PromoteMember", Admin(Operate)).in_console(),
             unary("RemoveMember", Admin(Operate)).in_console(),
             responses("Export", Admin(Operate)).in_console(),
@@ -233,6 +241,7 @@ const fn row(name: &'static str, kind: Kind, shape: Shape) -> Method {
         kind,
         shape,
         is_in_console: false,
+        gateway: &[],
     }
 }
 
@@ -268,6 +277,10 @@ impl Method {
         }
     }
 
+    const fn at(self, gateway: &'static [&'static str]) -> Self {
+        Self { gateway, ..self }
+    }
+
     /// The row for the path of any request.
     pub fn of(path: &str) -> Self {
         BY_PATH.get(path).copied().unwrap_or_else(|| {
@@ -296,6 +309,11 @@ impl Method {
         matches!(self.kind, Keys | Lease | Watch | Recipe)
     }
 
+    /// Whether it belongs to etcd's API, and so to a group.
+    pub fn is_etcds(self) -> bool {
+        !self.gateway.is_empty()
+    }
+
     /// Whether a node that cannot serve the group may pass the call to a member.
     pub fn is_forwardable(self) -> bool {
         matches!(self.kind, Keys | Lease | Recipe | Auth) && self.shape == Shape::Unary
@@ -322,6 +340,14 @@ impl Method {
 pub(crate) fn console_paths() -> impl Iterator<Item = &'static str> {
     let in_console = BY_PATH.iter().filter(|(_, method)| method.is_in_console);
     in_console.map(|(path, _)| path.as_str())
+}
+
+/// Each path of the gateway, with that of its method.
+pub(crate) fn gateway_paths() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let paths = |(grpc, method): (&'static String, &Method)| {
+        method.gateway.iter().map(|path| (*path, grpc.as_str()))
+    };
+    BY_PATH.iter().flat_map(paths)
 }
 
 /// The service and the method of a path.
@@ -371,6 +397,10 @@ mod tests {
                     (method.is_client_streaming(), method.is_server_streaming()),
                     "{path}"
                 );
+                let is_etcds = ["/etcdserverpb.", "/v3"]
+                    .iter()
+                    .any(|prefix| path.starts_with(prefix));
+                assert_eq!(row.is_etcds(), is_etcds, "{path}");
                 count += 1;
             }
         }

@@ -1,9 +1,11 @@
 //! One running node: log, state, transport, host and services, wired together.
 
+pub mod member;
+
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,6 +17,7 @@ use multiraft_engine::raft::CommitNotice;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_kv::command::FORMAT;
 use multiraft_kv::{KvError, KvMachine};
 use multiraft_logdb::{Disk, FsDisk, LogDb, SnapshotDir};
@@ -35,9 +38,10 @@ use crate::api::admin::AdminService;
 use crate::api::console::ConsoleService;
 use crate::api::http::metrics;
 use crate::api::http::metrics::Metrics;
+use crate::api::http::metrics::group::Probes;
 use crate::api::router::{Telemetry, serve};
 use crate::config::memory::MemoryShares;
-use crate::config::{Config, PeerIdentity, Tuning};
+use crate::config::{Config, EtcdMember, Listen, PeerIdentity, TlsPolicy, Tuning};
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
@@ -45,7 +49,8 @@ use crate::groups::{
     Backend, Gate, NodeInfo, NodeParts, auto_compaction, condition, corruption, log_size,
     saturation,
 };
-use crate::net::listener::{Listener, files_for_clients};
+use crate::net::group_ports;
+use crate::net::listener::{Door, Listener, files_for_clients};
 use crate::telemetry::calls::CallMetrics;
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
@@ -139,7 +144,7 @@ pub struct Node {
     health: HealthReporter,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
-    metrics: Option<JoinHandle<()>>,
+    metrics: Vec<JoinHandle<()>>,
     /// Wakes watchers; it ends when this is dropped.
     _waking: JoinSet<()>,
     /// Watches the node's condition.
@@ -154,7 +159,7 @@ impl Node {
 
     /// The same with further settings.
     pub async fn start_tuned(config: &Config, tuning: Tuning) -> Result<Self, NodeError> {
-        let disk = FsDisk::new(&log_dir(config), multiraft_logdb::Access::ReadWrite);
+        let disk = FsDisk::new(&config.log_dir(), multiraft_logdb::Access::ReadWrite);
         Self::assemble_here(Arc::new(disk), config, tuning).await
     }
 
@@ -179,19 +184,20 @@ impl Node {
         config: &Config,
         tuning: Tuning,
     ) -> Result<Self, NodeError> {
-        let memory = MemoryShares::of(config, tuning, process::memory_limit());
+        let memory = MemoryShares::of(config, &tuning, process::memory_limit());
         let (log, machine) = open(disk, config, memory.machine).await?;
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
         check_exposure(config, &api)?;
-        let tls = certificates(config)?;
+        let member = tuning.etcd.clone().unwrap_or_default();
+        let tls = certificates(config, member.tls.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
         let collector = config
             .otlp_endpoint
             .as_deref()
             .and_then(otlp::connect_or_warn);
         let clients = client_address(config, &api);
-        let transport = bind_transport(config, &log, &snapshots, clients.clone()).await?;
+        let transport = bind_transport(config, &member, &log, &snapshots, clients.clone()).await?;
         let about = about(config, &log, &clients, transport.local_addr());
         let events = Arc::new(EventHub::new(config.node));
         events.left_to(left_groups(&log, config.node));
@@ -211,7 +217,9 @@ impl Node {
         )?);
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
-        let backend = backend.with_transport(transport.clone());
+        let backend = backend
+            .with_transport(transport.clone())
+            .with_tuning(&tuning);
         let gate = Gate::tuned(Arc::new(backend), &memory.clients, tuning);
         let parts = NodeParts {
             about,
@@ -227,14 +235,13 @@ impl Node {
         let readiness = Arc::<Readiness>::default();
         let page = Arc::new(Metrics {
             readiness: readiness.clone(),
-            registry: registry(&parts, &snapshots, &requests),
+            registry: registry(&parts, &snapshots),
+            calls: requests.clone(),
+            probes: Probes::default(),
             node: parts.clone(),
             counted: None.into(),
         });
-        let metrics = match config.metrics_port {
-            Some(port) => Some(serve_metrics(config, port, page.clone()).await?),
-            None => None,
-        };
+        let metrics = serve_metrics(config, &member, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
@@ -250,6 +257,12 @@ impl Node {
         };
         let toll = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
         let port = Listener::new(api, tls, files_for_clients(), toll);
+        watching.spawn(group_ports::keep(parts.clone(), port.doors()));
+        for address in &member.listeners {
+            let listener = listen(&address.host, address.port, "the API", "--api-port").await?;
+            let (group, is_plain) = (None, !address.has_tls);
+            watching.spawn(port.doors().accept(listener, Door { group, is_plain }));
+        }
         let server = serve(admin, health_service, figures, port, stopped)?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
@@ -302,9 +315,7 @@ impl Node {
             Ok(Err(error)) => tracing::warn!(%error, "the API's task failed"),
             Err(_) => server.abort(), // watchers that do not leave
         }
-        if let Some(metrics) = self.metrics {
-            metrics.abort();
-        }
+        self.metrics.iter().for_each(JoinHandle::abort);
         let (host, log) = (self.parts.host, self.parts.log);
         let ended = tokio::task::spawn_blocking(move || {
             host.machine().stop_waiting();
@@ -376,7 +387,10 @@ fn watch(
     tasks
 }
 
-fn certificates(config: &Config) -> Result<Option<Certificates>, CertificateError> {
+fn certificates(
+    config: &Config,
+    policy: TlsPolicy,
+) -> Result<Option<Certificates>, CertificateError> {
     let uncertified = if config.token_file.is_some() && !config.client_cert_auth {
         Uncertified::Connected
     } else {
@@ -385,7 +399,7 @@ fn certificates(config: &Config) -> Result<Option<Certificates>, CertificateErro
     config
         .tls
         .clone()
-        .map(|files| Certificates::open(files, uncertified))
+        .map(|files| Certificates::open_with(files, uncertified, policy))
         .transpose()
 }
 
@@ -405,17 +419,16 @@ fn check_exposure(config: &Config, api: &TcpListener) -> Result<(), NodeError> {
     }
 }
 
-fn log_dir(config: &Config) -> PathBuf {
-    config.data_dir.join("log")
-}
-
 /// The log first: it holds the lock and the identity of the data directory.
 async fn open(
     disk: Arc<dyn Disk>,
     config: &Config,
     memory_bytes: u64,
 ) -> Result<(Arc<LogDb>, Arc<KvMachine>), NodeError> {
-    let (options, data_dir) = (config.log_options(log_dir(config)), config.data_dir.clone());
+    let (options, data_dir) = (
+        config.log_options(config.log_dir()),
+        config.data_dir.clone(),
+    );
     let member = u64::from(config.node.get());
     tokio::task::spawn_blocking(move || {
         let log = LogDb::open_with(disk, options)?;
@@ -465,6 +478,7 @@ async fn open_snapshots(config: &Config, incarnation: u64) -> Result<Arc<Snapsho
 
 async fn bind_transport(
     config: &Config,
+    member: &EtcdMember,
     log: &LogDb,
     snapshots: &Arc<SnapshotDir>,
     clients: PeerAddress,
@@ -485,13 +499,18 @@ async fn bind_transport(
         ..multiraft_transport::Config::new(config.cluster_id, config.node, log.incarnation())
     };
     let runtime = tokio::runtime::Handle::current();
-    TcpTransport::bind(transport, snapshots.clone(), runtime)
-        .await
-        .map_err(|error| match error {
-            multiraft_transport::Error::Exposed(address) => NodeError::Exposed { address },
-            multiraft_transport::Error::Certificates(error) => NodeError::Certificates(error),
-            error => NodeError::RaftPort(error),
-        })
+    TcpTransport::bind_with(
+        transport,
+        member.peer_check.clone(),
+        snapshots.clone(),
+        runtime,
+    )
+    .await
+    .map_err(|error| match error {
+        multiraft_transport::Error::Exposed(address) => NodeError::Exposed { address },
+        multiraft_transport::Error::Certificates(error) => NodeError::Certificates(error),
+        error => NodeError::RaftPort(error),
+    })
 }
 
 fn authentication(peers: &PeerIdentity) -> Result<Authentication, CertificateError> {
@@ -573,6 +592,7 @@ fn engine_config(config: &Config, incarnation: u64, memory: &MemoryShares) -> En
     let mut engine = EngineConfig::new(config.node);
     engine.incarnation = incarnation;
     engine.command_format = FORMAT;
+    engine.limits.proposal_bytes = MAX_LARGE_REQUEST_BYTES; // the node that a client asks has the limit
     engine.snapshot_entries = config.snapshot_entry_threshold;
     engine.snapshot_bytes = config.snapshot_bytes;
     engine.retain_entries = config.compaction_retain_entries;
@@ -590,9 +610,8 @@ fn engine_config(config: &Config, incarnation: u64, memory: &MemoryShares) -> En
     engine
 }
 
-fn registry(node: &NodeParts, snapshots: &SnapshotDir, requests: &CallMetrics) -> Registry {
+fn registry(node: &NodeParts, snapshots: &SnapshotDir) -> Registry {
     let mut registry = Registry::default();
-    requests.register(&mut registry);
     let own = registry.sub_registry_with_prefix("multiraft");
     node.log.metrics().register(own);
     node.gate.tenants().register(own);
@@ -626,9 +645,23 @@ async fn wait_for_groups(host: &Host<KvMachine>) {
 
 async fn serve_metrics(
     config: &Config,
-    port: u16,
-    page: Arc<Metrics>,
-) -> Result<JoinHandle<()>, NodeError> {
-    let listener = listen(&config.api_host, port, "metrics", "--metrics-port").await?;
-    Ok(tokio::spawn(metrics::serve(listener, page)))
+    member: &EtcdMember,
+    page: &Arc<Metrics>,
+) -> Result<Vec<JoinHandle<()>>, NodeError> {
+    let own = config.metrics_port.map(|port| Listen {
+        host: config.api_host.clone(),
+        port,
+        has_tls: false,
+    });
+    let mut tasks = Vec::new();
+    for address in own.iter().chain(&member.metrics) {
+        let listener = listen(&address.host, address.port, "metrics", "--metrics-port").await?;
+        let tls = page.node.certificates.clone().filter(|_| address.has_tls);
+        tasks.push(tokio::spawn(metrics::serve_with(
+            listener,
+            tls,
+            Arc::clone(page),
+        )));
+    }
+    Ok(tasks)
 }

@@ -349,6 +349,9 @@ fn old_fields(mut status: StatusResponse) -> StatusResponse {
     for group in &mut status.groups {
         group.name.clear();
         group.command_format = 0;
+        group.port = 0;
+        group.port_address.clear();
+        group.port_failure.clear();
     }
     for peer in &mut status.peers {
         peer.api_address.clear();

@@ -13,7 +13,8 @@ pub const RAFT_PORT_OFFSET: u16 = 100;
 #[derive(Debug, Clone, Args)]
 #[command(
     after_long_help = "All nodes listen on 127.0.0.1. Node i serves its API on port BASE + i and Raft on port BASE + 100 \
-    + i. By default, node 1 uses 7401 for the API and 7501 for Raft.\n\n\
+    + i. By default, node 1 uses 7401 for the API and 7501 for Raft. Group 1 has the port BASE + 50 + i for itself. Node i adds i - 1 to the \
+    port of any group.\n\n\
     Examples:\n  \
     multiraft dev\n  \
     multiraft dev --nodes 5 --groups 1000 --fresh\n  \

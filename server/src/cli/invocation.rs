@@ -6,9 +6,11 @@ use multiraft_server_service::config::spelling::with_usual_spellings;
 use super::aliases::Alias;
 use super::backup_verbs::{BumpArgs, announce, import_with};
 use super::documentation::Documentation;
+use super::port_verb::{self, PortArgs, Set};
 use super::store::Store;
-use super::{Cli, ClientCommand, Command, Failure, GroupCommand, ImportArgs};
+use super::{Cli, ClientCommand, Command, CreateArgs, Failure, GroupCommand, ImportArgs};
 use crate::bench::Tenants;
+use crate::drop_in::{self, EtcdArgs};
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -23,6 +25,9 @@ pub(crate) enum Invocation {
 #[derive(Debug)]
 pub(crate) enum Extended {
     Import(ImportArgs, BumpArgs),
+    Create(CreateArgs, PortArgs),
+    Set(Set),
+    Etcd(EtcdArgs),
     Alias(Alias),
     Documentation(Documentation),
     Store(Store),
@@ -33,6 +38,9 @@ impl Extended {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Import(args, bump) => import_with(args, bump, announce).await,
+            Self::Create(args, port) => port_verb::create(args, port).await,
+            Self::Set(command) => command.run().await,
+            Self::Etcd(args) => args.run().await,
             Self::Alias(alias) => alias.run().await,
             Self::Tenants(command) => command.run().await,
             Self::Store(command) => command.run(),
@@ -44,12 +52,10 @@ impl Extended {
 impl Invocation {
     /// The command line without the aliases. Completion scripts would offer hidden subcommands.
     fn visible_command() -> clap::Command {
-        // A derived `augment_*` replaces the description of the command that it extends.
-        let with_bump = |import: clap::Command| {
-            let flags = BumpArgs::augment_args(clap::Command::new("flags"));
-            let flags = flags.get_arguments().cloned();
-            import.args(flags.map(|flag| flag.display_order(None)))
-        };
+        let set = Set::augment_subcommands(clap::Command::new("set"));
+        let set = set
+            .get_subcommands()
+            .map(|set| set.clone().display_order(None));
         let more = Documentation::augment_subcommands(Store::augment_subcommands(
             clap::Command::new("more"),
         ));
@@ -59,9 +65,22 @@ impl Invocation {
             .mut_subcommand("bench", |bench| {
                 bench.subcommands(tenants.get_subcommands().cloned())
             })
-            .mut_subcommand("group", |group| group.mut_subcommand("import", with_bump))
+            .mut_subcommand("group", |group| {
+                let group = group.mut_subcommand("import", with_flags::<BumpArgs>);
+                group
+                    .mut_subcommand("create", with_flags::<PortArgs>)
+                    .subcommands(set)
+            })
+            .subcommand(drop_in::command())
             .subcommands(more.map(|command| command.display_order(None)))
     }
+}
+
+/// A derived `augment_args` would replace the description of the command that it extends.
+fn with_flags<A: Args>(command: clap::Command) -> clap::Command {
+    let flags = A::augment_args(clap::Command::new("flags"));
+    let flags = flags.get_arguments().cloned();
+    command.args(flags.map(|flag| flag.display_order(None)))
 }
 
 impl Parser for Invocation {}
@@ -103,8 +122,22 @@ impl FromArgMatches for Invocation {
             return extended(Extended::Tenants(Tenants::from_arg_matches(bench)?));
         }
         let group = matches.subcommand_matches("group");
-        let import = group.and_then(|group| group.subcommand_matches("import"));
-        match (Cli::from_arg_matches(matches)?.command, import) {
+        let verb = group.and_then(ArgMatches::subcommand);
+        if let Some(group) =
+            group.filter(|_| verb.is_some_and(|(name, _)| Set::has_subcommand(name)))
+        {
+            return extended(Extended::Set(Set::from_arg_matches(group)?));
+        }
+        if let Some(words) = matches.subcommand_matches(drop_in::NAME) {
+            return extended(Extended::Etcd(EtcdArgs::from_arg_matches(words)?));
+        }
+        match (
+            Cli::from_arg_matches(matches)?.command,
+            verb.map(|(_, flags)| flags),
+        ) {
+            (Command::Client(ClientCommand::Group(GroupCommand::Create(args))), Some(flags)) => {
+                extended(Extended::Create(args, PortArgs::from_arg_matches(flags)?))
+            }
             (Command::Client(ClientCommand::Group(GroupCommand::Import(args))), Some(flags)) => {
                 extended(Extended::Import(args, BumpArgs::from_arg_matches(flags)?))
             }

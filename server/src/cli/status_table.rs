@@ -79,14 +79,19 @@ pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
     if newest.is_empty() {
         return NO_GROUPS.to_owned();
     }
-    let mut table = table(&["group", "name", "members", "leader"]);
+    let has_ports = newest.values().any(|group| group.port != 0);
+    let columns = if has_ports { 5 } else { 4 };
+    let mut table = table(&["group", "name", "members", "leader", "port"][..columns]);
     for (id, group) in newest {
-        table.add_row([
+        let port = Some(group.port).filter(|port| *port != 0);
+        let row = [
             id.to_string(),
             escape(group.name.as_bytes()),
             members_text(&group.members),
             leader_text(group),
-        ]);
+            port.map(|port| port.to_string()).unwrap_or_default(),
+        ];
+        table.add_row(row.into_iter().take(columns));
     }
     table.to_string()
 }

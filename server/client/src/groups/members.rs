@@ -1,9 +1,11 @@
 //! Nodes that join or leave a group.
 
+use multiraft_proto::admin::RemoveMemberRequest;
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, JoinRequest, MemberConfig};
 use tonic::Code;
 
+use super::Invitation;
 use crate::address::parse_member;
 use crate::{Client, Error, Options};
 
@@ -60,7 +62,20 @@ pub async fn add(
     let status = member.status(&[group_id.into()]).await?;
     let members = status.groups.into_iter().flat_map(|group| group.members);
     let new = NewMember::meet(endpoint, options, raft_address, role).await?;
-    new.join(group_id, members.collect()).await?;
+    // The node takes the place that was kept for its address.
+    let (invited, members): (Vec<_>, Vec<_>) = members.partition(|other| {
+        Invitation::of(other.node_id).is_some()
+            && other.role() == Role::Observer
+            && other.node_id != new.member.node_id
+            && (&other.host, other.port) == (&new.member.host, new.member.port)
+    });
+    for MemberConfig { node_id, .. } in invited {
+        let request = member.request(RemoveMemberRequest { group_id, node_id });
+        member
+            .answer("add", member.admin().remove_member(request))
+            .await?;
+    }
+    new.join(group_id, members).await?;
     Ok(new.member)
 }
 

@@ -3,14 +3,18 @@
 mod create;
 mod decommission;
 mod delete;
+mod invitation;
 mod members;
 mod names;
+mod ports;
 mod recover;
 mod target;
 
 pub use create::{bootstrap_each, create};
 pub use decommission::{Decommissioned, decommission};
 pub use delete::delete;
+pub use invitation::Invitation;
 pub use members::{NewMember, add, check_not_last, own_member};
 pub use names::{name_group, new_id, rename};
+pub use ports::{check_port, set_port};
 pub use recover::{Plan, Recovery};

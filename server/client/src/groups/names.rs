@@ -18,9 +18,22 @@ pub(super) async fn find_called(
     known: &[&StatusResponse],
     options: &Options,
 ) -> Result<Option<GroupStatus>, Error> {
-    let is_called = |group: &&GroupStatus| group.name == name;
+    let unchecked = |node| Warning::NameUnchecked {
+        node,
+        name: name.to_owned(),
+    };
+    find_group(|group| group.name == name, known, options, unchecked).await
+}
+
+/// A group on these nodes or on their peers. `unchecked` is the warning for a peer that does not answer.
+pub(super) async fn find_group(
+    is_wanted: impl Fn(&GroupStatus) -> bool,
+    known: &[&StatusResponse],
+    options: &Options,
+    unchecked: impl Fn(u32) -> Warning,
+) -> Result<Option<GroupStatus>, Error> {
     let mut groups = known.iter().flat_map(|status| &status.groups);
-    if let Some(group) = groups.find(is_called) {
+    if let Some(group) = groups.find(|group| is_wanted(group)) {
         return Ok(Some(group.clone()));
     }
     let mut asked: BTreeSet<u32> = known.iter().map(|status| status.node_id).collect();
@@ -38,13 +51,11 @@ pub(super) async fn find_called(
         }
         let Ok(status) = answer else {
             // One node that is down keeps nobody from working: its groups are most often on others too.
-            let node = peer.node_id;
-            let name = name.to_owned();
-            options.warn(Warning::NameUnchecked { node, name });
+            options.warn(unchecked(peer.node_id));
             continue;
         };
         let mut groups = status.groups.into_iter();
-        if let Some(group) = groups.find(|group| group.name == name) {
+        if let Some(group) = groups.find(&is_wanted) {
             return Ok(Some(group));
         }
     }
@@ -103,11 +114,8 @@ pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Resu
     let Survey {
         clients, statuses, ..
     } = Survey::of(options).await?;
-    let is_meant = |replica: &GroupStatus| match group {
-        GroupRef::Id(group) => replica.group_id == group.0,
-        GroupRef::Name(name) => replica.name == *name,
-    };
-    let has_replica = |status: &StatusResponse| status.groups.iter().any(is_meant);
+    let has_replica =
+        |status: &StatusResponse| status.groups.iter().any(|replica| group.is(replica));
     let at = statuses.iter().position(has_replica).unwrap_or(0);
     let (client, status) = (&clients[at], &statuses[at]);
     let known: Vec<_> = statuses.iter().collect();

@@ -459,7 +459,7 @@ fn what_was_stored_is_loaded() {
     );
     let ann = caller(&loaded, "ann");
     assert_eq!(loaded.check_read(&ann, b"a", b"c"), Ok(()));
-    let token = auth.give_token("ann", auth.revision).unwrap();
+    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     assert_eq!(loaded.caller(&Credentials::Token(token)), Ok(ann));
 }
 
@@ -483,7 +483,7 @@ fn a_token_ends_with_its_time_password_user_and_key() {
     let known = |auth: &Auth, token: &str| auth.caller(&Credentials::Token(token.to_owned()));
     let invalid = Err(AuthRefusal::InvalidToken);
     let mut auth = rules();
-    let token = auth.give_token("ann", auth.revision).unwrap();
+    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     auth.change(role("other")).unwrap();
     let ann = known(&auth, &token).unwrap();
     assert_eq!((&*ann.user, ann.revision), ("ann", auth.revision));
@@ -491,7 +491,7 @@ fn a_token_ends_with_its_time_password_user_and_key() {
     let past = auth.token_until("ann", auth.revision, Duration::from_secs(9));
     assert_eq!(known(&auth, &past.unwrap()), invalid);
     let (text, hash) = token.rsplit_once('.').unwrap();
-    let of_root = auth.give_token("root", auth.revision).unwrap();
+    let of_root = auth.give_token("root", auth.revision, TOKEN_LIFE).unwrap();
     let root = of_root.rsplit_once('.').unwrap().0;
     for forged in [
         "",
@@ -507,16 +507,16 @@ fn a_token_ends_with_its_time_password_user_and_key() {
     let before = auth.revision;
     auth.change(password("ann", HASH)).unwrap();
     assert_eq!(known(&auth, &token), invalid);
-    let late = auth.give_token("ann", before).unwrap(); // for the password before
+    let late = auth.give_token("ann", before, TOKEN_LIFE).unwrap(); // for the password before
     assert_eq!(known(&auth, &late), invalid);
 
-    let token = auth.give_token("ann", auth.revision).unwrap();
+    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     auth.change(delete_user("ann")).unwrap();
     assert_eq!(known(&auth, &token), invalid);
     auth.change(user("ann")).unwrap();
     assert_eq!(known(&auth, &token), invalid);
 
-    let token = auth.give_token("ann", auth.revision).unwrap();
+    let token = auth.give_token("ann", auth.revision, TOKEN_LIFE).unwrap();
     let disable = Change::Disable(AuthDisableRequest {});
     auth.change(disable).unwrap();
     assert_eq!(known(&auth, &token), Ok(Caller::default()));

@@ -19,7 +19,7 @@ use super::{Auth, AuthRefusal, Caller};
 
 /// How long a token holds. In etcd that is five minutes after its last use on the node that gave it: a client that does
 /// something all the time never needs another one. Here it needs one a day.
-const LIFE: Duration = Duration::from_secs(24 * 60 * 60);
+pub const TOKEN_LIFE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What a request carries to tell who sends it.
 #[derive(Clone, Default)]
@@ -71,8 +71,13 @@ impl Auth {
     }
 
     /// A token for a user who has given the password that was right at this revision.
-    pub(crate) fn give_token(&self, user: &str, revision: u64) -> Result<String, AuthRefusal> {
-        self.token_until(user, revision, now() + LIFE)
+    pub(crate) fn give_token(
+        &self,
+        user: &str,
+        revision: u64,
+        life: Duration,
+    ) -> Result<String, AuthRefusal> {
+        self.token_until(user, revision, now() + life)
     }
 
     pub(super) fn token_until(

@@ -33,7 +33,10 @@ pub(super) fn save(
     let rows = settings.iter().filter_map(|(key, value)| {
         let row = match Setting::decode(key, value)? {
             Setting::Auth(row) => row,
-            Setting::Lease { .. } | Setting::Name(_) | Setting::Corrupt(_) => return None,
+            Setting::Lease { .. }
+            | Setting::Name(_)
+            | Setting::Corrupt(_)
+            | Setting::Options(_) => return None,
         };
         Some(row)
     });

@@ -51,6 +51,7 @@ impl Group {
                 Setting::Name(name) => self.name = name,
                 Setting::Auth(row) => self.auth.load(row),
                 Setting::Corrupt(member) => drop(self.corrupt.insert(member)),
+                Setting::Options(options) => self.options = options,
             }
             self.settings.load(&key, &value);
         }

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::ResponseHeader;
 
 use super::look::check_applied;
 use super::{KvMachine, Memory};
-use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, password};
+use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, TOKEN_LIFE, password};
 use crate::command::Request;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
@@ -96,6 +97,18 @@ impl KvMachine {
         name: &str,
         password: &str,
     ) -> Result<(ResponseHeader, String), KvError> {
+        self.authenticate_for(TOKEN_LIFE, group, needed, name, password)
+    }
+
+    /// The same for a token with this lifetime.
+    pub fn authenticate_for(
+        &self,
+        life: Duration,
+        group: GroupId,
+        needed: Index,
+        name: &str,
+        password: &str,
+    ) -> Result<(ResponseHeader, String), KvError> {
         let found = self.inner.peek(group, |group| {
             check_applied(group, needed)?;
             Ok::<_, KvError>(group.auth.password_of(name).map_err(Refusal::from)?)
@@ -105,7 +118,7 @@ impl KvMachine {
             return Err(Refusal::from(AuthRefusal::AuthFailed).into());
         }
         let given = self.inner.peek(group, |group| {
-            let token = group.auth.give_token(name, revision);
+            let token = group.auth.give_token(name, revision, life);
             token.map(|token| (group.header(), token))
         });
         Ok(given?.map_err(Refusal::from)?)

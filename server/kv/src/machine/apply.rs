@@ -15,8 +15,10 @@ use parking_lot::RwLockWriteGuard;
 
 use super::{ApplyOutcome, Inner, KvMachine, Memory, Response, Slot, damaged};
 use crate::auth::{Caller, Guard};
-use crate::check::{check_delete, check_lease, check_put, check_txn};
-use crate::command::{Request, decode};
+use crate::check::{
+    MAX_LARGE_TXN_OPS, MAX_TXN_OPS, check_delete, check_lease, check_put, check_txn_within,
+};
+use crate::command::{Order, Request, decode_order};
 use crate::contain::contain;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
@@ -162,8 +164,10 @@ impl Inner {
                 if let Ok(Response::Checked(check)) = result {
                     self.tell_check(id, entry.index, check);
                 }
-                if let (Ok(Response::Named), Some(group)) = (&result, memory.known()) {
-                    self.note_name(group);
+                match (&result, memory.known()) {
+                    (Ok(Response::Named), Some(group)) => self.note_name(group),
+                    (Ok(Response::None), Some(group)) => self.ports.note(id, group.options.port),
+                    _ => {}
                 }
                 Ok(Ok(ApplyOutcome {
                     group: id,
@@ -225,10 +229,11 @@ impl Inner {
         Err(error)
     }
 
-    /// Whoever looks for a group by name finds this one. A group that begins anew does not know its name yet.
+    /// Whoever looks for a group by name or port finds this one. A group that begins anew knows neither yet.
     pub(super) fn note_name(&self, group: &Group) {
         if group.state.applied > Index::ZERO {
             self.names.note(group.id, &group.name);
+            self.ports.note(group.id, group.options.port);
         }
     }
 
@@ -249,8 +254,11 @@ impl Inner {
 /// compactions leave it idle.
 pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     let is_command = entry.kind == EntryKind::Normal;
-    match is_command.then(|| decode(entry.payload.clone())) {
-        Some(Ok(Some((_, request)))) => is_edit(group, &request) || group.is_unswept(),
+    match is_command.then(|| decode_order(entry.payload.clone())) {
+        Some(Ok(Some(Order::Request { request, .. }))) => {
+            is_edit(group, &request) || group.is_unswept()
+        }
+        Some(Ok(Some(Order::Options(_)))) => true,
         Some(Ok(None) | Err(_)) | None => false,
     }
 }
@@ -285,14 +293,22 @@ fn apply_entry(
     }
     let result = match entry.kind {
         EntryKind::Noop | EntryKind::ConfChange => Ok(Response::None),
-        EntryKind::Normal => match decode(entry.payload.clone()) {
-            Ok(Some((_, Request::LeaseExpire(LeaseExpiry { id: 0, .. })))) => {
+        EntryKind::Normal => match decode_order(entry.payload.clone()) {
+            Ok(Some(Order::Request {
+                request: Request::LeaseExpire(LeaseExpiry { id: 0, .. }),
+                ..
+            })) => {
                 if let Some(checkpoint) = Checkpoint::in_entry(&entry.payload, entry.term) {
                     writer.group.leases.clock.on_checkpoint(checkpoint);
                 }
                 Err(Refusal::LeaseNotFound.into()) // as in versions without checkpoints
             }
-            Ok(Some((caller, request))) => writer.request(&caller, request),
+            Ok(Some(Order::Request {
+                caller,
+                request,
+                is_large,
+            })) => writer.request(&caller, request, is_large),
+            Ok(Some(Order::Options(change))) => writer.change_options(change).map_err(Into::into),
             Ok(None) => return Err(KvError::UnknownCommand { group, index }),
             // The engine's, in place of a change of the members that was refused.
             Err(refusal) if entry.payload.is_empty() => Err(refusal.into()),
@@ -316,7 +332,13 @@ fn apply_entry(
 }
 
 impl Writer<'_> {
-    fn request(&mut self, caller: &Caller, request: Request) -> Result<Response, KvError> {
+    fn request(
+        &mut self,
+        caller: &Caller,
+        request: Request,
+        is_large: bool,
+    ) -> Result<Response, KvError> {
+        self.check_client_alarms(&request)?;
         self.check_caller(caller, &request)?;
         if is_edit(self.group, &request) {
             self.group.unstored.note_edit();
@@ -337,7 +359,14 @@ impl Writer<'_> {
                 Response::DeleteRange(self.delete_range(&request)?)
             }
             Request::Txn(request) => {
-                check_txn(&request)?;
+                check_txn_within(
+                    &request,
+                    if is_large {
+                        MAX_LARGE_TXN_OPS
+                    } else {
+                        MAX_TXN_OPS
+                    },
+                )?;
                 Response::Txn(self.txn(&request)?)
             }
             Request::Compact(request) | Request::AutoCompact(request) => {

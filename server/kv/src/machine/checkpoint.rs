@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use multiraft_engine::types::{GroupId, Index};
+use prometheus_client::metrics::histogram::Histogram;
 
 use super::{Inner, KvMachine, Memory, Slot, jobs};
 use crate::change::Change;
@@ -103,6 +104,11 @@ impl KvMachine {
         Ok(jobs::for_each(&inner.all_groups(), flush)?)
     }
 
+    /// The durations of the checkpoints of all groups.
+    pub fn checkpoint_seconds(&self) -> Histogram {
+        self.inner.checkpoint_seconds.clone()
+    }
+
     /// Makes all that was applied of one group durable. False: the disk has no room, or the group is damaged.
     pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
         match self.inner.checkpoint(id) {
@@ -135,7 +141,9 @@ impl Inner {
         let Some(news) = slot.edit(News::take).flatten() else {
             return Ok(());
         };
+        let began = Instant::now();
         let written = news.write(self, id);
+        (self.checkpoint_seconds).observe(began.elapsed().as_secs_f64());
         (self.store.space).note_write(matches!(written, Err(StoreError::Full)));
         match written {
             Ok(()) => {

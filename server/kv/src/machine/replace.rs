@@ -27,6 +27,7 @@ impl KvMachine {
         inner.discard(group);
         inner.store.remove(group)?;
         inner.slots.write().remove(&group);
+        inner.ports.note(group, 0);
         Ok(())
     }
 

@@ -52,6 +52,11 @@ impl ClientCertificate {
         Self(Arc::new(Ok(names)), None)
     }
 
+    /// What stands for a certificate on an address that asks for none, beside others that do.
+    pub(crate) fn nameless() -> Self {
+        Self(Arc::new(Ok(ClientNames::default())), None)
+    }
+
     /// Its names, if they can be read.
     pub fn names(&self) -> Option<&ClientNames> {
         self.0.as_ref().as_ref().ok()

@@ -6,10 +6,15 @@ use multiraft_server_client::tls::{OWN_VERSION, SUPPORTED};
 use multiraft_transport::CertificateFiles;
 use multiraft_transport::certificates::{self as transport, CertificateError, Renewed};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::{CertificateError as Invalid, Error as TlsError, ServerConfig};
+use tokio_rustls::rustls::{
+    CertificateError as Invalid, Error as TlsError, ServerConfig, SupportedCipherSuite,
+};
+
+use crate::config::TlsPolicy;
 
 /// What the API shows its clients: always the newest certificates that its files have.
 #[derive(Clone)]
@@ -32,8 +37,16 @@ impl Certificates {
         files: CertificateFiles,
         uncertified: Uncertified,
     ) -> Result<Self, CertificateError> {
+        Self::open_with(files, uncertified, TlsPolicy::default())
+    }
+
+    pub(crate) fn open_with(
+        files: CertificateFiles,
+        uncertified: Uncertified,
+        policy: TlsPolicy,
+    ) -> Result<Self, CertificateError> {
         Renewed::open(files, move |files, found| {
-            server_config(files, found, uncertified)
+            server_config(files, found, uncertified, &policy)
         })
         .map(Self)
     }
@@ -113,12 +126,29 @@ pub(crate) fn handshake_failure(error: &TlsError) -> String {
     format!("{error}: {advice}")
 }
 
+fn is_allowed(suite: SupportedCipherSuite, policy: &TlsPolicy) -> bool {
+    if suite.tls13().is_some() {
+        return !policy.refuses_tls13;
+    }
+    // Go also knows the suites of ChaCha20 without the name of their hash.
+    let name = suite.suite().as_str().unwrap_or_default();
+    let is_named =
+        |allowed: &String| name == allowed || name.strip_suffix("_SHA256") == Some(allowed);
+    !policy.refuses_tls12
+        && (policy.cipher_suites.is_empty() || policy.cipher_suites.iter().any(is_named))
+}
+
 fn server_config(
     files: &CertificateFiles,
     found: transport::Certificates,
     uncertified: Uncertified,
+    policy: &TlsPolicy,
 ) -> Result<InUse, CertificateError> {
-    let builder = ServerConfig::builder_with_provider(transport::provider());
+    let mut provider = CryptoProvider::clone(&transport::provider());
+    provider
+        .cipher_suites
+        .retain(|suite| is_allowed(*suite, policy));
+    let builder = ServerConfig::builder_with_provider(provider.into());
     let builder = builder.with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| files.certificate.unusable(error))?;
     let verifier = match uncertified {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -23,7 +23,10 @@ use super::address::{FrameCredit, Outcome};
 use super::budget::{Budget, Reservation, keeping};
 use super::responses::ResponseReservation;
 use crate::methods::Method;
+use crate::telemetry::counts::GroupCounts;
 
+/// Smaller requests are not counted: an open call takes as much in any case.
+pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// Bytes a second that a client must read while an answer has waited for a whole period.
 const SLOWEST_READER: u64 = 16 << 10;
 /// Periods that any answer may wait, and that a connection may be without calls.
@@ -38,6 +41,8 @@ pub(crate) struct ConnectionBudgets {
     /// Streams stay open for hours. In the budget of calls, idle watches would leave no room for a write.
     streams: Arc<Budget<IpAddr>>,
     uploads: Arc<Budget<IpAddr>>,
+    /// The largest message that a service takes.
+    message_bytes: usize,
 }
 
 /// One connection.
@@ -77,14 +82,22 @@ pub(crate) struct OpenCall {
     /// The most that the request has wanted to take.
     bytes: AtomicUsize,
     outcome: Mutex<Outcome>,
+    /// The counters of its group, once that is known.
+    pub group: OnceLock<Arc<GroupCounts>>,
 }
 
 impl ConnectionBudgets {
-    pub(super) fn new(calls: usize, streams: usize, request_bytes: usize) -> Arc<Self> {
+    pub(super) fn new(
+        calls: usize,
+        streams: usize,
+        request_bytes: usize,
+        message_bytes: usize,
+    ) -> Arc<Self> {
         Arc::new(Self {
             calls: Budget::new(calls),
             streams: Budget::new(streams),
             uploads: Budget::new(request_bytes),
+            message_bytes,
         })
     }
 
@@ -127,6 +140,7 @@ impl ConnectionUsage {
             request: Mutex::default(),
             bytes: AtomicUsize::new(0),
             outcome: Mutex::new(Outcome::Failed),
+            group: OnceLock::new(),
         })
     }
 
@@ -166,6 +180,16 @@ impl ConnectionUsage {
 impl OpenCall {
     pub fn has_place(&self) -> bool {
         self.place.is_ok()
+    }
+
+    /// The largest message that a service takes.
+    pub fn message_bytes(&self) -> usize {
+        self.account.budgets.message_bytes
+    }
+
+    /// As [`Self::may_take`], but a few bytes are not counted.
+    pub fn may_hold(&self, bytes: usize) -> bool {
+        bytes <= SMALL_BYTES || self.may_take(bytes)
     }
 
     /// Whether the request may take so many bytes.
@@ -254,6 +278,9 @@ impl hyper::body::Body for ResponseBody {
             if let Some(balance) = self.call.earning() {
                 balance.on_answer(bytes.len());
             }
+            if let Some(group) = self.call.group.get() {
+                group.sent_bytes.fetch_add(bytes.len() as u64, Relaxed);
+            }
             self.waiting = Some(self.call.mark());
             keeping(
                 bytes,
@@ -286,7 +313,8 @@ mod tests {
     #[tokio::test]
     async fn a_quiet_call_keeps_its_connection_and_an_unread_answer_ends_it() {
         for verdict in [CloseReason::Idle, CloseReason::Unread] {
-            let account = ConnectionBudgets::new(8, 8, 1 << 20).account([127, 0, 0, 1].into());
+            let account =
+                ConnectionBudgets::new(8, 8, 1 << 20, 1 << 20).account([127, 0, 0, 1].into());
             let mut judged =
                 pin!(Arc::clone(&account).judge(Duration::from_millis(1), Arc::default()));
             let call = account.open(Method::of("/"));

@@ -69,6 +69,7 @@ use self::concurrency::ConcurrencyLimit;
 use self::connection::ConnectionBudgets;
 use self::responses::ResponseBudget;
 use crate::config::{ClientLimits, Tuning};
+use crate::telemetry::counts::CountsByGroup;
 use crate::telemetry::process;
 
 /// Connections of one port that may be in their handshake at a time.
@@ -94,6 +95,8 @@ pub(crate) struct Admission {
     pub limits: ClientLimits,
     pub tuning: Tuning,
     pub connections: Arc<ConnectionBudgets>,
+    /// What the calls of each group have taken.
+    pub counts: CountsByGroup,
     pub audited_calls: ConcurrencyLimit,
     pub responses: ResponseBudget,
     pub tenants: Arc<Tenants>,
@@ -123,9 +126,15 @@ impl Admission {
         });
         Arc::new(Self {
             limits: *limits,
-            tuning,
             // `--request-memory` sizes two pools: bytes on the wire by address, and decoded requests by group.
-            connections: ConnectionBudgets::new(limits.calls, streams, limits.request_bytes),
+            connections: ConnectionBudgets::new(
+                limits.calls,
+                streams,
+                limits.request_bytes,
+                tuning.message_bytes(),
+            ),
+            tuning,
+            counts: CountsByGroup::default(),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
             audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),
             responses: ResponseBudget::new(limits.answer_bytes),

@@ -11,10 +11,12 @@ mod read_ahead;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_body_util::Either;
 use hyper::Request;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Sleep, sleep};
@@ -22,32 +24,29 @@ use tonic::Status;
 
 use self::read_ahead::ReadAhead;
 use super::address::Outcome;
-use super::connection::OpenCall;
+use super::connection::{OpenCall, SMALL_BYTES};
 use super::pacing::Batches;
 use crate::error::BackendError;
 use crate::methods::{Kind, Method, PREFIX_BYTES, Shape};
 
-/// Smaller messages are not counted: an open call takes as much in any case.
-const SMALL_BYTES: usize = 4 << 10;
 /// How long one message may take from its first byte to its last.
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
-/// The largest message that a service takes.
-const MESSAGE_BYTES: usize = 4 << 20;
 /// What a header takes in memory beside its bytes.
 const HEADER_BYTES: usize = 128;
 
-/// The error for a message beyond [`MESSAGE_BYTES`], with the code that etcd returns.
-fn too_large() -> Status {
+/// The error for a message beyond its call's limit, with the code that etcd returns.
+fn too_large(call: &OpenCall) -> Status {
     Status::resource_exhausted(format!(
-        "multiraft: the request has more than {MESSAGE_BYTES} bytes without compression"
+        "multiraft: the request has more than {} bytes without compression",
+        call.message_bytes()
     ))
 }
 
 /// Reads the one message of a call, with its prefix.
-pub(crate) async fn read_message(body: axum::body::Body) -> Result<Bytes, Status> {
-    let read = axum::body::to_bytes(body, PREFIX_BYTES + MESSAGE_BYTES).await;
+pub(crate) async fn read_message(body: axum::body::Body, call: &OpenCall) -> Result<Bytes, Status> {
+    let read = axum::body::to_bytes(body, PREFIX_BYTES + call.message_bytes()).await;
     read.map_err(|error| match error.into_inner() {
-        error if error.is::<http_body_util::LengthLimitError>() => too_large(),
+        error if error.is::<http_body_util::LengthLimitError>() => too_large(call),
         error => Status::from_error(error),
     })
 }
@@ -59,7 +58,7 @@ pub(crate) fn is_compressed<B>(request: &Request<B>) -> bool {
 
 /// The body of a request. Its largest message, its headers and what was read ahead count against its connection and its client's address.
 pub(crate) struct RequestBody {
-    body: Incoming,
+    body: Either<Incoming, tonic::body::Body>,
     method: Method,
     /// The last bytes of a call's one message, until the client ends the call.
     held: Option<Frame<Bytes>>,
@@ -114,7 +113,7 @@ impl Framing {
 impl RequestBody {
     /// The request with a body that is counted, if there is room for the call.
     pub fn of(
-        request: Request<Incoming>,
+        request: Request<Either<Incoming, tonic::body::Body>>,
         method: Method,
         call: Arc<OpenCall>,
     ) -> Result<Request<Self>, Status> {
@@ -122,7 +121,7 @@ impl RequestBody {
         let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
         let head_bytes = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
-        if !call.has_place() || (head_bytes > SMALL_BYTES && !call.may_take(head_bytes)) {
+        if !call.has_place() || !call.may_hold(head_bytes) {
             return Err(BackendError::Busy.into());
         }
         Ok(request.map(|body| Self {
@@ -193,9 +192,7 @@ impl Body for RequestBody {
             let frame = match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Pending => return self.poll_refusal(cx).map(|refusal| Some(Err(refusal))),
                 Poll::Ready(None) => return Poll::Ready(self.held.take().map(Ok)),
-                Poll::Ready(Some(frame)) => {
-                    frame.map_err(|error| Status::from_error(error.into()))?
-                }
+                Poll::Ready(Some(frame)) => frame.map_err(Status::from_error)?,
             };
             let Some(data) = frame.data_ref().filter(|data| !data.is_empty()) else {
                 continue;
@@ -204,12 +201,15 @@ impl Body for RequestBody {
                 let surplus = Status::invalid_argument("multiraft: this call takes one message");
                 return Poll::Ready(Some(Err(surplus)));
             }
+            if let Some(group) = self.call.group.get() {
+                group.received_bytes.fetch_add(data.len() as u64, Relaxed);
+            }
             let ended = self.framing.feed(data);
             if self.method.has_request_stream() {
                 self.settle_messages(data.len(), ended);
             }
             let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
-            if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
+            if !self.call.may_hold(bytes) {
                 return Poll::Ready(Some(Err(BackendError::Busy.into())));
             }
             if ended > 0 {

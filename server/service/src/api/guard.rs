@@ -17,6 +17,7 @@ use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::Gate;
 use crate::groups::local::HostBackend;
+use crate::groups::route::PortGroup;
 use crate::methods::{self, Kind, Method, PREFIX_BYTES};
 use crate::telemetry::calls::on_end;
 
@@ -31,9 +32,17 @@ const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 async fn admit(
     gate: &Gate<HostBackend>,
     head: &tonic::Request<()>,
-    role: Option<Role>,
+    method: Method,
 ) -> Result<(), Status> {
-    if let Some(role) = role {
+    if method.kind == Kind::Membership && gate.tuning().etcd.is_some() {
+        return gate.admit(head, Need::Root).await.map(drop); // as in etcd
+    }
+    if let (Some(PortGroup(group)), false) = (head.extensions().get(), method.is_etcds()) {
+        return Err(Status::permission_denied(format!(
+            "this port serves etcd's API for group {group} alone: use the node's API port"
+        )));
+    }
+    if let Some(role) = method.role() {
         return gate.check_role(head.extensions(), role);
     }
     let group = gate.admit(head, Need::Root).await?;
@@ -64,9 +73,9 @@ pub(crate) async fn guard(
     let metadata = MetadataMap::from_headers(request.headers().clone());
     let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
     let extensions = head.extensions();
-    if let Err(refusal) = admit(&gate, &head, role).await {
+    if let Err(refusal) = admit(&gate, &head, method).await {
         audit_refusal(uri.path(), extensions);
-        let advice = if method.kind == Kind::Membership {
+        let advice = if method.kind == Kind::Membership && gate.tuning().etcd.is_none() {
             "; only operators change members: ask one"
         } else {
             ""

@@ -59,7 +59,7 @@ impl Node for NodeService {
         &self,
         request: Request<BootstrapRequest>,
     ) -> Result<Response<BootstrapResponse>, Status> {
-        let (group, membership) = convert::group(request.into_inner().group)?;
+        let (group, membership) = convert::new_group(request.into_inner().group)?;
         let started = self.host.bootstrap(group, membership).await;
         started.map_err(|error| convert::bootstrap_status(&error))?;
         Ok(Response::new(BootstrapResponse {}))

@@ -8,12 +8,12 @@ use clap::{Args, ValueEnum};
 use multiraft_logdb::{Compression, DEFAULT_SPARES};
 use multiraft_server_client::address::parse_host;
 
-use super::Retention;
 use super::limit_args::LimitArgs;
 use super::tls_args::{PeerArgs, TlsArgs};
 use super::values::{
     parse_duration, parse_election_timeout, parse_listen_host, parse_period, parse_url,
 };
+use super::{DefaultGroup, Retention};
 use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
 
 /// The headings of the help. Each flag names its own, because the order of the fields is that of `config print`.
@@ -110,14 +110,17 @@ pub struct ServeArgs {
     #[arg(long, env = "MULTIRAFT_CLUSTER_ID", value_name = "ID", default_value_t = CLUSTER_ID,
         help_heading = heading::NODE)]
     pub cluster_id: u64,
-    /// The port for the node's /metrics, /healthz and /readyz.
+    /// The port for the node's /metrics and health checks.
     ///
     /// The port listens on --api-host and requires no certificate.
     #[arg(long, env = "MULTIRAFT_METRICS_PORT", value_name = "PORT",
         help_heading = heading::MONITORING)]
     pub metrics_port: Option<u16>,
-    /// The group for key-value requests that select none.
+    /// The group for key-value requests that select none: an id, a name, or `none`.
+    ///
+    /// With `none`, such requests are rejected.
     #[arg(long, env = "MULTIRAFT_DEFAULT_GROUP", value_name = "GROUP", default_value_t = DEFAULT_GROUP,
+        value_parser = DefaultGroup::parse_id,
         help_heading = heading::ROUTING)]
     pub default_group: u32,
     /// The domains whose host names select groups, separated by commas.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::Args;
+use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_server_client::GroupRef;
 
 use super::args::heading;
@@ -56,6 +57,22 @@ pub struct LimitArgs {
     #[arg(long, env = "MULTIRAFT_GROUP_GUARANTEED_RATE", value_name = "UNITS", default_value_t = Quotas::default().guaranteed_rate,
         help_heading = heading::QUOTAS)]
     pub group_guaranteed_rate: u32,
+    /// The number that this node adds to each group's own port.
+    ///
+    /// Nodes that share an address, such as those of `dev`, need different offsets.
+    #[arg(long, env = "MULTIRAFT_GROUP_PORT_OFFSET", value_name = "NUMBER", default_value_t = 0, help_heading = heading::ROUTING)]
+    pub group_port_offset: u16,
+    /// The maximum number of comparisons, and of operations in each branch, of a transaction, as in etcd.
+    ///
+    /// The node that receives a request applies the limit. A transaction can never have more than 8,000 of them together.
+    #[arg(long, env = "MULTIRAFT_MAX_TXN_OPS", value_name = "OPERATIONS", default_value = "128", help_heading = heading::LIMITS)]
+    pub max_txn_ops: NonZeroUsize,
+    /// The maximum size of a write, as in etcd, up to 6MiB.
+    ///
+    /// The node that receives a request applies the limit.
+    #[arg(long, env = "MULTIRAFT_MAX_REQUEST_BYTES", value_name = "SIZE", default_value = "1536KiB", value_parser = parse_request_size,
+        help_heading = heading::LIMITS)]
+    pub max_request_bytes: usize,
     /// The maximum number of open calls on one connection, as in etcd.
     ///
     /// Each watch stream and each wait for a lock counts as one call.
@@ -130,6 +147,21 @@ fn parse_memory(text: &str) -> Result<ByteSize, String> {
         return Err(format!("a node needs at least {least}"));
     }
     Ok(size)
+}
+
+fn parse_request_size(text: &str) -> Result<usize, String> {
+    let size: ByteSize = text
+        .trim()
+        .parse()
+        .map_err(|_| "give a size, such as 4MiB")?;
+    let bytes = usize::try_from(size.as_u64()).ok();
+    let bytes = bytes.filter(|bytes| (1..=MAX_LARGE_REQUEST_BYTES).contains(bytes));
+    bytes.ok_or_else(|| {
+        format!(
+            "give a size from 1 to {}",
+            ByteSize(MAX_LARGE_REQUEST_BYTES as u64)
+        )
+    })
 }
 
 impl LimitArgs {

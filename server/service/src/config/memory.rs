@@ -22,7 +22,7 @@ pub(crate) struct MemoryShares {
 }
 
 impl MemoryShares {
-    pub fn of(config: &Config, tuning: Tuning, machine_bytes: Option<u64>) -> Self {
+    pub fn of(config: &Config, tuning: &Tuning, machine_bytes: Option<u64>) -> Self {
         let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
         let total = tuning.memory.unwrap_or_else(of_machine).max(LEAST_BYTES);
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -60,7 +60,7 @@ mod tests {
         let shares = |config: &Config, memory| {
             MemoryShares::of(
                 config,
-                Tuning {
+                &Tuning {
                     memory,
                     ..Tuning::default()
                 },

@@ -7,6 +7,7 @@ mod file;
 pub mod limit_args;
 mod limits;
 mod log_filter;
+mod member;
 pub(crate) mod memory;
 mod retention;
 mod roles;
@@ -30,10 +31,11 @@ use multiraft_transport::{CertificateFiles, SnapshotLimits};
 use self::args::{SegmentArgs, ServeArgs, SnapshotArgs};
 pub(crate) use self::file::decode_text;
 pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
+pub use self::member::{EtcdMember, Listen, TlsPolicy};
 pub use self::retention::Retention;
 pub use self::roles::{Role, Roles};
 pub use self::settings::{Given, Settings};
-pub use self::tuning::Tuning;
+pub use self::tuning::{DefaultGroup, Tuning};
 
 /// Where a node listens unless told otherwise: only its own machine can reach it there, which is
 /// safe as long as the ports ask nobody who they are.
@@ -404,6 +406,11 @@ impl Config {
         self.snapshot_entry_threshold = snapshot_entry_threshold;
         self.snapshot_bytes = snapshot_byte_threshold.as_u64();
         self.compaction_retain_entries = compaction_retain_entries;
+    }
+
+    /// The directory of the log.
+    pub fn log_dir(&self) -> PathBuf {
+        self.data_dir.join("log")
     }
 
     /// Checks what the types cannot.

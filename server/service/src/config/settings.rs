@@ -131,9 +131,12 @@ impl Given {
         if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
             row.values = vec![config.data_dir.clone().into()]; // its default depends on the node
         }
+        let default_group = rows.iter().find(|row| row.name() == "default-group");
+        let default_group = default_group.and_then(|row| row.values.last()?.to_str());
+        let default_group = default_group.unwrap_or_default().to_owned();
         Ok(Settings {
             config,
-            tuning: Tuning::of(&args),
+            tuning: Tuning::of(&args, &default_group),
             logging: args.logging,
             overridden: in_file
                 .into_iter()

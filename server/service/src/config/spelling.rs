@@ -49,7 +49,7 @@ fn relax(flag: Arg) -> Arg {
 }
 
 /// A boolean in the spellings of Go, systemd and YAML. An empty value is false.
-pub(crate) fn parse_switch(text: &str) -> Result<bool, &'static str> {
+pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
     match &*text.trim().to_ascii_lowercase() {
         "true" | "t" | "1" | "yes" | "y" | "on" => Ok(true),
         "false" | "f" | "0" | "no" | "n" | "off" | "" => Ok(false),

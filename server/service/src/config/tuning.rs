@@ -2,13 +2,22 @@
 
 use std::time::Duration;
 
+use multiraft_engine::types::GroupId;
+use multiraft_kv::check::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
+use multiraft_server_client::GroupRef;
+
+use super::EtcdMember;
 use super::args::ServeArgs;
 
 /// A shorter progress interval is raised to this one, as in etcd.
 const SHORTEST_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The largest gRPC message that a node takes at least.
+const MESSAGE_BYTES: usize = 4 << 20;
+/// A request that is larger than the limit by up to so much gets etcd's error, and not that of gRPC.
+const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 
 /// See the module's documentation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
     /// The open streams of all clients. `None`: a number that follows from the machine's memory.
@@ -17,6 +26,56 @@ pub struct Tuning {
     pub memory: Option<u64>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
     pub watch_progress_interval: Duration,
+    /// The most comparisons, and the most operations of each branch, of a transaction.
+    pub max_txn_ops: usize,
+    /// The largest write, in bytes.
+    pub max_request_bytes: usize,
+    /// Replaces [`Config::default_group`](super::Config::default_group).
+    pub default_group: Option<DefaultGroup>,
+    /// Added to the port of each group.
+    pub group_port_offset: u16,
+    /// `Some`: the node stands in for one etcd member.
+    pub etcd: Option<EtcdMember>,
+}
+
+/// A default group that has no id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DefaultGroup {
+    /// The group that has this name at the time of a request.
+    Name(String),
+    /// A request that selects no group is refused.
+    None,
+}
+
+impl DefaultGroup {
+    /// Stands for either where only an id fits, so that no group is taken for the default.
+    pub(crate) const ID: GroupId = GroupId(u32::MAX - 1);
+
+    /// `None`: the text is an id.
+    fn parse(text: &str) -> Result<Option<Self>, String> {
+        if text.eq_ignore_ascii_case("none") {
+            return Ok(Some(Self::None));
+        }
+        if text.parse::<u32>().is_ok() {
+            return Ok(None);
+        }
+        Ok(match super::values::parse_group(text)? {
+            GroupRef::Name(name) => Some(Self::Name(name)),
+            GroupRef::Id(_) => None,
+        })
+    }
+
+    /// The value of `--default-group` as an id.
+    pub(super) fn parse_id(text: &str) -> Result<u32, String> {
+        match Self::parse(text.trim())? {
+            Some(_) => Ok(Self::ID.0),
+            None => text
+                .trim()
+                .parse()
+                .map_err(|_| "write an id, a name or none".to_owned()),
+        }
+    }
 }
 
 impl Default for Tuning {
@@ -25,20 +84,36 @@ impl Default for Tuning {
             max_streams: None,
             memory: None,
             watch_progress_interval: Duration::from_secs(60),
+            max_txn_ops: MAX_TXN_OPS,
+            max_request_bytes: MAX_REQUEST_BYTES,
+            default_group: None,
+            group_port_offset: 0,
+            etcd: None,
         }
     }
 }
 
 impl Tuning {
-    pub(super) fn of(args: &ServeArgs) -> Self {
+    /// `default_group` is the text of that flag.
+    pub(super) fn of(args: &ServeArgs, default_group: &str) -> Self {
         Self {
             max_streams: args.limits.max_streams.map(Into::into),
             memory: args.limits.memory.map(|size| size.as_u64()),
             watch_progress_interval: args.limits.watch_progress_notify_interval,
+            max_txn_ops: args.limits.max_txn_ops.into(),
+            max_request_bytes: args.limits.max_request_bytes,
+            default_group: DefaultGroup::parse(default_group.trim()).ok().flatten(),
+            group_port_offset: args.limits.group_port_offset,
+            etcd: None,
         }
     }
 
     pub(crate) fn progress_interval(&self) -> Duration {
         self.watch_progress_interval.max(SHORTEST_PROGRESS_INTERVAL)
+    }
+
+    /// The largest gRPC message that a service takes.
+    pub(crate) fn message_bytes(&self) -> usize {
+        MESSAGE_BYTES.max(self.max_request_bytes + MESSAGE_MARGIN_BYTES)
     }
 }

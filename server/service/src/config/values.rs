@@ -21,7 +21,7 @@ const UNITS: [(&str, f64); 9] = [
 ];
 
 /// An interval that can be turned off: a duration, or `0`, `0s` or `off` for zero.
-pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
+pub fn parse_period(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     if text == "0" || text.eq_ignore_ascii_case("off") {
         return Ok(Duration::ZERO);

@@ -77,6 +77,18 @@ pub trait Backend: Send + Sync + 'static {
     /// Who this is.
     fn header_info(&self) -> HeaderInfo;
 
+    /// The cluster id in a group's response headers.
+    fn cluster_id(&self, group: GroupId) -> u64 {
+        let _ = group;
+        self.header_info().cluster_id
+    }
+
+    /// The newest format of commands that may be proposed to a group.
+    fn command_format(&self, group: GroupId) -> u32 {
+        let _ = group;
+        multiraft_kv::command::FORMAT
+    }
+
     /// Where this node's groups apply.
     fn machine(&self) -> &KvMachine;
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use multiraft_engine::error::{BootstrapError, ImportError, JoinError, LeaveError, RecoverError};
 use multiraft_engine::raft::RoleName;
+use multiraft_engine::raft::formats::Formats;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::progress::ProgressState;
 use multiraft_engine::raft::recovery::RecoveryRefusal;
@@ -46,6 +47,17 @@ pub fn group(config: Option<GroupConfig>) -> Result<(GroupId, Membership), Statu
         .check()
         .map_err(|error| invalid(error.to_string()))?;
     Ok((group, membership))
+}
+
+/// The same for a group that begins.
+pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Membership), Status> {
+    group(config).map(|(group, membership)| (group, founding(membership)))
+}
+
+/// The first membership of a group. It records that the group is new to this version, which gives it a cluster id of its own.
+pub(crate) fn founding(mut membership: Membership) -> Membership {
+    membership.formats = Formats::founding(multiraft_kv::command::FORMAT);
+    membership
 }
 
 /// A checked group id.
@@ -164,6 +176,7 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
         failure: (status.failure.as_ref()).map_or_else(String::new, ToString::to_string),
         name,
         command_format: status.membership.formats.in_force(),
+        ..admin::GroupStatus::default()
     }
 }
 

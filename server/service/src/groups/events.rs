@@ -76,6 +76,8 @@ struct GroupState {
     leader: Option<(Term, Option<NodeId>, Event)>,
     /// The newest first.
     leaders: Vec<Leadership>,
+    /// The leaders that were seen since the start.
+    leader_changes: u64,
 }
 
 impl GroupState {
@@ -92,6 +94,7 @@ impl GroupState {
         let since = now
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
+        self.leader_changes += u64::from(leader.is_some());
         self.leaders.truncate(MOST_LEADERS - 1);
         self.leaders.insert(
             0,

@@ -1,15 +1,18 @@
 //! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
 
 mod identity;
+mod options;
 mod work;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::auth::{AuthRefusal, Caller, Need};
-use multiraft_kv::command::{self, by_caller, encode_command_of};
+use multiraft_kv::check::has_puts;
+use multiraft_kv::command::{self, by_caller, encode_within, format_of};
 use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, Response};
 use multiraft_proto::etcdserverpb::{ResponseHeader, TxnRequest, request_op};
 use multiraft_proto::kv_command::auth_change::Change;
@@ -28,6 +31,7 @@ use crate::admission::responses::{ResponseBudget, ResponseReservation};
 use crate::admission::{Admission, Cost, Lane, Permit, Tenant, Tenants};
 use crate::config::{ClientLimits, Tuning};
 use crate::error::BackendError;
+use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::traces::Kind;
 
 /// What may go a little beyond a group's quota.
@@ -74,6 +78,19 @@ impl<B: Backend> Gate<B> {
         }
     }
 
+    pub(crate) fn tuning(&self) -> &Tuning {
+        &self.admission.tuning
+    }
+
+    /// The counters of a group that is here.
+    pub(crate) fn counts(&self, group: GroupId) -> Option<Arc<GroupCounts>> {
+        self.admission.counts.of(group, |group| self.is_here(group))
+    }
+
+    fn is_here(&self, group: GroupId) -> bool {
+        !(self.backend.check_local(group)).is_err_and(|error| error.is_absence())
+    }
+
     /// What the groups' clients ask of this node.
     pub fn tenants(&self) -> &Arc<Tenants> {
         &self.admission.tenants
@@ -81,13 +98,7 @@ impl<B: Backend> Gate<B> {
 
     /// The same of one group.
     pub fn tenant(&self, group: GroupId) -> Arc<Tenant> {
-        let exists = || {
-            !self
-                .backend
-                .check_local(group)
-                .is_err_and(|error| error.is_absence())
-        };
-        let tenant = self.admission.tenants.of(group, exists);
+        let tenant = self.admission.tenants.of(group, || self.is_here(group));
         tenant.bucket.set_quota(self.backend.group_rate(group));
         tenant
     }
@@ -199,9 +210,19 @@ impl<B: Backend> Gate<B> {
         if heavy.is_some() {
             self.check_room(group, &request)?; // those before it may have filled the group
         }
-        let command = encode_command_of(caller, request).map_err(refused)?;
+        if let format @ 2.. = format_of(&request) {
+            Box::pin(self.await_format(group, format)).await?;
+        }
+        let most_bytes = self.tuning().max_request_bytes;
+        let command = encode_within(caller, request, most_bytes).map_err(refused)?;
         ticket.stamp(&[Stage::Admission]);
-        let propose = |command| self.propose_command(group, command, &ticket, &heavy);
+        let propose = async |command| {
+            let outcome = self.propose_command(group, command, &ticket, &heavy).await;
+            if let Some(counts) = outcome.is_err().then(|| self.counts(group)).flatten() {
+                counts.failed_proposals.fetch_add(1, Ordering::Relaxed);
+            }
+            outcome
+        };
         let mut outcome = propose(command.clone()).await?;
         if let Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)) =
             outcome.result
@@ -214,7 +235,7 @@ impl<B: Backend> Gate<B> {
         }
         let response = outcome.result.map_err(refused)?;
         let mut answer = A::take(response).map_err(|other| mismatched(group, &other))?;
-        self.sign(answer.header());
+        self.sign_for(group, answer.header());
         ticket.succeed(answer.encoded_len());
         Ok(answer)
     }
@@ -486,6 +507,12 @@ impl<B: Backend> Gate<B> {
         header.member_id = info.member_id;
     }
 
+    /// The same with the cluster id of a group.
+    pub fn sign_for(&self, group: GroupId, header: &mut Option<ResponseHeader>) {
+        self.sign(header);
+        header.get_or_insert_default().cluster_id = self.backend.cluster_id(group);
+    }
+
     /// A header for what is not of a revision.
     pub fn header(&self, group: GroupId, revision: i64) -> Option<ResponseHeader> {
         let mut header = Some(ResponseHeader {
@@ -493,7 +520,7 @@ impl<B: Backend> Gate<B> {
             raft_term: self.backend.term(group),
             ..ResponseHeader::default()
         });
-        self.sign(&mut header);
+        self.sign_for(group, &mut header);
         header
     }
 }
@@ -588,15 +615,6 @@ fn needs_sound_data(request: &command::Request) -> bool {
         | command::Request::Alarm(_)
         | command::Request::Auth(_) => false,
     }
-}
-
-fn has_puts(txn: &TxnRequest) -> bool {
-    let mut ops = txn.success.iter().chain(&txn.failure);
-    ops.any(|op| match &op.request {
-        Some(request_op::Request::RequestPut(_)) => true,
-        Some(request_op::Request::RequestTxn(txn)) => has_puts(txn),
-        Some(_) | None => false,
-    })
 }
 
 /// The backend answered with another entry's outcome: a fault of ours, not of the client. Or the entry's own was

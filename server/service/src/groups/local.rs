@@ -2,7 +2,8 @@
 
 pub(crate) mod addresses;
 mod lease_times;
-mod peers;
+pub(crate) mod peers;
+mod ports;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,21 +13,23 @@ use bytes::Bytes;
 use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::host::{Host, Timeline};
 use multiraft_engine::raft::effects::Refusal;
+use multiraft_engine::raft::formats::Formats;
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
 use multiraft_transport::TcpTransport;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rand::seq::IteratorRandom;
 
 use self::addresses::Directory;
 use self::lease_times::Batches;
+use self::ports::Ports;
 use super::events::EventHub;
 use super::route::{Routes, host_of};
 use super::{Backend, HeaderInfo, NodeInfo};
 use crate::access::SharedAccess;
-use crate::config::{Config, Quotas};
+use crate::config::{Config, Quotas, Tuning};
 use crate::error::BackendError;
 
 /// How many election timeouts a request waits for a leader, and for its result.
@@ -48,6 +51,7 @@ pub struct HostBackend {
     transport: Option<Arc<TcpTransport>>,
     directory: Directory,
     lease_batches: Arc<Batches>,
+    ports: Ports,
 }
 
 impl HostBackend {
@@ -75,6 +79,11 @@ impl HostBackend {
             transport: None,
             directory: Directory::open(config),
             lease_batches: Arc::default(),
+            ports: Ports {
+                host: config.api_host.clone(),
+                offset: 0,
+                states: Mutex::default(),
+            },
         }
     }
 
@@ -82,6 +91,13 @@ impl HostBackend {
     pub(crate) fn with_transport(self, transport: Arc<TcpTransport>) -> Self {
         let transport = Some(transport);
         Self { transport, ..self }
+    }
+
+    /// Takes the settings that say where clients find a group.
+    pub(crate) fn with_tuning(mut self, tuning: &Tuning) -> Self {
+        self.ports.offset = tuning.group_port_offset;
+        self.directory.describe(tuning);
+        self
     }
 
     /// These quotas hold from now on.
@@ -201,6 +217,22 @@ impl Backend for HostBackend {
             cluster_id: self.about.cluster_id,
             member_id,
         }
+    }
+
+    /// A group of an earlier version has the cluster's id. The id of a newer one never changes, and needs no storage.
+    fn cluster_id(&self, group: GroupId) -> u64 {
+        let cluster = self.about.cluster_id;
+        if self.events.format(group, Formats::founded_in) < Some(2) {
+            return cluster;
+        }
+        // The multiplier is odd, so no two groups of a cluster have the same id.
+        let own =
+            (cluster.rotate_left(32) ^ u64::from(group.0)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        own.max(1)
+    }
+
+    fn command_format(&self, group: GroupId) -> u32 {
+        self.events.format(group, Formats::in_force).unwrap_or(0)
     }
 
     fn machine(&self) -> &KvMachine {

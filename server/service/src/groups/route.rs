@@ -16,6 +16,10 @@ use tonic::{Extensions, Status};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Authority(pub String);
 
+/// In the extensions of a request that came to a group's own port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PortGroup(pub GroupId);
+
 /// How a node tells from a request which group is meant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routes {

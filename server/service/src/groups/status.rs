@@ -23,6 +23,7 @@ pub fn refused(refusal: Refusal) -> Status {
         Refusal::LeaseExists | Refusal::Renamed => Code::FailedPrecondition,
         Refusal::LeaseTooLong | Refusal::Compacted | Refusal::FutureRevision => Code::OutOfRange,
         Refusal::Corrupt => Code::DataLoss,
+        Refusal::NoSpace | Refusal::TooManyAlarms => Code::ResourceExhausted,
         Refusal::Auth(refusal) => auth_code(refusal),
         _ => Code::Internal,
     };

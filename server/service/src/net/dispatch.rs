@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! connection ─ hyper ─▶ Dispatcher ─┬─ /etcdserverpb.KV/… ─▶ its service, at once
+//!                                   ├─ /v3/… ─────────────▶ the gateway: the same ways, as gRPC
 //!                                   └─ all else ──────────▶ the router: services by their names, and pages
 //! ```
 //! Keys are read and written so often that the layers of a router and of tonic's own server took a quarter of the
@@ -20,7 +21,9 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use futures_util::future;
 use h2::Reason;
+use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -36,7 +39,8 @@ use tonic::codegen::{BoxFuture, Service};
 
 use super::authority;
 use super::forward::{Credentials, ForwardTarget, Forwarder};
-use super::listener::Listener;
+use super::gateway::{self, Endpoint};
+use super::listener::{Door, Listener};
 use crate::access::{Principal, SharedAccess, audit_refusal};
 use crate::admission::address::Outcome;
 use crate::admission::connection::{CloseReason, ConnectionUsage, OpenCall};
@@ -45,7 +49,7 @@ use crate::admission::request_body::RequestBody;
 use crate::admission::{Admission, request_body};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::convert;
-use crate::groups::route::{Routes, keep_authority};
+use crate::groups::route::{PortGroup, Routes, keep_authority};
 use crate::methods::{Kind, Method, Shape, is_grpc};
 use crate::telemetry::calls::{Call, CallMetrics, code_in};
 
@@ -83,14 +87,21 @@ where
             Future = BoxFuture<Response<Body>, Infallible>,
         > + Clone,
 {
-    fn answer(&self, mut request: Request<Incoming>, client: &Client<K>) -> ResponseFuture {
+    /// `json` is the gateway's endpoint, if the request has come there.
+    fn answer(
+        &self,
+        mut request: Request<Incoming>,
+        json: Option<&Endpoint>,
+        client: &Client<K>,
+    ) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
         let open = client.account.open(method);
         let known = self.identify(&mut request, method, client);
-        let path = request.uri().path();
         let is_call = is_grpc(&request);
-        let call = is_call.then(|| self.requests.begin(path)).flatten();
+        let call = is_call
+            .then(|| self.begin(&mut request, method, &open))
+            .flatten();
         let timeout = convert::timeout(request.headers()).filter(|_| is_call);
         let is_own = matches!(method.kind, Kind::Node(_));
         let outcome = match is_call {
@@ -98,13 +109,17 @@ where
             true => Outcome::Served,
             false => Outcome::Failed,
         };
-        let goes_on = method.is_data() && goes_on_elsewhere(request.headers());
+        let goes_on = method.is_data() && json.is_none() && goes_on_elsewhere(request.headers());
         let may_go_on = goes_on && method.kind != Kind::Recipe; // a place in line may have been taken
         let is_keys = is_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_keys && !request_body::is_compressed(&request));
         let admitted = known.and_then(|()| {
-            let way = self.way(&mut request, method, client)?;
+            let way = self.way(&mut request, method, json.is_some(), client)?;
+            let request = request.map(|body| match json {
+                Some(endpoint) => Either::Right(endpoint.requests(body, Arc::clone(&open))),
+                None => Either::Left(body),
+            });
             Ok((RequestBody::of(request, method, Arc::clone(&open))?, way))
         });
         let is_forwarded = matches!(admitted, Ok((_, Target::Forward(..))));
@@ -134,10 +149,16 @@ where
                 })
             }
             // Frames for a stream that has ended count as errors of its connection, so the request is read first.
-            (Ok((request, Target::Refuse(status))), _) => Box::pin(async {
-                drop(request_body::read_message(axum::body::Body::new(request.into_body())).await);
-                Ok(status.into_http())
-            }),
+            (Ok((request, Target::Refuse(status))), _) => {
+                let (body, open) = (
+                    axum::body::Body::new(request.into_body()),
+                    Arc::clone(&open),
+                );
+                Box::pin(async move {
+                    drop(request_body::read_message(body, &open).await);
+                    Ok(status.into_http())
+                })
+            }
             (Err(status), _) => {
                 let mut refusal = status.into_http();
                 if !is_call {
@@ -159,7 +180,22 @@ where
         }
     }
 
-    /// Gives a request its client's name and address, and its authority.
+    /// Counts a call for the node, and for its group if it has one here.
+    fn begin(
+        &self,
+        request: &mut Request<Incoming>,
+        method: Method,
+        open: &OpenCall,
+    ) -> Option<Call> {
+        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcds());
+        if let Some(counts) = forwarder.and_then(|forwarder| forwarder.counts(request)) {
+            open.group.get_or_init(|| counts);
+        }
+        let group = open.group.get().map(Arc::as_ref);
+        self.requests.begin_for(request.uri().path(), group)
+    }
+
+    /// Gives a request its client's name and address, its port's group, and its authority.
     fn identify(
         &self,
         request: &mut Request<Incoming>,
@@ -171,6 +207,9 @@ where
             request.extensions_mut().insert(client.from); // for the audit
         }
         known.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
+        if let Some(group) = client.door.group {
+            request.extensions_mut().insert(PortGroup(group));
+        }
         keep_authority(request);
         let routes = self.routes.as_ref();
         routes.map_or(Ok(()), |routes| authority::restore(request, routes))
@@ -181,6 +220,7 @@ where
         &self,
         request: &mut Request<Incoming>,
         method: Method,
+        is_json: bool,
         client: &Client<K>,
     ) -> Result<Target, Status> {
         let Some(forwarder) = &self.forwarder else {
@@ -188,7 +228,7 @@ where
         };
         let detour = if client.is_tunnel {
             forwarder.admit(request).map(|()| None)
-        } else if !is_grpc(request) || !goes_on_elsewhere(request.headers()) {
+        } else if !is_grpc(request) || !(is_json || goes_on_elsewhere(request.headers())) {
             Ok(None)
         } else if method.is_forwardable() {
             forwarder.detour(request)
@@ -278,6 +318,7 @@ struct Client<K> {
     dispatcher: Arc<Dispatcher<K>>,
     principal: Arc<Principal>,
     from: SocketAddr,
+    door: Door,
     account: Arc<ConnectionUsage>,
     batches: Arc<Batches>,
     chain: Arc<[CertificateDer<'static>]>,
@@ -296,10 +337,23 @@ where
 {
     type Response = Response<Body>;
     type Error = h2::Error;
-    type Future = ResponseFuture;
+    type Future = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
 
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        self.dispatcher.answer(request, self)
+    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+        future::Either::Right(match gateway::translate(&mut request) {
+            None => return future::Either::Left(self.dispatcher.answer(request, None, self)),
+            Some(Ok(endpoint)) => {
+                let answer = self.dispatcher.answer(request, Some(endpoint), self);
+                Box::pin(async { Ok(endpoint.respond(answer.await?).await) })
+            }
+            Some(Err(status)) => {
+                let refusal = self
+                    .account
+                    .open(Method::of(""))
+                    .follow(gateway::failure(&status, false));
+                Box::pin(future::ok(refusal))
+            }
+        })
     }
 }
 
@@ -358,6 +412,7 @@ pub(crate) async fn serve<K>(
             dispatcher: Arc::clone(&dispatcher),
             principal: Principal::new(access, connection.certificate.clone()),
             from: connection.from,
+            door: connection.door,
             account: dispatcher
                 .admission
                 .connections

@@ -46,6 +46,7 @@ use crate::admission::request_body;
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::{Backend, NodeParts};
 use crate::methods::{Kind, Method};
+use crate::telemetry::counts::GroupCounts;
 
 /// The headers in which clients send tokens.
 const TOKENS: [&str; 2] = ["authorization", "token"];
@@ -103,6 +104,13 @@ impl Forwarder {
         self.node.transport.tunnels()
     }
 
+    /// The counters of the group that a call of an identified client is for.
+    pub fn counts<B>(&self, request: &mut Request<B>) -> Option<Arc<GroupCounts>> {
+        with_metadata(request, |metadata, known| {
+            self.node.gate.counts_of(metadata, known)
+        })
+    }
+
     fn serves(&self, group: GroupId) -> bool {
         let backend = self.node.gate.backend();
         backend.check_local(group).is_ok() && !backend.machine().is_corrupt(group)
@@ -155,7 +163,7 @@ impl Forwarder {
         list.get_or_insert_with(make).1.clone()
     }
 
-    /// The id or name that a request and its client's certificate agree on. `None`: they give different ones, or none.
+    /// The id or name that a request and its client's certificate agree on. `None`: they give different ones.
     ///
     /// This node's routes apply. The member may have another default group, and other domains.
     fn sole_name(
@@ -163,9 +171,7 @@ impl Forwarder {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<Option<GroupRef>, Status> {
-        let routes = self.node.gate.backend().routes();
-        let mut names = self.node.gate.in_certificate(extensions)?;
-        names.extend(routes.named(metadata, extensions)?);
+        let mut names = self.node.gate.choices(metadata, extensions)?;
         names.dedup();
         Ok(names.pop().filter(|_| names.is_empty()))
     }
@@ -181,7 +187,7 @@ impl Forwarder {
         mut local: Router,
     ) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let message = request_body::read_message(body).await?;
+        let message = request_body::read_message(body, &call).await?;
         let headers = client.headers(&head, &detour.group)?;
         let is_secret = Method::of(head.uri.path()).kind == Kind::Auth
             || TOKENS.iter().any(|name| headers.contains_key(*name));

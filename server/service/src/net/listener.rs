@@ -17,12 +17,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use multiraft_engine::types::GroupId;
 use multiraft_logdb::raise_open_files;
 use multiraft_transport::pending::holder;
 use multiraft_transport::throttle::Throttle;
 use multiraft_transport::tunnel::Tunnel;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -58,6 +60,8 @@ pub(crate) fn files_for_clients() -> usize {
 /// See the module's documentation.
 pub(crate) struct Listener {
     incoming: TcpIncoming,
+    /// The connections of further addresses. They share all limits.
+    others: (Doors, mpsc::Receiver<(TcpStream, Door)>),
     certificates: Option<Certificates>,
     toll: ConnectionRate,
     greetings: JoinSet<io::Result<Connection>>,
@@ -66,12 +70,65 @@ pub(crate) struct Listener {
     warnings: Throttle,
 }
 
+/// What is special about the address to which a client has connected.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Door {
+    /// It serves this group alone.
+    pub group: Option<GroupId>,
+    /// It has no TLS, whatever the port's own address has.
+    pub is_plain: bool,
+}
+
+impl Door {
+    pub fn of_group(group: GroupId) -> Self {
+        Self {
+            group: Some(group),
+            is_plain: false,
+        }
+    }
+}
+
+/// Brings the connections of further addresses to a [`Listener`].
+#[derive(Clone)]
+pub(crate) struct Doors(mpsc::Sender<(TcpStream, Door)>);
+
+impl Doors {
+    /// Until it is dropped, or the listener is.
+    pub async fn accept(self, listener: TcpListener, door: Door) {
+        let mut incoming = incoming(listener);
+        while self
+            .0
+            .send((accept(&mut incoming).await, door))
+            .await
+            .is_ok()
+        {}
+    }
+}
+
+/// Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
+fn incoming(listener: TcpListener) -> TcpIncoming {
+    TcpIncoming::from(listener)
+        .with_nodelay(Some(true))
+        .with_keepalive(Some(TCP_KEEPALIVE))
+}
+
+async fn accept(incoming: &mut TcpIncoming) -> TcpStream {
+    loop {
+        match incoming.next().await {
+            Some(Ok(stream)) => return stream,
+            failure => tracing::debug!(?failure, "no client can be accepted"),
+        }
+        sleep(REFUSAL_PAUSE).await;
+    }
+}
+
 trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 /// A connection behind its greeting.
 pub(crate) struct Connection {
     pub from: SocketAddr,
+    pub door: Door,
     pub certificate: Option<ClientCertificate>,
     /// Bytes that were sent since this was last reset.
     pub written: Arc<AtomicU64>,
@@ -103,6 +160,7 @@ impl Connection {
     fn new(from: SocketAddr, stream: Box<dyn Io>) -> Self {
         Self {
             from,
+            door: Door::default(),
             certificate: None,
             written: Arc::default(),
             chain: Arc::default(),
@@ -174,11 +232,10 @@ impl Listener {
         files: usize,
         toll: ConnectionRate,
     ) -> Self {
+        let (sender, others) = mpsc::channel(1);
         Self {
-            // Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
-            incoming: TcpIncoming::from(listener)
-                .with_nodelay(Some(true))
-                .with_keepalive(Some(TCP_KEEPALIVE)),
+            incoming: incoming(listener),
+            others: (Doors(sender), others),
             certificates,
             toll,
             greetings: JoinSet::new(),
@@ -188,20 +245,22 @@ impl Listener {
         }
     }
 
+    pub fn doors(&self) -> Doors {
+        self.others.0.clone()
+    }
+
     /// The next connection that is let in, and its place. Dropping the future loses none.
     pub async fn next(&mut self) -> (Connection, ConnectionSlot) {
         loop {
             let greeted = tokio::select! {
                 biased;
                 Some(greeted) = self.greetings.join_next() => greeted,
-                Some(accepted) = self.incoming.next() => {
-                    match accepted {
-                        Ok(stream) => self.begin_greeting(stream),
-                        Err(error) => {
-                            tracing::debug!(%error, "no client can be accepted");
-                            sleep(REFUSAL_PAUSE).await;
-                        }
-                    }
+                Some((stream, door)) = self.others.1.recv() => {
+                    self.begin_greeting(stream, door);
+                    continue;
+                }
+                stream = accept(&mut self.incoming) => {
+                    self.begin_greeting(stream, Door::default());
                     continue;
                 }
             };
@@ -236,16 +295,22 @@ impl Listener {
         }
     }
 
-    fn begin_greeting(&mut self, stream: TcpStream) {
+    fn begin_greeting(&mut self, stream: TcpStream, door: Door) {
         let Ok(from) = stream.peer_addr() else {
             return; // the client has gone
         };
         let mut place = self.slots.handshakes.admit(from.ip());
-        let tls = self.certificates.as_ref().map(Certificates::acceptor);
+        let certificates = self.certificates.as_ref().filter(|_| !door.is_plain);
+        let tls = certificates.map(Certificates::acceptor);
         let (paid, time) = (self.toll.pay(holder(from.ip())), self.greeting_time);
         let greeting = async move {
             let is_throttled = timeout(time, paid).await?;
-            timeout(time, greet(stream, from, tls, is_throttled)).await?
+            let mut connection = timeout(time, greet(stream, from, tls, is_throttled)).await??;
+            connection.door = door;
+            if door.is_plain {
+                connection.certificate = Some(ClientCertificate::nameless());
+            }
+            Ok(connection)
         };
         self.greetings.spawn(async move {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! The metrics port: HTTP/1.1 without TLS, and one request on each connection.
+//! The metrics port: one request on each connection, or one at a time with HTTP/2.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -7,14 +7,15 @@ use std::time::Duration;
 use axum::response::Response;
 use futures_util::FutureExt;
 use hyper::Uri;
-use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::listener::Listener;
+use crate::access::tls::Certificates;
 use crate::admission::Tenants;
 use crate::admission::address::ConnectionRate;
 
@@ -25,12 +26,13 @@ const CONNECTION_TIME: Duration = Duration::from_secs(10);
 /// Serves the pages of `handler` until the task is dropped.
 pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     listener: TcpListener,
+    certificates: Option<Certificates>,
     tenants: Arc<Tenants>,
     handler: impl Fn(Uri) -> F + Clone + Send + 'static,
 ) {
     let mut port = Listener::new(
         listener,
-        None,
+        certificates,
         PORT_FILES,
         ConnectionRate::of_metrics(tenants),
     );
@@ -42,9 +44,13 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
         let service = service_fn(move |request: hyper::Request<_>| {
             handler(request.uri().clone()).map(Ok::<_, Infallible>)
         });
-        let served = http1::Builder::new()
-            .keep_alive(false)
-            .serve_connection(TokioIo::new(connection), service);
+        // Within TLS a client may have chosen HTTP/2.
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder.http1().keep_alive(false);
+        builder.http2().max_concurrent_streams(1);
+        let served = builder
+            .serve_connection(TokioIo::new(connection), service)
+            .into_owned();
         connections.spawn(async move {
             let _slot = slot;
             timeout(CONNECTION_TIME, served).await

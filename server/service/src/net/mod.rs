@@ -3,6 +3,8 @@
 mod authority;
 pub(crate) mod dispatch;
 pub(crate) mod forward;
+mod gateway;
+pub(crate) mod group_ports;
 pub(crate) mod listener;
 pub(crate) mod metrics_port;
 mod socket;

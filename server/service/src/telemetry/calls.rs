@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -12,131 +12,43 @@ use axum::http::{HeaderMap, Response};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use multiraft_proto::descriptor_pool;
-use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-/// Upper ends of the times that are told apart, seconds.
-const SECONDS: [f64; 13] = [
-    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0,
-];
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-#[expect(clippy::struct_field_names, reason = "the labels' names")]
-struct Labels {
-    grpc_service: String,
-    grpc_method: String,
-    grpc_type: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-#[expect(clippy::struct_field_names, reason = "the labels' names")]
-struct HandledLabels {
-    grpc_service: String,
-    grpc_method: String,
-    grpc_type: &'static str,
-    grpc_code: String,
-}
-
-/// The counters of all methods.
-#[derive(Debug, Clone)]
-struct Families {
-    started: Family<Labels, Counter>,
-    handled: Family<HandledLabels, Counter>,
-    seconds: Family<Labels, Histogram, fn() -> Histogram>,
-}
-
-/// Those of one method, for calls that end well.
-#[derive(Debug)]
-struct SuccessSeries {
-    started: Counter,
-    handled: Counter,
-    seconds: Histogram,
-}
-
-#[derive(Debug)]
-struct Method {
-    labels: Labels,
-    is_stream: bool,
-    families: Families,
-    usual: OnceLock<SuccessSeries>,
-}
-
-impl Method {
-    fn usual(&self) -> &SuccessSeries {
-        self.usual.get_or_init(|| SuccessSeries {
-            started: self.families.started.get_or_create_owned(&self.labels),
-            handled: self.handled(Code::Ok),
-            seconds: self.families.seconds.get_or_create_owned(&self.labels),
-        })
-    }
-
-    fn handled(&self, code: Code) -> Counter {
-        let Labels {
-            grpc_service,
-            grpc_method,
-            grpc_type,
-        } = self.labels.clone();
-        let ending = HandledLabels {
-            grpc_service,
-            grpc_method,
-            grpc_type,
-            grpc_code: match code {
-                Code::Ok => "OK".to_owned(), // as Go spells these two
-                Code::Cancelled => "Canceled".to_owned(),
-                code => format!("{code:?}"),
-            },
-        };
-        self.families.handled.get_or_create_owned(&ending)
-    }
-}
+use super::counts::{CallCounts, GroupCounts, MethodLabels};
 
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct CallMetrics {
-    /// By path.
-    methods: HashMap<String, Arc<Method>>,
-    families: Families,
+    /// By path, with whether the method has a stream.
+    methods: HashMap<String, (Arc<MethodLabels>, bool)>,
+    counts: Arc<CallCounts>,
 }
 
 impl Default for CallMetrics {
     fn default() -> Self {
-        let families = Families {
-            started: Family::default(),
-            handled: Family::default(),
-            seconds: Family::new_with_constructor(|| Histogram::new(SECONDS)),
-        };
         let services = descriptor_pool().services();
         let all = services.flat_map(|service| service.methods().collect::<Vec<_>>());
         let methods = all.map(|method| {
             let service = method.parent_service().full_name();
             let path = format!("/{service}/{}", method.name());
-            let grpc_type = match (method.is_client_streaming(), method.is_server_streaming()) {
+            let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
                 (false, false) => "unary",
                 (false, true) => "server_stream",
                 (true, false) => "client_stream",
                 (true, true) => "bidi_stream",
             };
-            let labels = Labels {
-                grpc_service: service.to_owned(),
-                grpc_method: method.name().to_owned(),
-                grpc_type,
+            let labels = MethodLabels {
+                service: service.to_owned(),
+                method: method.name().to_owned(),
+                kind,
             };
-            let method = Method {
-                labels,
-                is_stream: grpc_type != "unary",
-                families: families.clone(),
-                usual: OnceLock::new(),
-            };
-            (path, Arc::new(method))
+            (path, (Arc::new(labels), kind != "unary"))
         });
         Self {
             methods: methods.collect(),
-            families,
+            counts: Arc::default(),
         }
     }
 }
@@ -144,27 +56,26 @@ impl Default for CallMetrics {
 impl CallMetrics {
     /// Names the counters in a registry, as they are named elsewhere.
     pub fn register(&self, registry: &mut Registry) {
-        let registry = registry.sub_registry_with_prefix("grpc_server");
-        let Families {
-            started,
-            handled,
-            seconds,
-        } = self.families.clone();
-        registry.register("started", "Calls that have begun", started);
-        registry.register("handled", "Calls that have ended, by their code", handled);
-        registry.register(
-            "handling_seconds",
-            "Time from a request to its answer, of calls with one answer",
-            seconds,
-        );
+        registry.register_collector(Box::new(Arc::clone(&self.counts)));
     }
 
     /// Somebody calls; `None`: there is no such method.
     pub fn begin(&self, path: &str) -> Option<Call> {
-        let method = Arc::clone(self.methods.get(path)?);
-        method.usual().started.inc();
+        self.begin_for(path, None)
+    }
+
+    /// The same for a call that also counts for a group.
+    pub(crate) fn begin_for(&self, path: &str, group: Option<&GroupCounts>) -> Option<Call> {
+        let (method, is_stream) = self.methods.get(path)?.clone();
+        let counts =
+            [Some(&self.counts), group.map(|group| &group.calls)].map(Option::<&_>::cloned);
+        for counts in counts.iter().flatten() {
+            counts.on_start(&method);
+        }
         Some(Call {
             method,
+            is_stream,
+            counts,
             begun: Instant::now(),
             code: Code::Cancelled,
         })
@@ -173,7 +84,10 @@ impl CallMetrics {
 
 /// A call under way. One that is dropped was given up by the client.
 pub struct Call {
-    method: Arc<Method>,
+    method: Arc<MethodLabels>,
+    is_stream: bool,
+    /// The node's, and its group's.
+    counts: [Option<Arc<CallCounts>>; 2],
     begun: Instant,
     code: Code,
 }
@@ -188,7 +102,7 @@ impl Call {
         if let Some(code) = code_in(response.headers()) {
             self.code = code;
             response
-        } else if self.method.is_stream {
+        } else if self.is_stream {
             response.map(|body| on_end(body, move |code| self.end(code)))
         } else {
             self.code = Code::Ok; // an error comes without a body
@@ -199,14 +113,10 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let usual = self.method.usual();
-        if !self.method.is_stream {
-            usual.seconds.observe(self.begun.elapsed().as_secs_f64());
+        let time = (!self.is_stream).then(|| self.begun.elapsed());
+        for counts in self.counts.iter().flatten() {
+            counts.on_end(&self.method, self.code, time);
         }
-        match self.code {
-            Code::Ok => usual.handled.inc(),
-            code => self.method.handled(code).inc(),
-        };
     }
 }
 

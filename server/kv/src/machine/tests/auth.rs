@@ -174,7 +174,12 @@ fn the_permissions_of_all_users_are_bounded_also_after_a_restart() {
 fn a_user_is_not_taken_for_a_stranger_while_an_entry_is_applied() {
     let bench = guarded();
     let machine = &bench.machine;
-    let token = |group: &Group| group.auth.give_token("ann", u64::MAX).unwrap();
+    let token = |group: &Group| {
+        group
+            .auth
+            .give_token("ann", u64::MAX, crate::auth::TOKEN_LIFE)
+            .unwrap()
+    };
     let token = Credentials::Token(machine.inner.look(GROUP, token).unwrap());
     let forged = Credentials::Token("YW5u.9.9.AAAA".to_owned());
     let known =

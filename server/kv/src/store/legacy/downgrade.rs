@@ -9,7 +9,7 @@ use multiraft_engine::types::GroupId;
 use super::{EMPTIED, Legacy, WORK, move_files, remove_files, remove_work, row_key};
 use crate::error::StoreError;
 use crate::rows::head::{is_head, take_apart};
-use crate::rows::{Revision, RowKind, revision_key};
+use crate::rows::{Revision, RowKind, Setting, revision_key};
 use crate::store::format::{self, Format};
 use crate::store::{GROUPS, Store, damaged_row, sync_dir};
 
@@ -67,6 +67,9 @@ fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
         }
         for row in view.settings() {
             let (key, value) = row?;
+            if key == Setting::OPTIONS_KEY {
+                return Err(has_options(group));
+            }
             settings.write(row_key(group, &key), &*value)?;
         }
         drop(view);
@@ -77,6 +80,14 @@ fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
     }
     legacy.database.persist(PersistMode::SyncAll)?;
     Ok(groups.len())
+}
+
+fn has_options(group: GroupId) -> StoreError {
+    let what = format!(
+        "release 09a7341 cannot read the options of group {group}: remove its port with `multiraft group set {group} --port none`, \
+         and disarm its alarms"
+    );
+    io::Error::new(io::ErrorKind::Unsupported, what).into()
 }
 
 fn damaged(group: GroupId) -> StoreError {

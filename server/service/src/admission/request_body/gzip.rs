@@ -15,7 +15,7 @@ use futures_util::stream::try_unfold;
 use hyper::HeaderMap;
 use tonic::Status;
 
-use super::{MESSAGE_BYTES, SMALL_BYTES, too_large};
+use super::too_large;
 use crate::admission::connection::OpenCall;
 use crate::error::BackendError;
 use crate::methods::PREFIX_BYTES;
@@ -60,8 +60,8 @@ impl Messages {
         loop {
             if let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
                 let length = u32::from_be_bytes(length) as usize;
-                if length > MESSAGE_BYTES {
-                    return Err(too_large());
+                if length > self.call.message_bytes() {
+                    return Err(too_large(&self.call));
                 }
                 if self.buffer.len() >= PREFIX_BYTES + length {
                     let message = self.buffer.split_to(PREFIX_BYTES + length).freeze();
@@ -105,10 +105,10 @@ impl Messages {
     /// Returns the length of the message in `plain`, if it is within the limit and has room beside `other_bytes`.
     fn check_size(&self, plain: &[u8], other_bytes: usize) -> Result<u32, Status> {
         let length = u32::try_from(plain.len() - PREFIX_BYTES).ok();
-        let length = length.filter(|length| *length as usize <= MESSAGE_BYTES);
-        let length = length.ok_or_else(too_large)?;
+        let length = length.filter(|length| *length as usize <= self.call.message_bytes());
+        let length = length.ok_or_else(|| too_large(&self.call))?;
         let bytes = plain.len() + other_bytes;
-        if bytes > SMALL_BYTES && !self.call.may_take(bytes) {
+        if !self.call.may_hold(bytes) {
             return Err(BackendError::Busy.into());
         }
         Ok(length)

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
+use multiraft_engine::raft::membership::{MAX_MEMBERS, Membership};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::node::member_config::Role;
-use multiraft_server_client::groups::NewMember;
+use multiraft_server_client::groups::{Invitation, NewMember};
 use multiraft_server_client::{Error, Options};
 use tonic::{Code, Status};
 
@@ -14,29 +16,25 @@ use crate::groups::{Backend, convert};
 
 /// How long a client waits for the role of a member that is in the group already. The member goes on without him.
 const ROLE_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a running node may take to say who it is.
+const MEETING_PATIENCE: Duration = Duration::from_secs(2);
 /// Tries of about a minute in which a member with much to catch up with gets its role.
 const MOST_TRIES: usize = 60;
 
 impl AdminService {
     /// Has the node at this address join a group. The address is its Raft address, if another group here has it as a
     /// member, or that of its API. Returns when it is a member: if the group is large, its role comes later.
+    ///
+    /// Where no node can be told to join, the address is [invited](Invitation).
     pub(crate) async fn add(
         &self,
         group: GroupId,
         address: &PeerAddress,
         role: Role,
     ) -> Result<NodeId, Status> {
-        if self.node.about.has_tls || self.node.gate.backend().access().is_some() {
-            return Err(Status::failed_precondition(format!(
-                "multiraft: nodes with certificates or tokens take commands from operators, and this node is none: `multiraft group \
-                 add {group} --new HOST:PORT`, with the address of the new node's API"
-            )));
-        }
-        let known = self.node.events.node_at(address);
-        let clients = self.node.transport.client_addresses();
-        let api = known.and_then(|node| clients.get(&node)).unwrap_or(address);
-        let new = NewMember::meet(&api.to_string(), &Options::default(), None, role).await;
-        let new = new.map_err(refused)?;
+        let Some(new) = self.meet(address, role).await else {
+            return self.invite(group, address, role).await;
+        };
         let node = convert::node_id(new.member.node_id)?;
         let membership = self.group(group).await?.membership;
         if membership.members.contains_key(&node) {
@@ -61,6 +59,64 @@ impl AdminService {
             .await?;
         Ok(node)
     }
+
+    /// The running node at an address, if it takes this node's commands. One with certificates or tokens does not.
+    async fn meet(&self, address: &PeerAddress, role: Role) -> Option<NewMember> {
+        let (about, gate) = (&self.node.about, &self.node.gate);
+        if about.has_tls || gate.backend().access().is_some() || gate.tuning().etcd.is_some() {
+            return None;
+        }
+        let known = self.node.events.node_at(address);
+        let clients = self.node.transport.client_addresses();
+        let api = known
+            .and_then(|node| clients.get(&node))
+            .unwrap_or(address)
+            .to_string();
+        let options = Options::default();
+        let met = tokio::time::timeout(
+            MEETING_PATIENCE,
+            NewMember::meet(&api, &options, None, role),
+        );
+        met.await.ok()?.ok()
+    }
+
+    async fn invite(
+        &self,
+        group: GroupId,
+        address: &PeerAddress,
+        role: Role,
+    ) -> Result<NodeId, Status> {
+        let invitation = if role == Role::Observer {
+            Invitation::Learner
+        } else {
+            Invitation::Voter
+        };
+        let node = convert::node_id(invitation.draw())?;
+        if self.group(group).await?.membership.members.len() >= MAX_MEMBERS {
+            return Err(Status::failed_precondition(format!(
+                "multiraft: a group has at most {MAX_MEMBERS} members"
+            )));
+        }
+        let change = ConfChange {
+            addresses: [(node, address.clone())].into(),
+            ..ConfChange::new(Transition::Auto, vec![Change::Learner(node)])
+        };
+        // Another call may be first with the same address.
+        let is_listed = |membership: &Membership| {
+            membership
+                .members
+                .values()
+                .any(|member| member.address == *address)
+        };
+        let members = self.change(group, change, is_listed).await?;
+        let is_added = members.iter().any(|member| member.node_id == node.get());
+        is_added.then_some(node).ok_or_else(url_exists)
+    }
+}
+
+/// Whether a member was invited, and its node has never run.
+pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
+    Invitation::of(node.get()).is_some() && !membership.incarnations.contains_key(&node)
 }
 
 /// Until the node has its role.

@@ -10,17 +10,19 @@ mod upload;
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::backup::{self, BEGINNING};
 use multiraft_proto::admin::import_request::Part;
-use multiraft_proto::admin::{ImportRequest, ImportResponse};
+use multiraft_proto::admin::{ImportOptions, ImportRequest, ImportResponse};
 use multiraft_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
+use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_stream::StreamExt;
@@ -130,6 +132,44 @@ impl AdminService {
             ));
         };
         let (group, membership) = convert::group(Some(config))?;
+        let feed = async move |sender| pump(&mut parts, sender).await;
+        self.begin_with(group, membership, options, feed).await
+    }
+
+    /// The same from a file of this machine.
+    pub(crate) async fn copy_in_file(
+        &self,
+        group: GroupId,
+        membership: Membership,
+        path: &Path,
+    ) -> Result<(), Status> {
+        let unreadable = |error| Status::invalid_argument(format!("{}: {error}", path.display()));
+        let mut file = tokio::fs::File::open(path).await.map_err(unreadable)?;
+        let feed = async |to: mpsc::Sender<_>| loop {
+            let mut part = Vec::with_capacity(PART_BYTES);
+            match file.read_buf(&mut part).await {
+                Ok(bytes) => {
+                    if to.send((bytes > 0).then_some(part)).await.is_err() || bytes == 0 {
+                        return;
+                    }
+                }
+                Err(error) => {
+                    return tracing::error!(path = %path.display(), %error, "the snapshot cannot be read");
+                }
+            }
+        };
+        let begun = self.begin_with(group, membership, ImportOptions::default(), feed);
+        begun.await.map(drop)
+    }
+
+    /// `feed` sends the parts of the copy, and then `None`.
+    async fn begin_with<F: Future<Output = ()>>(
+        &self,
+        group: GroupId,
+        membership: Membership,
+        options: ImportOptions,
+        feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
+    ) -> Result<ImportResponse, Status> {
         tracing::info!(target: "audit", call = "Import", group = group.0);
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         let (done, response) = oneshot::channel();
@@ -142,11 +182,13 @@ impl AdminService {
             done: Some(done),
             _held: (self.place(group)?, self.only_import(group)?),
         };
-        let importing = self
-            .node
-            .host
-            .import(group, membership, BEGINNING, Box::new(view));
-        let (imported, ()) = tokio::join!(importing, pump(&mut parts, sender));
+        let importing = self.node.host.import(
+            group,
+            convert::founding(membership),
+            BEGINNING,
+            Box::new(view),
+        );
+        let (imported, ()) = tokio::join!(importing, feed(sender));
         imported.map_err(|error| convert::import_status(&error))?;
         let response = response.await.map_err(|_| {
             Status::internal(format!(

@@ -130,7 +130,7 @@ impl AdminService {
     }
 
     /// Has the leader make a change, and asks again while it does not take it.
-    async fn change(
+    pub(super) async fn change(
         &self,
         group: GroupId,
         change: ConfChange,

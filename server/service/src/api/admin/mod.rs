@@ -7,6 +7,7 @@ mod adding;
 mod backup;
 mod members;
 mod naming;
+mod port;
 mod status;
 mod upkeep;
 
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use adding::url_exists;
+pub(crate) use adding::{is_unstarted, url_exists};
 use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
@@ -25,8 +26,8 @@ use multiraft_proto::admin::{
     ImportRequest, ImportResponse, JoinGroupsRequest, JoinGroupsResponse, MakeSnapshotRequest,
     MakeSnapshotResponse, NameGroupRequest, NameGroupResponse, PromoteMemberRequest,
     PromoteMemberResponse, RecoverQuorumRequest, RecoverQuorumResponse, RefusedGroup,
-    RemoveMemberRequest, RemoveMemberResponse, StatusRequest, StatusResponse,
-    TransferLeadershipRequest, TransferLeadershipResponse,
+    RemoveMemberRequest, RemoveMemberResponse, SetGroupPortRequest, SetGroupPortResponse,
+    StatusRequest, StatusResponse, TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use multiraft_proto::etcdserverpb::SnapshotResponse;
 use multiraft_proto::node::GroupConfig;
@@ -127,7 +128,7 @@ impl Admin for AdminService {
         &self,
         request: Request<BootstrapGroupsRequest>,
     ) -> Result<Response<BootstrapGroupsResponse>, Status> {
-        let groups = memberships(request.into_inner().groups)?;
+        let groups = memberships(request.into_inner().groups, convert::new_group)?;
         let failed = self.node.host.bootstrap_all(groups).await;
         let refused = refused_groups(&failed, convert::bootstrap_status);
         Ok(Response::new(BootstrapGroupsResponse { refused }))
@@ -138,7 +139,7 @@ impl Admin for AdminService {
         request: Request<JoinGroupsRequest>,
     ) -> Result<Response<JoinGroupsResponse>, Status> {
         let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
-        let groups = memberships(request.into_inner().groups)?;
+        let groups = memberships(request.into_inner().groups, convert::group)?;
         let failed = self.node.host.join_all(groups, patience).await;
         let refused = refused_groups(&failed, convert::join_status);
         Ok(Response::new(JoinGroupsResponse { refused }))
@@ -216,6 +217,14 @@ impl Admin for AdminService {
         Ok(Response::new(NameGroupResponse {}))
     }
 
+    async fn set_group_port(
+        &self,
+        request: Request<SetGroupPortRequest>,
+    ) -> Result<Response<SetGroupPortResponse>, Status> {
+        self.set_port(request.into_inner()).await?;
+        Ok(Response::new(SetGroupPortResponse {}))
+    }
+
     async fn drain(
         &self,
         _request: Request<DrainRequest>,
@@ -255,8 +264,11 @@ impl Admin for AdminService {
 }
 
 /// One malformed group fails the whole batch, before anything is done.
-fn memberships(groups: Vec<GroupConfig>) -> Result<Vec<(GroupId, Membership)>, Status> {
-    groups.into_iter().map(Some).map(convert::group).collect()
+fn memberships(
+    groups: Vec<GroupConfig>,
+    convert: impl Fn(Option<GroupConfig>) -> Result<(GroupId, Membership), Status>,
+) -> Result<Vec<(GroupId, Membership)>, Status> {
+    groups.into_iter().map(Some).map(convert).collect()
 }
 
 fn refused_groups<E>(failed: &[(GroupId, E)], status: fn(&E) -> Status) -> Vec<RefusedGroup> {

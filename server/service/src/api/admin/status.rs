@@ -39,14 +39,24 @@ impl AdminService {
             return Err(about(*missing, refusal));
         }
         let space = self.node.log.space();
+        let ports = self.node.host.machine().ports().borrow().clone();
         let shown = groups.iter().map(|group| {
             let log_bytes = space.groups.get(&group.group).copied();
             let name = self.node.host.machine().name(group.group);
-            convert::group_status(
+            let mut shown = convert::group_status(
                 group,
                 log_bytes.unwrap_or_default(),
                 name.unwrap_or_default(),
-            )
+            );
+            if let Some(&port) = ports.get(&group.group) {
+                shown.port = port.into();
+                match self.node.gate.backend().port_state(group.group, port) {
+                    Some(Ok(address)) => shown.port_address = address,
+                    Some(Err(failure)) => shown.port_failure = failure,
+                    None => {}
+                }
+            }
+            shown
         });
         Ok(StatusResponse {
             node_id: self.node.about.node.get(),

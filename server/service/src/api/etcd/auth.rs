@@ -3,7 +3,7 @@
 //! The rules are the machine's ([`multiraft_kv::auth`]). Here passwords become hashes before they go anywhere.
 
 use multiraft_engine::types::GroupId;
-use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, password};
+use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, TOKEN_LIFE, password};
 use multiraft_kv::{KvError, KvMachine, Refusal, command};
 use multiraft_proto::etcdserverpb::auth_server::Auth;
 use multiraft_proto::etcdserverpb::{
@@ -102,7 +102,7 @@ impl<B: Backend> AuthService<B> {
         });
         let (header, answer) = told.await?;
         let mut header = Some(header);
-        self.gate.sign(&mut header);
+        self.gate.sign_for(group, &mut header);
         Ok((header, answer))
     }
 }
@@ -145,12 +145,16 @@ impl<B: Backend> Auth for AuthService<B> {
         let group = self.gate.group(&request)?;
         let AuthenticateRequest { name, password } = request.into_inner();
         let needed = self.gate.barrier(group, false).await?;
+        let member = self.gate.tuning().etcd.as_ref();
+        let life = member
+            .and_then(|member| member.token_life)
+            .unwrap_or(TOKEN_LIFE);
         let given = self.hashing(group, move |machine| {
-            machine.authenticate(group, needed, &name, &password)
+            machine.authenticate_for(life, group, needed, &name, &password)
         });
         let (header, token) = given.await?;
         let mut header = Some(header);
-        self.gate.sign(&mut header);
+        self.gate.sign_for(group, &mut header);
         Ok(Reply::new(AuthenticateResponse { header, token }))
     }
 

@@ -17,16 +17,17 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_proto::node::member_config::Role;
 use multiraft_server_client::GROUP_METADATA;
+use multiraft_server_client::groups::Invitation;
 use tonic::codegen::http::Uri;
 use tonic::{Request, Response as Reply, Status};
 
 use self::reach::Choice;
-use crate::api::admin::{AdminService, url_exists};
+use crate::api::admin::{AdminService, is_unstarted, url_exists};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::local::addresses::Entry;
-use crate::groups::route::{Authority, host_of};
+use crate::groups::route::{Authority, PortGroup, host_of};
 
 /// The service.
 pub struct ClusterService<B> {
@@ -55,6 +56,20 @@ impl<B: Backend> ClusterService<B> {
     }
 
     fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
+        if let Some(PortGroup(group)) = request.extensions().get() {
+            let port = self
+                .gate
+                .backend()
+                .machine()
+                .ports()
+                .borrow()
+                .get(group)
+                .copied();
+            return Ok(Choice::Port(port));
+        }
+        if self.gate.tuning().etcd.is_some() {
+            return Ok(Choice::Carried);
+        }
         let routes = self.gate.backend().routes();
         if let Some(authority) = authority
             && routes.in_host(authority)?.is_some()
@@ -72,7 +87,7 @@ impl<B: Backend> ClusterService<B> {
         {
             return Ok(Choice::Carried);
         }
-        Ok(Choice::Default(routes.default))
+        Ok(Choice::Default(self.gate.default_group()?))
     }
 
     /// The members as etcd shows them. A witness serves no client, so it has no client URL.
@@ -87,20 +102,36 @@ impl<B: Backend> ClusterService<B> {
             } else {
                 asked.choice.address_at(peers.get(&node.get())?)?
             };
-            let scheme = if self.admin.node.about.has_tls {
-                "https"
-            } else {
-                "http"
-            };
-            Some(format!("{scheme}://{address}"))
+            Some(format!(
+                "{}://{address}",
+                scheme(self.admin.node.about.has_tls)
+            ))
         };
         let members = membership.members.iter();
-        let member = |(&node, member): (&NodeId, &membership::Member)| Member {
-            id: u64::from(node.get()),
-            name: format!("node-{node}"),
-            peer_ur_ls: vec![format!("http://{}", member.address)],
-            client_ur_ls: url(node, member.role).into_iter().collect(),
-            is_learner: member.role == MemberRole::Learner,
+        let peer_scheme = scheme(self.admin.node.transport.certificate().is_some());
+        let member = |(&node, member): (&NodeId, &membership::Member)| {
+            let is_unstarted = is_unstarted(membership, node);
+            let (name, client_ur_ls) = match (&self.gate.tuning().etcd, peers.get(&node.get())) {
+                _ if is_unstarted => Default::default(),
+                (Some(member), _) if node == own => {
+                    (member.name.clone(), member.client_urls.clone())
+                }
+                (Some(_), peer) => peer
+                    .map(|peer| (peer.name.clone(), peer.client_urls.clone()))
+                    .unwrap_or_default(),
+                (None, _) => (
+                    format!("node-{node}"),
+                    url(node, member.role).into_iter().collect(),
+                ),
+            };
+            let will_vote = is_unstarted && Invitation::of(node.get()) == Some(Invitation::Voter);
+            Member {
+                id: u64::from(node.get()),
+                name,
+                peer_ur_ls: vec![format!("{peer_scheme}://{}", member.address)],
+                client_ur_ls,
+                is_learner: member.role == MemberRole::Learner && !will_vote,
+            }
         };
         members.map(member).collect()
     }
@@ -142,12 +173,36 @@ impl<B: Backend> ClusterService<B> {
         Ok(())
     }
 
+    /// Refuses at once what etcd refuses: its clients ask again until a learner has caught up.
+    fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
+        let membership = self.membership(group)?;
+        let is_voter = membership
+            .members
+            .get(&node)
+            .is_some_and(|member| member.role == MemberRole::Voter);
+        let is_unstarted = is_unstarted(&membership, node);
+        let refusal = if is_voter
+            || (is_unstarted && Invitation::of(node.get()) == Some(Invitation::Voter))
+        {
+            "etcdserver: can only promote a learner member"
+        } else if is_unstarted {
+            "etcdserver: can only promote a learner member which is in sync with leader"
+        } else {
+            return Ok(());
+        };
+        Err(Status::failed_precondition(refusal))
+    }
+
     fn member(&self, group: GroupId, id: u64) -> Result<NodeId, Status> {
         let membership = self.membership(group)?;
         let node = u32::try_from(id).ok().and_then(NodeId::new);
         let node = node.filter(|node| membership.members.contains_key(node));
         node.ok_or_else(|| Status::not_found("etcdserver: member not found"))
     }
+}
+
+fn scheme(has_tls: bool) -> &'static str {
+    if has_tls { "https" } else { "http" }
 }
 
 /// The one address in the URLs of a member.
@@ -206,6 +261,17 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let asked = self.asked(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
+        if self
+            .gate
+            .backend()
+            .voters(group)
+            .into_iter()
+            .eq([u64::from(member.get())])
+        {
+            return Err(Status::unknown(
+                "etcdserver: re-configuration failed due to not enough started members",
+            ));
+        }
         self.admin.remove(group, member).await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);
@@ -252,6 +318,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let asked = self.asked(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
+        self.check_promotable(group, member)?;
         self.admin.promote(group, member).await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);

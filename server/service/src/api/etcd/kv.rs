@@ -2,7 +2,7 @@
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
-use multiraft_kv::check::{check_delete, check_put, check_range, check_txn};
+use multiraft_kv::check::{check_delete, check_put, check_range, check_txn_within};
 use multiraft_kv::machine::Consultation;
 use multiraft_kv::{Credentials, Refusal, command, is_in_key_order};
 use multiraft_proto::etcdserverpb::kv_server::Kv;
@@ -157,7 +157,7 @@ impl<B: Backend> KvService<B> {
                     });
             Box::pin(read).await?
         };
-        self.gate.sign(&mut response.header);
+        self.gate.sign_for(group, &mut response.header);
         ticket.succeed(response.encoded_len());
         Ok((response, held))
     }
@@ -233,7 +233,7 @@ impl<B: Backend> KvService<B> {
             });
         let (response, held) = answer.await?;
         Ok(response.map(|mut response| {
-            self.gate.sign(&mut response.header);
+            self.gate.sign_for(group, &mut response.header);
             ticket.succeed(response.encoded_len());
             counted(response, held)
         }))
@@ -300,7 +300,7 @@ impl<B: Backend> Kv for KvService<B> {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Reply<TxnResponse>, Status> {
         let (group, from) = self.gate.sender(&request)?;
         let request = request.into_inner();
-        check_txn(&request).map_err(refused)?;
+        check_txn_within(&request, self.gate.tuning().max_txn_ops).map_err(refused)?;
         if let Some(needs) = Consultation::of(&request)
             && let Some(response) = self.consult(group, &from, needs, &request).await?
         {

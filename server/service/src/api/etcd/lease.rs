@@ -144,7 +144,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             response.granted_ttl = lease.ttl;
             response.keys = lease.keys;
         }
-        self.gate.sign(&mut response.header);
+        self.gate.sign_for(group, &mut response.header);
         Ok(counted(response, held))
     }
 
@@ -163,7 +163,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             header: Some(header),
             leases: ids.into_iter().map(|id| LeaseStatus { id }).collect(),
         };
-        self.gate.sign(&mut response.header);
+        self.gate.sign_for(group, &mut response.header);
         self.gate.answers().reply(group, response)
     }
 }

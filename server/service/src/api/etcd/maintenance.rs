@@ -8,16 +8,17 @@ use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::auth::Need;
+use multiraft_kv::command::OptionChange;
 use multiraft_kv::machine::Hash;
-use multiraft_kv::{Credentials, KvMachine, Refusal, command};
+use multiraft_kv::{Credentials, KvMachine, Refusal, Response, command};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use multiraft_proto::etcdserverpb::maintenance_server::Maintenance;
 use multiraft_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
-    MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
-    StatusResponse,
+    DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
+    HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse,
+    StatusRequest, StatusResponse,
 };
 use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
@@ -66,12 +67,34 @@ impl<B: Backend> MaintenanceService<B> {
             member_id: self.gate.backend().header_info().member_id,
             alarm: AlarmType::Nospace as i32,
         };
-        let is_full = self.gate.is_full(group);
-        Ok(is_full
+        let mut alarms = self.client_alarms(group).await?;
+        for alarm in self
+            .gate
+            .is_full(group)
             .then_some(no_space)
             .into_iter()
             .chain(corrupt)
-            .collect())
+        {
+            if !alarms.contains(&alarm) {
+                alarms.push(alarm);
+            }
+        }
+        Ok(alarms)
+    }
+
+    async fn client_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, Status> {
+        self.gate
+            .ask(group, move |machine| machine.client_alarms(group))
+            .await
+    }
+
+    /// Waits for what other nodes have acknowledged. Without a quorum, what is here counts.
+    async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
+        if !self.gate.backend().has_leader(group) || self.gate.barrier(group, false).await.is_err()
+        {
+            self.gate.barrier(group, true).await?;
+        }
+        Ok(())
     }
 
     async fn hash_at(&self, group: GroupId, revision: i64) -> Result<Hash, Status> {
@@ -81,7 +104,7 @@ impl<B: Backend> MaintenanceService<B> {
             .ask(group, move |machine| machine.hash(group, revision));
         let mut hash = hash.await?;
         let mut header = Some(hash.header);
-        self.gate.sign(&mut header);
+        self.gate.sign_for(group, &mut header);
         hash.header = header.unwrap_or_default();
         Ok(hash)
     }
@@ -92,31 +115,48 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     type SnapshotStream = BoxStream<SnapshotResponse>;
 
     /// A full disk, or a group at its quota, is told as etcd's alarm of that kind. It ends by itself when there is room
-    /// again, so that nothing is to be disarmed. CORRUPT is kept in the group's state.
+    /// again, so that nothing is to be disarmed. CORRUPT is kept in the group's state, and so are the alarms of clients.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Reply<AlarmResponse>, Status> {
         let is_question = request.get_ref().action == AlarmAction::Get as i32;
         let need = if is_question { Need::Known } else { Need::Root };
         let group = self.gate.admit(&request, need).await?;
-        self.gate.barrier(group, true).await?;
+        self.catch_up(group).await?;
         let request = request.into_inner();
-        if request.action == AlarmAction::Activate as i32 {
-            return Err(Status::unimplemented(
-                "multiraft: alarms are raised by the nodes themselves",
-            ));
-        }
+        let alarm = AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        let is_raised = self.client_alarms(group).await?.contains(&alarm);
         let mut alarms = self.alarms(group).await?;
-        alarms.retain(|alarm| {
-            request.alarm == AlarmType::None as i32 || request.alarm == alarm.alarm
-        });
-        let ends = request.action == AlarmAction::Deactivate as i32
-            && request.alarm == AlarmType::Corrupt as i32
-            && !alarms.is_empty();
-        if ends {
-            let end = command::Request::Alarm(request);
-            let ended = self.gate.propose(group, &Credentials::None, end).await?;
-            return Ok(Reply::new(ended));
+        match AlarmAction::try_from(request.action) {
+            Ok(AlarmAction::Get) => alarms
+                .retain(|alarm| [AlarmType::None as i32, alarm.alarm].contains(&request.alarm)),
+            Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
+            Ok(action) if action == AlarmAction::Activate || is_raised => {
+                match self
+                    .gate
+                    .change_options(group, OptionChange::Alarm(request))
+                    .await?
+                {
+                    Response::Alarm(changed) => alarms = changed.alarms,
+                    _ => return Err(BackendError::Timeout.into()),
+                }
+            }
+            Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&alarm) => {
+                let end = command::Request::Alarm(request);
+                return Ok(Reply::new(
+                    self.gate.propose(group, &Credentials::None, end).await?,
+                ));
+            }
+            Ok(_) => alarms.retain(|known| *known == alarm),
+            Err(_) => {
+                return Err(Status::invalid_argument(
+                    "multiraft: the action is none of GET, ACTIVATE and DEACTIVATE",
+                ));
+            }
         }
-        let header = self.gate.header(group, 0);
+        let revision = self.gate.ask(group, move |machine| machine.revision(group));
+        let header = self.gate.header(group, revision.await?);
         Ok(Reply::new(AlarmResponse { header, alarms }))
     }
 
@@ -151,7 +191,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             db_size_quota: i64::try_from(self.gate.backend().group_quota(group))
                 .unwrap_or(i64::MAX),
             is_learner: replica.member_role == Some(MemberRole::Learner),
-            ..StatusResponse::default()
+            storage_version: ETCD_VERSION.to_owned(),
+            downgrade_info: Some(DowngradeInfo::default()),
         }))
     }
 
@@ -161,10 +202,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<DefragmentRequest>,
     ) -> Result<Reply<DefragmentResponse>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
-        // A compaction that another node has acknowledged counts too. Without a quorum, what is here does.
-        if self.gate.barrier(group, false).await.is_err() {
-            self.gate.barrier(group, true).await?;
-        }
+        self.catch_up(group).await?;
         let done = self
             .gate
             .ask(group, move |machine| machine.defragment(group));

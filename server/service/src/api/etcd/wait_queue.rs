@@ -294,7 +294,7 @@ impl<B: Backend> WaitQueue<B> {
                 machine.range_while(group, needed, from, &request, goes_on)
             });
         let (mut response, _) = read.await?;
-        self.gate.sign(&mut response.header);
+        self.gate.sign_for(group, &mut response.header);
         Ok(response)
     }
 

@@ -4,13 +4,15 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{RawQuery, Request, State};
-use axum::http::{StatusCode, header};
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use multiraft_engine::types::GroupId;
-use tonic::Status;
+use multiraft_proto::etcdserverpb::AlarmType;
+use multiraft_server_client::GROUP_METADATA;
 use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
 
 use super::metrics::Metrics;
 use crate::access::audit_refusal;
@@ -19,16 +21,27 @@ use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
+use crate::groups::route::PortGroup;
 
 /// The pages, for a node behind this gate.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
-    let page = async move |State(gate): State<Gate<B>>, request: Request| {
-        if gate.check_role(request.extensions(), Role::Read).is_err() {
-            audit_refusal(request.uri().path(), request.extensions());
-            return StatusCode::FORBIDDEN.into_response(); // it tells of all groups
-        }
-        metrics.page().await
-    };
+    let page =
+        async move |State(gate): State<Gate<B>>, request: Request| match page_of(&gate, &request) {
+            Ok((Some(group), shows_node)) => metrics.group_page(group, shows_node).await,
+            Ok((None, _)) => metrics.page().await,
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::PermissionDenied | Code::Unauthenticated
+                ) =>
+            {
+                audit_refusal(request.uri().path(), request.extensions());
+                StatusCode::FORBIDDEN.into_response()
+            }
+            Err(status) => {
+                (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response()
+            }
+        };
     Router::new()
         .route("/version", get(version))
         .route("/health", get(health::<B>))
@@ -46,28 +59,84 @@ async fn version() -> Response {
     json(StatusCode::OK, versions)
 }
 
-/// Whether the group that the host name leads to answers, and has no alarm: with `?serializable=true` here, else with its
-/// quorum. An alarm that is named by `exclude` does not count.
-async fn health<B: Backend>(
-    State(gate): State<Gate<B>>,
-    RawQuery(query): RawQuery,
-    request: Request,
+/// The query of a page.
+#[derive(Clone, Copy)]
+pub(super) struct Query<'a>(&'a str);
+
+impl<'a> Query<'a> {
+    pub fn of(uri: &'a Uri) -> Self {
+        Self(uri.query().unwrap_or_default())
+    }
+
+    fn has(self, wanted: &str) -> bool {
+        self.0.split('&').any(|part| part == wanted)
+    }
+
+    /// The name or id in `group=`.
+    pub fn group(self) -> Option<&'a str> {
+        self.0
+            .split('&')
+            .find_map(|part| part.strip_prefix("group="))
+    }
+}
+
+/// Whose metrics a request gets: a group's, or with `None` the node's. And whether it may see the node's series.
+///
+/// A client without a role gets the page of a group whose keys it may reach. It must have a name, or select the group.
+fn page_of<B: Backend>(
+    gate: &Gate<B>,
+    request: &Request,
+) -> Result<(Option<GroupId>, bool), Status> {
+    let (metadata, extensions) = (metadata_of(request)?, request.extensions());
+    let is_selected = gate
+        .named(&metadata, extensions)
+        .is_ok_and(|named| named.is_some());
+    let role = gate.check_role(extensions, Role::Read);
+    let shows_node = role.is_ok() && extensions.get::<PortGroup>().is_none();
+    match role {
+        Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
+        Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
+        Ok(()) | Err(_) => Ok((Some(gate.meant_by(&metadata, extensions)?), shows_node)),
+    }
+}
+
+async fn health<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
+    let (group, uri) = (group_of(&gate, &request), request.uri().clone());
+    of_group(&gate, group, Query::of(&uri)).await
+}
+
+/// Whether a group answers, and has no alarm: with `?serializable=true` here, else with its quorum. An alarm that is named by
+/// `exclude` does not count.
+pub(super) async fn of_group<B: Backend>(
+    gate: &Gate<B>,
+    group: Result<GroupId, Status>,
+    query: Query<'_>,
 ) -> Response {
-    let (group, query) = (group_of(&gate, request), query.unwrap_or_default());
-    let has = |wanted| query.split('&').any(|part| part == wanted);
     let asked = async {
         let group = group?;
-        gate.barrier(group, has("serializable=true")).await?;
-        let backend = gate.backend();
-        if gate.is_full(group) && !has("exclude=NOSPACE") {
-            Err(Status::resource_exhausted("ALARM NOSPACE"))
-        } else if backend.machine().is_corrupt(group) && !has("exclude=CORRUPT") {
-            Err(Status::data_loss("ALARM CORRUPT"))
-        } else {
-            Ok(())
+        gate.barrier(group, query.has("serializable=true")).await?;
+        let raised = gate
+            .ask(group, move |machine| machine.client_alarms(group))
+            .await?;
+        let is_corrupt = gate.backend().machine().is_corrupt(group);
+        for (kind, is_found) in [
+            (AlarmType::Nospace, gate.is_full(group)),
+            (AlarmType::Corrupt, is_corrupt),
+        ] {
+            let is_raised = is_found || raised.iter().any(|alarm| alarm.alarm == kind as i32);
+            let name = kind.as_str_name();
+            if is_raised && !query.has(&format!("exclude={name}")) {
+                return Err(Status::unavailable(format!("ALARM {name}")));
+            }
         }
+        Ok(())
     };
-    match asked.await {
+    as_json(asked.await)
+}
+
+/// The body of etcd's `/health`.
+pub(super) fn as_json(health: Result<(), Status>) -> Response {
+    match health {
         Ok(()) => json(
             StatusCode::OK,
             r#"{"health":"true","reason":""}"#.to_owned(),
@@ -83,7 +152,7 @@ async fn health<B: Backend>(
 /// Whether the node can go on; if not, it is to be started anew. Without a group, or while the state of one is on its way, it
 /// is well.
 async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
-    let group = group_of(&gate, request);
+    let group = group_of(&gate, &request);
     let group = group.unwrap_or(gate.backend().routes().default);
     match gate.backend().check_local(group) {
         Err(error @ BackendError::Fenced) => told(Err(error.into())),
@@ -91,9 +160,16 @@ async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Res
     }
 }
 
-/// Whether clients are to be sent here.
 async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
-    let group = group_of(&gate, request);
+    let group = group_of(&gate, &request);
+    readiness(&gate, group).await
+}
+
+/// Whether a group's clients are to be sent here.
+pub(super) async fn readiness<B: Backend>(
+    gate: &Gate<B>,
+    group: Result<GroupId, Status>,
+) -> Response {
     let asked = async {
         let group = group?;
         gate.barrier(group, false).await?;
@@ -105,10 +181,21 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
     told(asked.await)
 }
 
-/// The group that the host name leads to.
-fn group_of<B: Backend>(gate: &Gate<B>, request: Request) -> Result<GroupId, Status> {
-    let (request, _) = request.into_parts();
-    gate.meant_by(&MetadataMap::new(), &request.extensions)
+/// The group that the query, the port or the host name selects.
+fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, Status> {
+    gate.meant_by(&metadata_of(request)?, request.extensions())
+}
+
+/// `group=` in the query stands for the metadata that selects a group.
+fn metadata_of(request: &Request) -> Result<MetadataMap, Status> {
+    let mut metadata = MetadataMap::new();
+    if let Some(group) = Query::of(request.uri()).group() {
+        let group = group
+            .parse()
+            .map_err(|_| Status::invalid_argument("the group's name is not text"))?;
+        metadata.insert(GROUP_METADATA, group);
+    }
+    Ok(metadata)
 }
 
 fn told(asked: Result<(), Status>) -> Response {

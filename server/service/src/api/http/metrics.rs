@@ -1,11 +1,17 @@
-//! The page that Prometheus scrapes. No series is of one group: ten thousand groups make as few as one.
+//! The pages that Prometheus scrapes: the node's, and one for each group.
+//!
+//! The node's page has etcd's series of the default group and of no other, so ten thousand groups make as few as one.
+
+pub(crate) mod group;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::future::OptionFuture;
 use multiraft_engine::shard::GroupSummary;
+use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::NodeCondition;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -15,12 +21,17 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
+use tonic::Status;
 
-use crate::config::is_near_quota;
+use super::health;
+use crate::access::tls::Certificates;
+use crate::config::{EtcdMember, is_near_quota};
 use crate::groups::condition::condition;
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::{Backend, NodeParts};
 use crate::net::metrics_port;
+use crate::telemetry::calls::CallMetrics;
+use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::process;
 
 /// The format's media type.
@@ -34,6 +45,8 @@ pub struct Metrics {
     /// What is counted as it happens.
     pub(crate) registry: Registry,
     pub(crate) node: NodeParts,
+    pub(crate) calls: Arc<CallMetrics>,
+    pub(crate) probes: group::Probes,
     pub(crate) readiness: Arc<Readiness>,
     /// The figures of the groups, and when they were counted.
     pub(crate) counted: Mutex<Option<(Instant, Registry)>>,
@@ -42,6 +55,51 @@ pub struct Metrics {
 impl Metrics {
     /// The figures as they are now.
     pub async fn page(&self) -> Response {
+        let default = OptionFuture::from(self.default_group().map(|group| self.of_group(group)));
+        let etcd = default.await.flatten().map(|(etcd, _)| etcd);
+        let mut calls = Registry::default();
+        self.calls.register(&mut calls);
+        self.with_node(vec![etcd.unwrap_or_default(), calls]).await
+    }
+
+    /// The default group, if it is here.
+    fn default_group(&self) -> Option<GroupId> {
+        let gate = &self.node.gate;
+        let group = gate.find(gate.default_group().ok()?).ok()?;
+        self.node.events.term(group).map(|_| group)
+    }
+
+    /// The page of one group. The node's own series tell of all groups.
+    pub(crate) async fn group_page(&self, group: GroupId, shows_node: bool) -> Response {
+        let Some((etcd, counts)) = self.of_group(group).await else {
+            return (
+                StatusCode::NOT_FOUND,
+                format!("group {group} is not on this node\n"),
+            )
+                .into_response();
+        };
+        let mut calls = Registry::default();
+        calls.register_collector(Box::new(Arc::clone(&counts.calls)));
+        if shows_node {
+            self.with_node(vec![etcd, calls]).await
+        } else {
+            encode([&etcd, &calls, &process()])
+        }
+    }
+
+    async fn of_group(&self, group: GroupId) -> Option<(Registry, Arc<GroupCounts>)> {
+        let counts = self.node.gate.counts(group)?;
+        let replica = timeout(COUNT_PERIOD, self.node.host.status(&[group]))
+            .await
+            .ok()?
+            .pop()?;
+        Some((
+            group::registry(&self.node, &self.probes, &replica, &counts),
+            counts,
+        ))
+    }
+
+    async fn with_node(&self, others: Vec<Registry>) -> Response {
         let mut counted = self.counted.lock().await;
         if counted
             .as_ref()
@@ -55,21 +113,52 @@ impl Metrics {
         }
         let (node, process) = (self.node(), process());
         let groups = counted.iter().map(|(_, groups)| groups);
-        let mut text = String::new();
-        let written = groups
-            .chain([&self.registry, &node, &process])
-            .try_for_each(|registry| encode_registry(&mut text, registry))
-            .and_then(|()| encode_eof(&mut text));
-        match written {
-            Ok(()) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
-            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-        }
+        encode(
+            groups
+                .chain(&others)
+                .chain([&self.registry, &node, &process]),
+        )
     }
 
     /// A node is alive unless it needs a restart, and ready while it takes writes, once it has caught up after its start.
-    async fn answer(&self, path: &str) -> Response {
+    ///
+    /// `?group=` selects a group's page or health. `/health` is that of the default group if that is here, else the node's.
+    async fn answer(&self, uri: &Uri) -> Response {
+        let (gate, query) = (&self.node.gate, health::Query::of(uri));
+        let group = match query.group() {
+            Some(named) => named
+                .parse()
+                .and_then(|named| Ok(gate.find(named)?))
+                .map(Some),
+            None => Ok(None),
+        };
+        let group = match group {
+            Ok(group) => group,
+            Err(status) => {
+                return (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response();
+            }
+        };
+        let sole = gate.tuning().etcd.as_ref().map(|_| EtcdMember::GROUP);
+        match (uri.path(), group.or(sole), self.default_group()) {
+            ("/metrics", Some(group), _) => self.group_page(group, sole.is_some()).await,
+            ("/metrics", None, _) => self.page().await,
+            ("/health", Some(group), _) | ("/health", None, Some(group)) => {
+                health::of_group(gate, Ok(group), query).await
+            }
+            ("/health", None, None) => {
+                health::as_json(match condition(&self.node.host, &self.node.log) {
+                    NodeCondition::Serving => Ok(()),
+                    condition => Err(Status::unavailable(condition.as_str_name())),
+                })
+            }
+            ("/readyz", Some(group), _) => health::readiness(gate, Ok(group)).await,
+            ("/livez", ..) => self.probe("/healthz"),
+            (path, ..) => self.probe(path),
+        }
+    }
+
+    fn probe(&self, path: &str) -> Response {
         match (path, condition(&self.node.host, &self.node.log)) {
-            ("/metrics", _) => self.page().await,
             ("/readyz", NodeCondition::Serving) if !self.readiness.has_caught_up() => {
                 (StatusCode::SERVICE_UNAVAILABLE, "CATCHING_UP").into_response()
             }
@@ -205,6 +294,18 @@ impl Metrics {
     }
 }
 
+fn encode<'a>(registries: impl IntoIterator<Item = &'a Registry>) -> Response {
+    let mut text = String::new();
+    let written = registries
+        .into_iter()
+        .try_for_each(|registry| encode_registry(&mut text, registry))
+        .and_then(|()| encode_eof(&mut text));
+    match written {
+        Ok(()) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
+}
+
 fn gauge(value: u64) -> ConstGauge {
     ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX))
 }
@@ -227,12 +328,21 @@ fn process() -> Registry {
     registry
 }
 
-/// Serves `/metrics`, `/healthz` and `/readyz` until the task is dropped: one request on each connection.
+/// Serves `/metrics` and the health checks until the task is dropped: one request on each connection.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
+    serve_with(listener, None, metrics).await;
+}
+
+/// The same, perhaps with TLS.
+pub(crate) async fn serve_with(
+    listener: TcpListener,
+    certificates: Option<Certificates>,
+    metrics: Arc<Metrics>,
+) {
     let tenants = Arc::clone(metrics.node.gate.tenants());
-    metrics_port::serve(listener, tenants, move |uri| {
+    metrics_port::serve(listener, certificates, tenants, move |uri| {
         let metrics = Arc::clone(&metrics);
-        async move { metrics.answer(uri.path()).await }
+        async move { metrics.answer(&uri).await }
     })
     .await;
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use multiraft_engine::raft::formats::Formats;
 use multiraft_engine::raft::membership::{DataMembers, MemberRole, Membership};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId, Term};
@@ -38,6 +39,21 @@ impl EventHub {
             .get(&group)
             .map(|group| group.leaders.clone())
             .unwrap_or_default()
+    }
+
+    /// How many leaders of a group were seen since the start.
+    pub(crate) fn leader_changes(&self, group: GroupId) -> u64 {
+        let present = self.present.lock();
+        present
+            .groups
+            .get(&group)
+            .map_or(0, |group| group.leader_changes)
+    }
+
+    /// A number from what a group knows of command formats; `None` if it has no replica here.
+    pub(crate) fn format(&self, group: GroupId, of: fn(&Formats) -> u32) -> Option<u32> {
+        let present = self.present.lock();
+        Some(of(&present.groups.get(&group)?.membership.formats))
     }
 
     /// The groups that this node leads.

@@ -1,19 +1,22 @@
 //! Who a client is, which group it means, and whether it may mean that one.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
-use multiraft_server_client::GroupRef;
+use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
 use super::Gate;
 use crate::access::certificate::ClientNames;
 use crate::access::{audit_refusal, unknown};
-use crate::config::Role;
+use crate::config::{DefaultGroup, EtcdMember, Role};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
+use crate::groups::route::PortGroup;
+use crate::telemetry::counts::GroupCounts;
 
 impl<B: Backend> Gate<B> {
     /// Which group a request means.
@@ -56,11 +59,11 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
-        let routes = self.backend.routes();
-        let named = routes.named(metadata, extensions)?;
+        let named = self.named(metadata, extensions)?;
         let named = named.map(|named| self.find(named)).transpose()?;
         match (own, named) {
-            (None, named) => Ok(named.unwrap_or(routes.default)),
+            (None, None) => Ok(self.find(self.default_group()?)?),
+            (None, Some(named)) => Ok(named),
             (Some(own), None) => Ok(own),
             (Some(own), Some(named)) if own == named => Ok(own),
             (Some(own), Some(named)) => Err(Status::permission_denied(format!(
@@ -69,11 +72,68 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// The group name in a request or in its client's certificate. `None`: the group is chosen by id or by default.
-    pub(crate) fn chosen_name<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
-        let mut choices = self.in_certificate(request.extensions())?;
+    /// The group whose counters a request belongs to. Nothing is audited, and no right is checked.
+    pub(crate) fn counts_of(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Option<Arc<GroupCounts>> {
+        let own = self.certified(extensions).ok()?;
+        self.counts(self.choose(own, metadata, extensions).ok()?)
+    }
+
+    /// The group that a request selects by its port, its metadata or its host name.
+    ///
+    /// On a port that serves one group, the host name selects nothing.
+    pub(crate) fn named(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<Option<GroupRef>, Status> {
         let routes = self.backend.routes();
-        choices.extend(routes.named(request.metadata(), request.extensions())?);
+        let of_port = extensions.get().map(|&PortGroup(group)| group);
+        let Some(group) = of_port.or(self.tuning().etcd.as_ref().map(|_| EtcdMember::GROUP)) else {
+            return routes.named(metadata, extensions);
+        };
+        match routes.named(metadata, &Extensions::new())? {
+            Some(other) if self.find(other.clone()) != Ok(group) => {
+                Err(Status::invalid_argument(format!(
+                    "multiraft: this port serves group {group} alone, and the request's metadata selects group {other}"
+                )))
+            }
+            Some(_) | None => Ok(Some(GroupRef::Id(group))),
+        }
+    }
+
+    /// The group of a request that selects none.
+    pub(crate) fn default_group(&self) -> Result<GroupRef, Status> {
+        match &self.tuning().default_group {
+            None => Ok(GroupRef::Id(self.backend.routes().default)),
+            Some(DefaultGroup::Name(name)) => Ok(GroupRef::Name(name.clone())),
+            Some(DefaultGroup::None) => Err(Status::invalid_argument(format!(
+                "multiraft: the request selects no group, and this node has no default: use the group's port or host name, or \
+                 metadata {GROUP_METADATA}"
+            ))),
+        }
+    }
+
+    /// The references to its group in a request and in its client's certificate, or else the default.
+    pub(crate) fn choices(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<Vec<GroupRef>, Status> {
+        let mut choices = self.in_certificate(extensions)?;
+        choices.extend(self.named(metadata, extensions)?);
+        if choices.is_empty() {
+            choices.push(self.default_group()?);
+        }
+        Ok(choices)
+    }
+
+    /// The group name among those. `None`: the group is chosen by id.
+    pub(crate) fn chosen_name<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
+        let choices = self.choices(request.metadata(), request.extensions())?;
         Ok(choices.into_iter().find_map(|named| match named {
             GroupRef::Name(name) => Some(name),
             GroupRef::Id(_) => None,
@@ -81,8 +141,9 @@ impl<B: Backend> Gate<B> {
     }
 
     /// The groups that the host names of a client's certificate stand for.
-    pub(crate) fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
+    fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
+        let names = names.filter(|_| self.tuning().etcd.is_none());
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
         let groups = hosts.map(|host| self.backend.routes().in_host(host));
         groups.filter_map(Result::transpose).collect()
@@ -109,6 +170,11 @@ impl<B: Backend> Gate<B> {
                 "the client's certificate is for group {group} alone"
             )));
         }
+        if self.tuning().etcd.is_some() && self.role(extensions)?.is_none() {
+            return Err(Status::permission_denied(
+                "while authentication is enabled, this needs a client certificate for the user root",
+            ));
+        }
         if self.role(extensions)? < Some(needed) {
             return Err(Status::permission_denied(format!(
                 "the client's name lacks the role for this: `serve {}` gives it",
@@ -120,6 +186,14 @@ impl<B: Backend> Gate<B> {
 
     /// A client's role on the node.
     pub fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
+        if self.tuning().etcd.is_some() {
+            // The node's own services would bypass the group's users.
+            let is_root = self
+                .common_name(extensions)?
+                .is_some_and(|name| name == "root");
+            let is_open = self.backend.machine().is_open(EtcdMember::GROUP);
+            return Ok((is_root || is_open).then_some(Role::Operate));
+        }
         let Some(access) = self.backend.access() else {
             return Ok(Some(Role::Operate));
         };
@@ -180,8 +254,15 @@ impl<B: Backend> Gate<B> {
             let token = token.strip_prefix("Bearer ").unwrap_or(token);
             return Ok(Credentials::Token(token.to_owned()));
         }
-        let names = self.client(request.extensions())?;
-        let user = names.and_then(|names| names.common.clone());
+        let user = self.common_name(request.extensions())?.cloned();
         Ok(user.map_or(Credentials::None, Credentials::CommonName))
+    }
+
+    /// The user whom a client's certificate names.
+    fn common_name<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a String>, Status> {
+        let is_trusted =
+            (self.tuning().etcd.as_ref()).is_none_or(|member| member.trusts_common_names);
+        let names = self.client(extensions)?.filter(|_| is_trusted);
+        Ok(names.and_then(|names| names.common.as_ref()))
     }
 }

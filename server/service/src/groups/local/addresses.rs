@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use super::HostBackend;
 use super::peers::{Answer, Question};
-use crate::config::Config;
+use crate::config::{Config, DefaultGroup, Tuning};
 
 /// In the data directory: an encoded [`Answer`], then its CRC-32.
 const FILE: &str = "client-addresses";
@@ -47,6 +47,18 @@ pub(crate) struct Entry {
     /// Its `--default-group`. Zero if its version does not report it.
     #[prost(uint32, tag = "5")]
     pub default_group: u32,
+    /// Its `--default-group`, if that is a name.
+    #[prost(string, tag = "6")]
+    pub default_name: String,
+    /// Its `--group-port-offset`.
+    #[prost(uint32, tag = "7")]
+    pub port_offset: u32,
+    /// Its name, if it stands in for an etcd member.
+    #[prost(string, tag = "8")]
+    pub name: String,
+    /// The client URLs of that member.
+    #[prost(string, repeated, tag = "9")]
+    pub client_urls: Vec<String>,
 }
 
 impl Entry {
@@ -88,6 +100,21 @@ impl Directory {
         }
     }
 
+    /// Completes this node's entry.
+    pub fn describe(&mut self, tuning: &Tuning) {
+        self.own.port_offset = tuning.group_port_offset.into();
+        if let Some(default) = &tuning.default_group {
+            self.own.default_group = DefaultGroup::ID.0;
+            if let DefaultGroup::Name(name) = default {
+                self.own.default_name.clone_from(name);
+            }
+        }
+        if let Some(member) = &tuning.etcd {
+            self.own.name.clone_from(&member.name);
+            self.own.client_urls.clone_from(&member.client_urls);
+        }
+    }
+
     pub fn entries(&self) -> Vec<Entry> {
         let peers = self.peers.lock();
         peers.values().chain([&self.own]).cloned().collect()
@@ -111,7 +138,13 @@ impl Directory {
             let mut entries = answer.directory.iter();
             let own = entries.find(|entry| entry.node == from.get());
             let own = own.cloned().unwrap_or_default();
-            (known.domains, known.default_group) = (own.domains, own.default_group);
+            let (node, host, port) = (known.node, known.host.clone(), known.port);
+            *known = Entry {
+                node,
+                host,
+                port,
+                ..own
+            };
         }
         for entry in answer.directory {
             if entry.node != self.own.node && entry.address().is_some() {
@@ -200,7 +233,7 @@ async fn ask(
 ) -> Option<(NodeId, Answer)> {
     let question = Question {
         directory: true,
-        leases: Vec::new(),
+        ..Question::default()
     };
     let mut pause = FIRST_PAUSE;
     for _ in 0..ATTEMPTS {
@@ -224,8 +257,11 @@ fn read(path: &Path) -> io::Result<Vec<Entry>> {
 
 /// Replaces the file atomically.
 fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
-    let leases = Vec::new();
-    let mut bytes = Answer { directory, leases }.encode_to_vec();
+    let answer = Answer {
+        directory,
+        ..Answer::default()
+    };
+    let mut bytes = answer.encode_to_vec();
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     let new = path.with_extension("new");
     let mut file = std::fs::File::create(&new)?;

@@ -79,7 +79,7 @@ impl Batches {
         while let Some(batch) = self.take(node) {
             let question = Question {
                 leases: batch.iter().map(|(question, _)| *question).collect(),
-                directory: false,
+                ..Question::default()
             };
             if let Some(address) = transport.peers().get(&node)
                 && let Ok(answer) = question.ask(&transport, node, address).await

@@ -5,8 +5,11 @@
 
 use std::time::Duration;
 
+use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::PeerAddress;
-use multiraft_engine::types::NodeId;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_transport::credentials::Credentials;
+use multiraft_transport::inquiry::inquire_as_visitor;
 use multiraft_transport::{Error, TcpTransport};
 use prost::Message;
 
@@ -24,6 +27,12 @@ pub(super) struct Question {
     pub directory: bool,
     #[prost(message, repeated, tag = "101")]
     pub leases: Vec<LeaseQuestion>,
+    /// Asks for [`Answer::membership`] of this group.
+    #[prost(uint32, tag = "102")]
+    pub members_of: u32,
+    /// Asks for nothing but an answer.
+    #[prost(bool, tag = "103")]
+    pub is_probe: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -34,6 +43,9 @@ pub(super) struct Answer {
     /// One for each lease of the question, in the same order.
     #[prost(message, repeated, tag = "101")]
     pub leases: Vec<LeaseAnswer>,
+    /// An encoded [`Membership`]; empty if the peer lacks the group.
+    #[prost(bytes = "vec", tag = "102")]
+    pub membership: Vec<u8>,
 }
 
 impl Question {
@@ -49,7 +61,44 @@ impl Question {
     }
 }
 
+/// The cluster id and a group's members, from the node at an address. `guess` is the expected cluster and node.
+pub(crate) async fn members_at(
+    credentials: &Credentials,
+    guess: (u64, NodeId),
+    address: &PeerAddress,
+    group: GroupId,
+) -> Result<(u64, Membership), String> {
+    let question = Question {
+        members_of: group.0,
+        ..Question::default()
+    };
+    let question = question.encode_to_vec();
+    let asked = tokio::time::timeout(
+        TIMEOUT,
+        inquire_as_visitor(credentials, guess, address, &question),
+    );
+    let asked = asked.await.unwrap_or(Err(Error::Silent));
+    let (cluster_id, answer) = asked.map_err(|error| error.to_string())?;
+    let answer = Answer::decode(&answer[..]).unwrap_or_default();
+    let membership =
+        Membership::decode(&answer.membership).map_err(|_| "it knows no members yet")?;
+    Ok((cluster_id, membership))
+}
+
 impl HostBackend {
+    /// The time that a peer takes to answer. `None`: it does not.
+    pub(crate) async fn round_trip(&self, peer: NodeId, address: &PeerAddress) -> Option<Duration> {
+        let probe = Question {
+            is_probe: true,
+            ..Question::default()
+        };
+        let (transport, probe) = (self.transport.as_ref()?, probe.encode_to_vec());
+        transport
+            .round_trip(peer, address, &probe, TIMEOUT)
+            .await
+            .ok()
+    }
+
     /// The answer to a peer's inquiry. `None`: the inquiry is the console's.
     pub(crate) fn answer_peer(&self, from: NodeId, inquiry: &[u8]) -> Option<Vec<u8>> {
         let question = Question::decode(inquiry).ok();
@@ -57,6 +106,14 @@ impl HostBackend {
         let mut answer = Answer::default();
         if question.directory {
             answer.directory = self.directory.entries();
+        }
+        let asked_for = GroupId(question.members_of);
+        if let Some(membership) = self
+            .events
+            .membership(asked_for)
+            .filter(|_| self.events.is_ready(asked_for))
+        {
+            answer.membership = membership.encode().into();
         }
         let leases = question.leases.iter();
         answer.leases = leases.map(|lease| self.answer_lease(from, lease)).collect();

@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use multiraft_engine::types::GroupId;
+use multiraft_server_client::GroupRef;
 
 use crate::groups::local::addresses::Entry;
 
@@ -18,7 +18,9 @@ pub(super) enum Choice {
     /// By metadata or by its certificate, which it also sends to other nodes.
     Carried,
     /// Not at all: it uses this default group.
-    Default(GroupId),
+    Default(GroupRef),
+    /// By the group's own port. `None`: the group has lost that port since the client connected.
+    Port(Option<u16>),
     /// By a host name.
     Host {
         /// `orders` of `orders.example.com`.
@@ -31,10 +33,17 @@ pub(super) enum Choice {
 impl Choice {
     /// Host and port for the client. `None`: no host name chooses its group on that node.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
-        let address = peer.address()?;
+        let mut address = peer.address()?;
         let (label, shared_domain) = match self {
-            Self::Default(group) if ![0, group.0].contains(&peer.default_group) => {
+            Self::Default(GroupRef::Id(group)) if ![0, group.0].contains(&peer.default_group) => {
                 (format!("g{group}"), None)
+            }
+            Self::Default(GroupRef::Name(name)) if *name != peer.default_name => {
+                (name.clone(), None)
+            }
+            Self::Port(port) => {
+                address.port = (*port)?.checked_add(peer.port_offset.try_into().ok()?)?;
+                return Some(address.to_string());
             }
             Self::Carried | Self::Default(_) => return Some(address.to_string()),
             Self::Host {
@@ -72,13 +81,14 @@ mod tests {
             label: "orders".to_owned(),
             shared_domain: shared_domain.map(str::to_owned),
         };
-        let default = |group| Choice::Default(GroupId(group));
+        let default = |group: u32| Choice::Default(GroupRef::from(group));
         let all = Some("all.test");
         for (choice, peer, domains, want) in [
             (Choice::Carried, "10.0.0.2", "", Some("10.0.0.2:7")),
             (default(1), "two.test", "two.test", Some("two.test:7")),
             (default(5), "two.test", "two.test", Some("g5.two.test:7")),
             (default(5), "10.0.0.2", "", None),
+            (Choice::Port(Some(90)), "10.0.0.2", "", Some("10.0.0.2:92")),
             (
                 host(None),
                 "two.test",
@@ -109,6 +119,8 @@ mod tests {
                 port: 7,
                 domains: domains.map(str::to_owned).collect(),
                 default_group: 1,
+                port_offset: 2,
+                ..Entry::default()
             };
             assert_eq!(choice.address_at(&peer).as_deref(), want, "{peer:?}");
         }

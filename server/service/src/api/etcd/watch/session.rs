@@ -118,7 +118,10 @@ impl<B: Backend> Session<B> {
             let done = tokio::select! {
                 request = requests.next(), if is_asking => match request {
                     Some(Ok(request)) => self.on_request(request).await,
-                    Some(Err(_)) => Err(Ended),
+                    Some(Err(status)) => {
+                        self.answers.try_send(Err(status)).ok(); // its client may have gone
+                        Err(Ended)
+                    }
                     None => {
                         is_asking = false; // it has said all, and still listens
                         Ok(())

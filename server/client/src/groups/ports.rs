@@ -1,0 +1,101 @@
+//! The port that a group has for itself.
+
+use std::time::{Duration, Instant};
+
+use multiraft_proto::admin::{GroupStatus, SetGroupPortRequest, StatusResponse};
+
+use super::names::find_group;
+use crate::{Client, Error, GroupRef, Options, Survey, Warning};
+
+/// How long a member may take to open the port.
+const PATIENCE: Duration = Duration::from_secs(5);
+const LOOK_PERIOD: Duration = Duration::from_millis(20);
+
+/// Refuses a port that a group other than this one has, on the endpoints or on their peers.
+pub async fn check_port(group: &GroupRef, port: u16, options: &Options) -> Result<(), Error> {
+    if port == 0 {
+        return Ok(());
+    }
+    let survey = Survey::of(options).await?;
+    let known: Vec<_> = survey.statuses.iter().collect();
+    let is_other = |other: &GroupStatus| other.port == u32::from(port) && !group.is(other);
+    match find_group(is_other, &known, options, |node| Warning::PortUnchecked {
+        node,
+        port,
+    })
+    .await?
+    {
+        Some(other) => Err(Error::Refused {
+            what: "set",
+            message: format!(
+                "group {} has port {port} already: choose another one",
+                other.group_id
+            ),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Gives a group a port, or with 0 none. Returns the addresses at which its members serve that port.
+///
+/// A member that cannot open the port causes a warning.
+pub async fn set_port(
+    group: &GroupRef,
+    port: u16,
+    options: &Options,
+) -> Result<Vec<String>, Error> {
+    check_port(group, port, options).await?;
+    let (client, group_id) = Client::connect_to_replica(options, group).await?;
+    let request = client.request(SetGroupPortRequest {
+        group_id,
+        port: port.into(),
+    });
+    client
+        .answer("set", client.admin().set_group_port(request))
+        .await?;
+    if port == 0 {
+        return Ok(Vec::new());
+    }
+    let own = opened(&client, group_id, port).await?;
+    let mut members = vec![Ok(own.clone())];
+    for peer in own.peers.iter().filter(|peer| peer.connected) {
+        let asked = async {
+            opened(
+                &Client::connect_named(&peer.api_address, options).await?,
+                group_id,
+                port,
+            )
+            .await
+        };
+        members.push(asked.await);
+    }
+    let mut addresses = Vec::new();
+    for member in members {
+        match member.map(|mut status| status.groups.pop().unwrap_or_default()) {
+            Ok(replica) if !replica.port_address.is_empty() => addresses.push(replica.port_address),
+            Ok(replica) if replica.port_failure.is_empty() => {}
+            Ok(replica) => options.warn(Warning::PortNotServed {
+                cause: replica.port_failure,
+            }),
+            Err(failure) => options.warn(Warning::Failed(failure)),
+        }
+    }
+    Ok(addresses)
+}
+
+/// A node's status of the group, once it has tried to open the port. A witness never does.
+async fn opened(client: &Client, group_id: u32, port: u16) -> Result<StatusResponse, Error> {
+    let began = Instant::now();
+    loop {
+        let status = client.status(&[group_id.into()]).await?;
+        let has_tried = status.groups.iter().all(|replica| {
+            let is_known = !(replica.port_address.is_empty() && replica.port_failure.is_empty());
+            replica.role() == multiraft_proto::admin::group_status::Role::Witness
+                || (replica.port == u32::from(port) && is_known)
+        });
+        if has_tried || began.elapsed() > PATIENCE {
+            return Ok(status);
+        }
+        tokio::time::sleep(LOOK_PERIOD).await;
+    }
+}

@@ -1,0 +1,120 @@
+//! The options of a group: its own port, and the alarms that its clients have raised.
+
+use std::collections::BTreeMap;
+
+use multiraft_engine::types::GroupId;
+use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
+use multiraft_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
+use multiraft_proto::kv_command::GroupOptions;
+use tokio::sync::watch;
+
+use super::{KvMachine, Response};
+use crate::check::has_puts;
+use crate::command::{OptionChange, Request};
+use crate::error::{KvError, Refusal};
+use crate::rows::Setting;
+use crate::txn::Writer;
+
+/// The most alarms of clients that a group keeps.
+const MOST_ALARMS: usize = 64;
+
+/// A copy of the ports of all groups, for the listeners.
+#[derive(Debug, Default)]
+pub(super) struct Ports(watch::Sender<BTreeMap<GroupId, u16>>);
+
+impl Ports {
+    /// 0: the group has no port, or is gone.
+    pub fn note(&self, group: GroupId, port: u32) {
+        let port = u16::try_from(port).ok().filter(|port| *port != 0);
+        self.0.send_if_modified(|ports| {
+            port != match port {
+                Some(port) => ports.insert(group, port),
+                None => ports.remove(&group),
+            }
+        });
+    }
+}
+
+impl KvMachine {
+    /// The groups here that have a port of their own.
+    pub fn ports(&self) -> watch::Receiver<BTreeMap<GroupId, u16>> {
+        self.inner.ports.0.subscribe()
+    }
+
+    /// The alarms that clients have raised and not disarmed.
+    pub fn client_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, KvError> {
+        self.inner.peek(group, |group| group.options.alarms.clone())
+    }
+}
+
+impl Writer<'_> {
+    pub(super) fn change_options(&mut self, change: OptionChange) -> Result<Response, Refusal> {
+        let response = match change {
+            OptionChange::Port(port) => {
+                self.group.options.port = port.into();
+                Response::None
+            }
+            OptionChange::Alarm(request) => Response::Alarm(AlarmResponse {
+                alarms: self.change_client_alarm(request)?.into_iter().collect(),
+                header: Some(self.header()),
+            }),
+        };
+        let options = Some(self.group.options.clone());
+        let options = options.filter(|options| *options != GroupOptions::default());
+        let row = options.map(|options| Setting::Options(options).encode());
+        self.group.settings.put(Setting::OPTIONS_KEY.to_vec(), row);
+        self.group.unstored.note_edit();
+        self.group.unstored.note_urgent();
+        Ok(response)
+    }
+
+    /// Returns the alarm if it is raised now, or was raised until now.
+    fn change_client_alarm(
+        &mut self,
+        request: AlarmRequest,
+    ) -> Result<Option<AlarmMember>, Refusal> {
+        let alarm = AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        let alarms = &mut self.group.options.alarms;
+        let known = alarms.iter().position(|known| *known == alarm);
+        Ok(match (request.action(), known) {
+            (AlarmAction::Activate, _) if request.alarm == AlarmType::None as i32 => None,
+            (AlarmAction::Activate, None) if alarms.len() >= MOST_ALARMS => {
+                return Err(Refusal::TooManyAlarms);
+            }
+            (AlarmAction::Activate, _) => {
+                alarms.extend(known.is_none().then_some(alarm));
+                Some(alarm)
+            }
+            (AlarmAction::Deactivate, Some(at)) => Some(alarms.remove(at)),
+            (AlarmAction::Deactivate | AlarmAction::Get, _) => None,
+        })
+    }
+
+    /// Refuses what the alarms of clients forbid, as etcd does. Leases go on expiring.
+    pub(super) fn check_client_alarms(&self, request: &Request) -> Result<(), Refusal> {
+        let alarms = &self.group.options.alarms;
+        if alarms.is_empty() {
+            return Ok(());
+        }
+        let has = |kind: AlarmType| alarms.iter().any(|alarm| alarm.alarm == kind as i32);
+        let grows = match request {
+            Request::Put(_) | Request::LeaseGrant(_) => true,
+            Request::Txn(txn) => has_puts(txn),
+            Request::DeleteRange(_)
+            | Request::Compact(_)
+            | Request::AutoCompact(_)
+            | Request::LeaseRevoke(_) => false,
+            _ => return Ok(()),
+        };
+        if has(AlarmType::Corrupt) {
+            Err(Refusal::Corrupt)
+        } else if grows && has(AlarmType::Nospace) {
+            Err(Refusal::NoSpace)
+        } else {
+            Ok(())
+        }
+    }
+}

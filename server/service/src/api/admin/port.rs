@@ -1,0 +1,35 @@
+//! The port that a group has for itself.
+
+use multiraft_kv::command::OptionChange;
+use multiraft_proto::admin::SetGroupPortRequest;
+use tonic::Status;
+
+use super::AdminService;
+use crate::groups::convert;
+use crate::net::group_ports;
+
+impl AdminService {
+    /// Through the group's log, so that each member has the port with the group's state.
+    pub(super) async fn set_port(&self, request: SetGroupPortRequest) -> Result<(), Status> {
+        let group = convert::group_id(request.group_id)?;
+        let port = u16::try_from(request.port).map_err(|_| {
+            Status::invalid_argument(format!("port {} is outside 1..=65535", request.port))
+        })?;
+        self.node.gate.barrier(group, false).await?;
+        let ports = self.node.host.machine().ports().borrow().clone();
+        if ports.get(&group).copied().unwrap_or(0) == port {
+            return Ok(());
+        }
+        if let Some((other, _)) = ports.iter().find(|(_, taken)| **taken == port) {
+            return Err(Status::already_exists(format!(
+                "group {other} has port {port} already"
+            )));
+        }
+        if port != 0 {
+            let tried = group_ports::bind(&self.node, port).await;
+            drop(tried.map_err(Status::failed_precondition)?);
+        }
+        let change = OptionChange::Port(port);
+        self.node.gate.change_options(group, change).await.map(drop)
+    }
+}

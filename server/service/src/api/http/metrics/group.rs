@@ -1,0 +1,248 @@
+//! One group's series, under the names that etcd's alerts and dashboard read.
+//!
+//! The disk's and the round trips' histograms are the node's: all groups share the log, the store and the connections.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::raft::membership::{Member, MemberRole};
+use multiraft_engine::shard::GroupStatus;
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_transport::traffic::PeerTraffic;
+use parking_lot::Mutex;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::Registry;
+
+use super::gauge;
+use crate::groups::{Backend, NodeParts};
+use crate::telemetry::counts::GroupCounts;
+
+/// The shortest time between two probes of one peer, and between two looks for deleted groups.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// A peer's id in hexadecimal, under the label `To` or `From`.
+type PeerLabel = [(&'static str, String); 1];
+
+/// The round trips to peers. They are probed only while somebody reads the pages.
+#[derive(Debug, Default)]
+pub(crate) struct Probes {
+    peers: Mutex<BTreeMap<NodeId, (Instant, Histogram)>>,
+    pruned: Mutex<Option<Instant>>,
+}
+
+impl Probes {
+    /// The round trips so far. A probe that is due begins now.
+    fn of(&self, node: &NodeParts, peer: NodeId, address: &PeerAddress) -> Histogram {
+        let mut peers = self.peers.lock();
+        let known = peers.get(&peer).cloned();
+        let is_due = known.as_ref().is_none_or(|(at, _)| at.elapsed() >= PERIOD);
+        let times = known.map_or_else(
+            || Histogram::new(exponential_buckets(0.0001, 2.0, 16)),
+            |known| known.1,
+        );
+        if is_due {
+            peers.insert(peer, (Instant::now(), times.clone()));
+            let (backend, address, times) = (
+                Arc::clone(node.gate.backend()),
+                address.clone(),
+                times.clone(),
+            );
+            tokio::spawn(async move {
+                if let Some(time) = backend.round_trip(peer, &address).await {
+                    times.observe(time.as_secs_f64());
+                }
+            });
+        }
+        times
+    }
+
+    fn prune(&self, node: &NodeParts) {
+        let mut pruned = self.pruned.lock();
+        if pruned.is_none_or(|at| at.elapsed() >= PERIOD) {
+            *pruned = Some(Instant::now());
+            let named = node.transport.peers();
+            self.peers.lock().retain(|peer, _| named.contains_key(peer));
+            let traffic = node.transport.traffic();
+            traffic.retain(|group| node.events.term(group).is_some());
+        }
+    }
+}
+
+/// The series `etcd_*` of a replica.
+pub(super) fn registry(
+    node: &NodeParts,
+    probes: &Probes,
+    replica: &GroupStatus,
+    counts: &GroupCounts,
+) -> Registry {
+    let mut registry = Registry::with_prefix("etcd");
+    let (group, machine) = (replica.group, node.host.machine());
+    let bytes = machine.bytes_now(group);
+    let quota = Some(node.gate.backend().group_quota(group)).filter(|quota| *quota > 0);
+    let is_leader = replica.leader == Some(node.about.node);
+    let is_learner = replica.member_role == Some(MemberRole::Learner);
+    for (name, help, value) in [
+        (
+            "server_has_leader",
+            "1 while this member knows a leader",
+            replica.leader.is_some().into(),
+        ),
+        (
+            "server_is_leader",
+            "1 while this member leads",
+            is_leader.into(),
+        ),
+        (
+            "server_is_learner",
+            "1 while this member is a learner",
+            is_learner.into(),
+        ),
+        (
+            "server_proposals_pending",
+            "Entries here that are not committed",
+            replica.last.0.saturating_sub(replica.commit.0),
+        ),
+        (
+            "server_quota_backend_bytes",
+            "The group's quota",
+            quota.unwrap_or(u64::MAX),
+        ),
+        (
+            "mvcc_db_total_size_in_bytes",
+            "The group's size, as its quota counts it",
+            bytes,
+        ),
+        (
+            "mvcc_db_total_size_in_use_in_bytes",
+            "The same: compacted history counts in neither",
+            bytes,
+        ),
+    ] {
+        registry.register(name, help, gauge(value));
+    }
+    if let Some(revision) = machine.revision_now(group) {
+        registry.register(
+            "debugging_mvcc_current_revision",
+            "The newest revision",
+            ConstGauge::new(revision),
+        );
+    }
+    for (name, help, value) in [
+        (
+            "server_leader_changes_seen",
+            "Leaders that this member has seen",
+            node.events.leader_changes(group),
+        ),
+        (
+            "server_proposals_committed",
+            "The last committed entry",
+            replica.commit.0,
+        ),
+        (
+            "server_proposals_applied",
+            "The last applied entry",
+            replica.applied.0,
+        ),
+        (
+            "server_proposals_failed",
+            "Proposals that were refused or timed out",
+            counts.failed_proposals.load(Relaxed),
+        ),
+        (
+            "network_client_grpc_received_bytes",
+            "Bytes of requests",
+            counts.received_bytes.load(Relaxed),
+        ),
+        (
+            "network_client_grpc_sent_bytes",
+            "Bytes of responses",
+            counts.sent_bytes.load(Relaxed),
+        ),
+    ] {
+        registry.register(name, help, ConstCounter::new(value));
+    }
+    let syncs = node.log.metrics().sync_seconds.clone();
+    registry.register(
+        "disk_wal_fsync_duration_seconds",
+        "Syncs of the node's log",
+        syncs,
+    );
+    let checkpoints = machine.checkpoint_seconds();
+    registry.register(
+        "disk_backend_commit_duration_seconds",
+        "Checkpoints of the node's store",
+        checkpoints,
+    );
+    register_peers(&mut registry, node, probes, replica);
+    registry
+}
+
+fn register_peers(
+    registry: &mut Registry,
+    node: &NodeParts,
+    probes: &Probes,
+    replica: &GroupStatus,
+) {
+    probes.prune(node);
+    let mut peers = replica.membership.members.clone();
+    peers.remove(&node.about.node);
+    let label = |name, peer: &NodeId| -> PeerLabel { [(name, format!("{:x}", peer.get()))] };
+    let ids: Vec<NodeId> = peers.keys().copied().collect();
+    let traffic = node.transport.traffic().of(replica.group, &ids);
+    let mut count = |name, help, direction, of: fn(&PeerTraffic) -> u64| {
+        let family = Family::<PeerLabel, Counter>::default();
+        for (peer, counted) in &traffic {
+            family
+                .get_or_create(&label(direction, peer))
+                .inc_by(of(counted));
+        }
+        registry.register(name, help, family);
+    };
+    count(
+        "network_peer_sent_bytes",
+        "Bytes of the group's messages to a peer",
+        "To",
+        |peer| peer.sent_bytes,
+    );
+    count(
+        "network_peer_received_bytes",
+        "Bytes of its messages from a peer",
+        "From",
+        |peer| peer.received_bytes,
+    );
+    count(
+        "network_peer_sent_failures",
+        "Its messages that found no connection",
+        "To",
+        |peer| peer.unsent,
+    );
+
+    let times = |(peer, member): (&NodeId, &Member)| {
+        (label("To", peer), probes.of(node, *peer, &member.address))
+    };
+    registry.register_collector(Box::new(RoundTrips(peers.iter().map(times).collect())));
+}
+
+#[derive(Debug)]
+struct RoundTrips(Vec<(PeerLabel, Histogram)>);
+
+impl Collector for RoundTrips {
+    fn encode(&self, mut out: DescriptorEncoder) -> std::fmt::Result {
+        let (name, help) = (
+            "network_peer_round_trip_time_seconds",
+            "Round trips to a peer.",
+        );
+        let mut series = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        let mut peers = self.0.iter();
+        peers.try_for_each(|(label, times)| times.encode(series.encode_family(label)?))
+    }
+}

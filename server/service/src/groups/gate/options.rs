@@ -1,0 +1,55 @@
+//! Commands that only members with a newer version can apply.
+
+use std::time::Duration;
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::command::{OptionChange, encode_options};
+use multiraft_kv::{Credentials, Response};
+use tonic::Status;
+
+use super::Gate;
+use crate::groups::backend::Backend;
+use crate::groups::status::refused;
+use crate::telemetry::traces::Kind;
+
+/// How long the members of a new group may take to tell their command formats.
+const FORMAT_PATIENCE: Duration = Duration::from_secs(4);
+const LOOK_PERIOD: Duration = Duration::from_millis(20);
+
+impl<B: Backend> Gate<B> {
+    /// Waits until all members of a group know this command format.
+    pub(super) async fn await_format(&self, group: GroupId, format: u32) -> Result<(), Status> {
+        let agreed = async {
+            while self.backend.command_format(group) < format {
+                self.backend.check_local(group)?;
+                tokio::time::sleep(LOOK_PERIOD).await;
+            }
+            Ok(())
+        };
+        tokio::time::timeout(FORMAT_PATIENCE, agreed).await.unwrap_or_else(|_| {
+            Err(Status::failed_precondition(format!(
+                "multiraft: this needs command format {format}, which not all members of group {group} have reported: start \
+                 or upgrade them (`multiraft cluster version`)"
+            )))
+        })
+    }
+
+    /// Changes a group's options through its log. The caller has checked who asks.
+    pub(crate) async fn change_options(
+        &self,
+        group: GroupId,
+        change: OptionChange,
+    ) -> Result<Response, Status> {
+        let permit = self
+            .ticket(group, &Credentials::None, Kind::Write("Maintenance"), 0)
+            .await?;
+        self.await_format(group, 2).await?;
+        self.load(group).await;
+        let outcome = self
+            .backend
+            .propose(group, encode_options(change), None)
+            .await?;
+        permit.succeed(0);
+        outcome.result.map_err(refused)
+    }
+}

@@ -1,0 +1,39 @@
+//! Where this node serves the ports of its groups.
+
+use std::collections::BTreeMap;
+
+use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
+
+use super::HostBackend;
+
+/// The address at which a group's port is served, or why it is not.
+pub(crate) type PortState = Result<String, String>;
+
+pub(super) struct Ports {
+    pub host: String,
+    pub offset: u16,
+    pub states: Mutex<BTreeMap<(GroupId, u16), PortState>>,
+}
+
+impl HostBackend {
+    /// The host on which the API and the groups' ports listen.
+    pub(crate) fn listen_host(&self) -> &str {
+        &self.ports.host
+    }
+
+    /// The port on which this node serves a group that has this one.
+    pub(crate) fn shifted_port(&self, port: u16) -> Result<u16, String> {
+        let shifted = port.checked_add(self.ports.offset);
+        shifted.ok_or_else(|| format!("port {port} plus --group-port-offset exceeds 65535"))
+    }
+
+    /// `None`: the group does not have this port, or has just got it.
+    pub(crate) fn port_state(&self, group: GroupId, port: u16) -> Option<PortState> {
+        self.ports.states.lock().get(&(group, port)).cloned()
+    }
+
+    pub(crate) fn set_port_states(&self, states: BTreeMap<(GroupId, u16), PortState>) {
+        *self.ports.states.lock() = states;
+    }
+}

@@ -1,0 +1,306 @@
+//! etcd's JSON gateway: `POST /v3/…`.
+//!
+//! A request becomes its gRPC form before the dispatcher looks at it, and the response becomes JSON after all else. A call thus
+//! passes the same routing, authorization, limits, audit and metrics in both forms.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
+
+use axum::http::uri::PathAndQuery;
+use axum::http::{
+    HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header,
+};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{once, try_unfold, unfold};
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use prost_reflect::MethodDescriptor;
+use rustc_hash::FxHashMap;
+use serde_json::json;
+use tonic::body::Body;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Code, Status};
+
+use crate::admission::budget::keeping;
+use crate::admission::connection::OpenCall;
+use crate::error::BackendError;
+use crate::methods::{self, PREFIX_BYTES};
+use crate::transcode::{Requests, ResponseWriter};
+
+/// Before the name of a header that is meant as gRPC metadata.
+const METADATA_PREFIX: &str = "grpc-metadata-";
+/// A longer unary response is sent in pieces of this size.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// One method of the gateway.
+pub(super) struct Endpoint {
+    grpc_path: &'static str,
+    method: MethodDescriptor,
+}
+
+static ENDPOINTS: LazyLock<FxHashMap<&str, Endpoint>> = LazyLock::new(|| {
+    let endpoint = |(path, grpc_path)| {
+        let method = methods::descriptor(grpc_path).expect("the path is that of a method");
+        (path, Endpoint { grpc_path, method })
+    };
+    methods::gateway_paths().map(endpoint).collect()
+});
+
+/// Gives a request for the gateway the head of its gRPC form. `None`: the request is for something else.
+pub(super) fn translate<B>(request: &mut Request<B>) -> Option<Result<&'static Endpoint, Status>> {
+    let path = request.uri().path();
+    let path = path
+        .strip_prefix("/v3/")
+        .or_else(|| path.strip_prefix("/v3beta/"))?;
+    let endpoint = ENDPOINTS.get(path);
+    let endpoint = endpoint.ok_or_else(|| Status::not_found("Not Found"));
+    Some(endpoint.and_then(|endpoint| endpoint.rewrite(request).map(|()| endpoint)))
+}
+
+impl Endpoint {
+    fn rewrite<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+        if request.method() != Method::POST {
+            return Err(Status::unimplemented("Method Not Allowed"));
+        }
+        // A browser names the page with each POST, also where a foreign name has been made to lead here. The browser would
+        // add its user's certificate, or reach a port that only this machine can.
+        let headers = request.headers_mut();
+        if headers.contains_key(header::ORIGIN) || headers.contains_key("sec-fetch-site") {
+            return Err(Status::permission_denied(
+                "multiraft: the gateway takes no requests from web pages: send no Origin header",
+            ));
+        }
+        let metadata = headers.iter().filter_map(|(name, value)| {
+            let name = name.as_str().strip_prefix(METADATA_PREFIX)?;
+            Some((HeaderName::try_from(name).ok()?, value.clone()))
+        });
+        for (name, value) in metadata.collect::<Vec<_>>() {
+            headers.append(name, value);
+        }
+        headers.remove("grpc-encoding");
+        headers.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        let mut uri = request.uri().clone().into_parts();
+        uri.path_and_query = Some(PathAndQuery::from_static(self.grpc_path));
+        *request.uri_mut() =
+            Uri::from_parts(uri).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        *request.version_mut() = Version::HTTP_2;
+        Ok(())
+    }
+
+    /// The gRPC messages of a body. An empty body of a call with one message stands for `{}`.
+    pub fn requests(&self, body: Incoming, call: Arc<OpenCall>) -> Body {
+        let upload = Upload {
+            body: Some(body),
+            requests: Requests::new(self.method.input(), call.message_bytes()),
+            needs_message: !self.method.is_client_streaming(),
+            call,
+        };
+        Body::new(StreamBody::new(try_unfold(upload, async |mut upload| {
+            let message = upload.next().await?;
+            Ok::<_, Status>(message.map(|message| (Frame::data(message), upload)))
+        })))
+    }
+
+    /// The JSON form of a gRPC response. Its head waits for the first message, so that an error has its HTTP status.
+    pub async fn respond(&self, response: Response<Body>) -> Response<Body> {
+        let is_stream = self.method.is_server_streaming();
+        let refusal = Status::from_header_map(response.headers());
+        let mut messages = Messages {
+            body: response.into_body(),
+            rest: Bytes::new(),
+        };
+        let first = match refusal {
+            Some(status) if status.code() != Code::Ok => Err(status),
+            Some(_) | None => messages.next().await,
+        };
+        let body = match first {
+            Ok(Some(first)) if is_stream => Ok(self.stream(first, messages)),
+            Ok(Some(first)) => self.unary(first),
+            Ok(None) => Ok(Body::empty()),
+            Err(status) => Err(status),
+        };
+        match body {
+            Ok(body) => reply(StatusCode::OK, body),
+            Err(status) => failure(&status, is_stream),
+        }
+    }
+
+    fn unary(&self, Received { message, frames }: Received) -> Result<Body, Status> {
+        let (mut writer, frames) = (
+            ResponseWriter::new(self.method.output(), message),
+            Arc::new(frames),
+        );
+        let mut next = move || {
+            let mut piece = String::new();
+            writer.write(&mut piece, PIECE_BYTES)?;
+            Ok::<_, Status>((keeping(piece.into(), Arc::clone(&frames)), writer.is_done()))
+        };
+        let (first, is_done) = next()?;
+        if is_done {
+            return Ok(Body::new(Full::new(first)));
+        }
+        let rest = try_unfold(Some(next), async |next| {
+            let Some(mut next) = next else {
+                return Ok::<_, Status>(None);
+            };
+            tokio::task::consume_budget().await;
+            let (piece, is_done) = next()?;
+            Ok(Some((Frame::data(piece), (!is_done).then_some(next))))
+        });
+        let first = once(std::future::ready(Ok(Frame::data(first))));
+        Ok(Body::new(StreamBody::new(first.chain(rest))))
+    }
+
+    /// Each message is one line and one chunk: some clients parse a chunk at a time.
+    fn stream(&self, first: Received, messages: Messages) -> Body {
+        let output = self.method.output();
+        let line = move |Received { message, frames }| {
+            let mut line = String::from(r#"{"result":"#);
+            ResponseWriter::new(output.clone(), message).write(&mut line, usize::MAX)?;
+            line.push_str("}\n");
+            Ok(keeping(line.into(), frames))
+        };
+        let rest = unfold(Some(messages), async |messages| {
+            let mut messages = messages?;
+            let next = messages.next().await.transpose()?;
+            let goes_on = next.is_ok();
+            Some((next, goes_on.then_some(messages)))
+        });
+        let all = once(std::future::ready(Ok(first))).chain(rest);
+        Body::new(StreamBody::new(all.map(move |next| {
+            let line = next.and_then(&line);
+            Ok::<_, Status>(Frame::data(
+                line.unwrap_or_else(|status| error_body(&status, true)),
+            ))
+        })))
+    }
+}
+
+/// The body of a request.
+struct Upload {
+    /// `None`: it has ended.
+    body: Option<Incoming>,
+    requests: Requests,
+    needs_message: bool,
+    call: Arc<OpenCall>,
+}
+
+impl Upload {
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        while let Some(body) = &mut self.body {
+            let began = Instant::now();
+            let message = self.requests.next_message();
+            self.call.balance().on_work(began.elapsed());
+            if let Some(message) = message? {
+                self.needs_message = false;
+                return Ok(Some(message));
+            }
+            let Some(frame) = body.frame().await else {
+                self.body = None;
+                self.requests.end()?;
+                break;
+            };
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            let held = self.requests.feed(&frame.into_data().unwrap_or_default());
+            if !self.call.may_hold(held) {
+                return Err(BackendError::Busy.into());
+            }
+        }
+        let empty = Bytes::from_static(&[0; PREFIX_BYTES]);
+        Ok(std::mem::take(&mut self.needs_message).then_some(empty))
+    }
+}
+
+/// The body of a gRPC response.
+struct Messages {
+    body: Body,
+    /// What is left of the last frame.
+    rest: Bytes,
+}
+
+struct Received {
+    message: Bytes,
+    /// These count against the budgets of the group and the connection, so they live as long as the JSON.
+    frames: Vec<Bytes>,
+}
+
+impl Messages {
+    async fn next(&mut self) -> Result<Option<Received>, Status> {
+        let Some(prefix) = self.take(PREFIX_BYTES).await? else {
+            return Ok(None);
+        };
+        let mut length = [0; 4];
+        length.copy_from_slice(&prefix.message[1..]);
+        let message = self.take(u32::from_be_bytes(length) as usize).await?;
+        let mut message = message.ok_or(BackendError::Timeout)?;
+        message.frames.extend(prefix.frames);
+        Ok(Some(message))
+    }
+
+    /// `None`: the call has ended well.
+    async fn take(&mut self, mut bytes: usize) -> Result<Option<Received>, Status> {
+        let mut frames = Vec::new();
+        while bytes > 0 {
+            if self.rest.len() > bytes {
+                frames.push(self.rest.split_to(bytes));
+                break;
+            }
+            if !self.rest.is_empty() {
+                bytes -= self.rest.len();
+                frames.push(std::mem::take(&mut self.rest));
+                continue;
+            }
+            let Some(frame) = self.body.frame().await.transpose()? else {
+                return Ok(None);
+            };
+            let status = frame.trailers_ref().and_then(Status::from_header_map);
+            if let Some(status) = status.filter(|status| status.code() != Code::Ok) {
+                return Err(status);
+            }
+            self.rest = frame.into_data().unwrap_or_default();
+        }
+        let message = match &frames[..] {
+            [whole] => whole.clone(),
+            parts => parts.concat().into(),
+        };
+        Ok(Some(Received { message, frames }))
+    }
+}
+
+fn reply(status: StatusCode, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(header::CONTENT_TYPE, json);
+    response
+}
+
+/// The response to a call that has failed before its first message.
+pub(super) fn failure(status: &Status, is_stream: bool) -> Response<Body> {
+    let code = match status.code() {
+        Code::Ok => 200,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+        Code::Unauthenticated => 401,
+        Code::PermissionDenied => 403,
+        Code::NotFound => 404,
+        Code::AlreadyExists | Code::Aborted => 409,
+        Code::ResourceExhausted => 429,
+        Code::Cancelled => 499,
+        Code::Unknown | Code::Internal | Code::DataLoss => 500,
+        Code::Unimplemented => 501,
+        Code::Unavailable => 503,
+        Code::DeadlineExceeded => 504,
+    };
+    let code = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    reply(code, Body::new(Full::new(error_body(status, is_stream))))
+}
+
+fn error_body(status: &Status, is_stream: bool) -> Bytes {
+    let error = json!({"code": i32::from(status.code()), "message": status.message()});
+    if is_stream {
+        format!("{}\n", json!({ "error": error })).into()
+    } else {
+        error.to_string().into()
+    }
+}

@@ -1,0 +1,92 @@
+//! The ports that groups have for themselves: a node listens on that of each group whose state it has.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::GroupId;
+use tokio::net::TcpListener;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::listener::{Door, Doors};
+use crate::groups::NodeParts;
+use crate::groups::route::host_of;
+
+/// The pause before a port that could not be opened is tried again.
+const RETRY_PERIOD: Duration = Duration::from_secs(1);
+
+/// Opens and closes the ports as the groups' options say, until it is dropped.
+pub(crate) async fn keep(node: NodeParts, doors: Doors) {
+    let backend = node.gate.backend();
+    let mut wishes = node.host.machine().ports();
+    let (mut open, mut tasks) = (
+        HashMap::<(GroupId, u16), AbortHandle>::new(),
+        JoinSet::new(),
+    );
+    loop {
+        let wanted = wishes.borrow_and_update().clone();
+        let mut groups = HashMap::<u16, usize>::new();
+        for port in wanted.values() {
+            *groups.entry(*port).or_default() += 1;
+        }
+        // Clients of a port that two groups claim could reach the wrong one.
+        let is_due = |&(group, port): &(GroupId, u16)| {
+            wanted.get(&group) == Some(&port) && groups[&port] == 1
+        };
+        for (_, task) in open.extract_if(|key, _| !is_due(key)) {
+            task.abort();
+        }
+        while tasks.len() > open.len() {
+            tasks.join_next().await;
+        }
+        let mut states = BTreeMap::new();
+        for (&group, &port) in &wanted {
+            let opening = async {
+                if !is_due(&(group, port)) {
+                    return Err(format!("another group on this node has port {port} too"));
+                }
+                let shifted = backend.shifted_port(port)?;
+                if let Entry::Vacant(place) = open.entry((group, port)) {
+                    let door = Door::of_group(group);
+                    let accepting = doors.clone().accept(bind(&node, port).await?, door);
+                    place.insert(tasks.spawn(accepting));
+                }
+                let host = host_of(&node.about.api_address)
+                    .trim_matches(['[', ']'])
+                    .to_owned();
+                Ok(PeerAddress {
+                    host,
+                    port: shifted,
+                }
+                .to_string())
+            };
+            let state = opening.await;
+            if let Err(failure) = &state
+                && backend.port_state(group, port).as_ref() != Some(&state)
+            {
+                tracing::warn!(%group, failure, "the group's port is not served");
+            }
+            states.insert((group, port), state);
+        }
+        let has_failures = states.values().any(Result::is_err);
+        backend.set_port_states(states);
+        tokio::select! {
+            _ = wishes.changed() => {}
+            () = tokio::time::sleep(RETRY_PERIOD), if has_failures => {}
+        }
+    }
+}
+
+/// Listens where this node serves a group's port.
+pub(crate) async fn bind(node: &NodeParts, port: u16) -> Result<TcpListener, String> {
+    let backend = node.gate.backend();
+    let (host, port) = (backend.listen_host(), backend.shifted_port(port)?);
+    let bound = TcpListener::bind((host, port)).await;
+    bound.map_err(|error| {
+        format!(
+            "node {} cannot listen on port {port} of {host}: {error}",
+            node.about.node
+        )
+    })
+}

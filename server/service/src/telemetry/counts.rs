@@ -1,0 +1,171 @@
+//! The counters of calls, for the node and for each group. Only the methods that were called take memory.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use multiraft_engine::types::GroupId;
+use parking_lot::{Mutex, RwLock};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use tonic::Code;
+
+/// Upper ends of the times that are told apart, seconds.
+const SECONDS: [f64; 14] = [
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    10.0,
+    f64::MAX,
+];
+/// The number of gRPC's status codes.
+const CODES: usize = 17;
+
+/// A method, as its series are labelled.
+#[derive(Debug)]
+pub(super) struct MethodLabels {
+    pub service: String,
+    pub method: String,
+    pub kind: &'static str,
+}
+
+#[derive(Debug, Clone, Default)]
+struct MethodCounts {
+    started: u64,
+    handled: [u64; CODES],
+    buckets: [u64; SECONDS.len()],
+    seconds: f64,
+}
+
+/// The series `grpc_server_*`.
+#[derive(Debug, Default)]
+pub(crate) struct CallCounts(Mutex<Vec<(Arc<MethodLabels>, MethodCounts)>>);
+
+/// What the clients of one group have asked of this node since its start.
+#[derive(Debug, Default)]
+pub(crate) struct GroupCounts {
+    pub calls: Arc<CallCounts>,
+    pub received_bytes: AtomicU64,
+    pub sent_bytes: AtomicU64,
+    pub failed_proposals: AtomicU64,
+}
+
+/// The counters of all groups.
+#[derive(Debug, Default)]
+pub(crate) struct CountsByGroup(RwLock<HashMap<GroupId, Arc<GroupCounts>>>);
+
+impl CountsByGroup {
+    /// `None`: the group does not exist. Those of deleted groups are dropped as new ones come.
+    pub fn of(&self, group: GroupId, exists: impl Fn(GroupId) -> bool) -> Option<Arc<GroupCounts>> {
+        if let Some(counts) = self.0.read().get(&group) {
+            return Some(Arc::clone(counts));
+        }
+        exists(group).then(|| {
+            let mut all = self.0.write();
+            if all.len() == all.capacity() {
+                all.retain(|group, _| exists(*group));
+                let kept = all.len();
+                all.reserve(kept);
+            }
+            Arc::clone(all.entry(group).or_default())
+        })
+    }
+}
+
+impl CallCounts {
+    fn update(&self, method: &Arc<MethodLabels>, update: impl FnOnce(&mut MethodCounts)) {
+        let mut all = self.0.lock();
+        let known = all.iter().position(|(known, _)| Arc::ptr_eq(known, method));
+        let at = known.unwrap_or_else(|| {
+            all.reserve_exact(1);
+            all.push((Arc::clone(method), MethodCounts::default()));
+            all.len() - 1
+        });
+        update(&mut all[at].1);
+    }
+
+    pub(super) fn on_start(&self, method: &Arc<MethodLabels>) {
+        self.update(method, |counts| counts.started += 1);
+    }
+
+    /// `time` is that of a call with one response.
+    pub(super) fn on_end(&self, method: &Arc<MethodLabels>, code: Code, time: Option<Duration>) {
+        self.update(method, |counts| {
+            counts.handled[code as usize] += 1;
+            if let Some(seconds) = time.map(|time| time.as_secs_f64()) {
+                counts.buckets[SECONDS.partition_point(|end| *end < seconds)] += 1;
+                counts.seconds += seconds;
+            }
+        });
+    }
+}
+
+impl MethodLabels {
+    fn labels(&self) -> Vec<(&'static str, String)> {
+        vec![
+            ("grpc_service", self.service.clone()),
+            ("grpc_method", self.method.clone()),
+            ("grpc_type", self.kind.to_owned()),
+        ]
+    }
+}
+
+impl Collector for CallCounts {
+    fn encode(&self, mut out: DescriptorEncoder) -> std::fmt::Result {
+        let all = self.0.lock().clone();
+        let help = "Calls that have begun.";
+        let mut started =
+            out.encode_descriptor("grpc_server_started", help, None, MetricType::Counter)?;
+        for (method, counts) in &all {
+            let labels = method.labels();
+            let mut series = started.encode_family(&labels)?;
+            series.encode_counter::<NoLabelSet, _, u64>(&counts.started, None)?;
+        }
+        let help = "Calls that have ended, by their code.";
+        let mut handled =
+            out.encode_descriptor("grpc_server_handled", help, None, MetricType::Counter)?;
+        for (method, counts) in &all {
+            let by_code = (0..).map(Code::from_i32).zip(&counts.handled);
+            for (code, count) in by_code.filter(|(code, count)| *code == Code::Ok || **count > 0) {
+                let mut labels = method.labels();
+                labels.push(("grpc_code", code_name(code)));
+                let mut series = handled.encode_family(&labels)?;
+                series.encode_counter::<NoLabelSet, _, u64>(count, None)?;
+            }
+        }
+        let help = "Time from a request to its answer, of calls with one answer.";
+        let mut times = out.encode_descriptor(
+            "grpc_server_handling_seconds",
+            help,
+            None,
+            MetricType::Histogram,
+        )?;
+        for (method, counts) in &all {
+            let buckets: Vec<_> = SECONDS.into_iter().zip(counts.buckets).collect();
+            let (labels, count) = (method.labels(), counts.buckets.iter().sum());
+            let mut series = times.encode_family(&labels)?;
+            series.encode_histogram::<NoLabelSet>(counts.seconds, count, &buckets, None)?;
+        }
+        Ok(())
+    }
+}
+
+/// As Go spells it.
+fn code_name(code: Code) -> String {
+    match code {
+        Code::Ok => "OK".to_owned(),
+        Code::Cancelled => "Canceled".to_owned(),
+        code => format!("{code:?}"),
+    }
+}

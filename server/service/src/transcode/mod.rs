@@ -1,0 +1,14 @@
+//! The JSON of etcd's gateway, translated to and from protobuf by the messages' descriptors.
+//!
+//! | Direction | Form |
+//! |---|---|
+//! | [`Requests`] | proto3 JSON with either spelling of a field's name. Unknown fields are ignored. |
+//! | [`ResponseWriter`] | proto3 JSON with the names of the `.proto` files. Default values are left out. |
+
+mod request;
+mod response;
+#[cfg(test)]
+mod tests;
+
+pub use request::Requests;
+pub use response::ResponseWriter;

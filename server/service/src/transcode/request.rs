@@ -1,0 +1,137 @@
+//! A sequence of JSON objects becomes gRPC messages.
+//!
+//! The end of each object is found by a scan, which also refuses an object that would be expensive to parse.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message;
+use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor};
+use tonic::Status;
+
+use crate::methods::PREFIX_BYTES;
+
+/// The deepest nesting of objects and lists. A nested transaction takes three levels.
+const MOST_DEPTH: usize = 100;
+/// The most objects, lists and commas. Each may take a hundred bytes while it is parsed.
+const MOST_PARTS: usize = 64 << 10;
+
+/// The requests of one call.
+#[derive(Debug)]
+pub struct Requests {
+    input: MessageDescriptor,
+    most_bytes: usize,
+    buffer: BytesMut,
+    scan: Scan,
+}
+
+/// How far the first object in the buffer was scanned.
+#[derive(Debug, Default)]
+struct Scan {
+    bytes: usize,
+    depth: usize,
+    parts: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl Requests {
+    /// For messages of this type that may have so many bytes as protobuf.
+    pub fn new(input: MessageDescriptor, message_bytes: usize) -> Self {
+        Self {
+            input,
+            most_bytes: message_bytes + message_bytes / 3, // base64
+            buffer: BytesMut::new(),
+            scan: Scan::default(),
+        }
+    }
+
+    /// Takes the next bytes of the body, and returns how many are held now.
+    pub fn feed(&mut self, bytes: &[u8]) -> usize {
+        self.buffer.extend_from_slice(bytes);
+        self.buffer.len()
+    }
+
+    /// The next message with its gRPC prefix. `None`: its end has not arrived.
+    pub fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.scan.bytes == 0 {
+            let blank = self.buffer.len() - self.buffer.trim_ascii_start().len();
+            self.buffer.advance(blank);
+            if self.buffer.first().is_some_and(|first| *first != b'{') {
+                return Err(invalid("it does not begin with {"));
+            }
+        }
+        let is_whole = self.scan.advance(&self.buffer)?;
+        if self.scan.bytes > self.most_bytes {
+            return Err(Status::resource_exhausted(format!(
+                "multiraft: the request has more than {} bytes of JSON",
+                self.most_bytes
+            )));
+        }
+        if !is_whole {
+            return Ok(None);
+        }
+        let json = self.buffer.split_to(std::mem::take(&mut self.scan).bytes);
+        if self.buffer.is_empty() {
+            self.buffer = BytesMut::new(); // an idle stream keeps no room
+        }
+        self.encode(&json).map(Some)
+    }
+
+    /// The body has ended.
+    pub fn end(&self) -> Result<(), Status> {
+        if self.buffer.trim_ascii().is_empty() {
+            Ok(())
+        } else {
+            Err(invalid("it ends before its last }"))
+        }
+    }
+
+    fn encode(&self, json: &[u8]) -> Result<Bytes, Status> {
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let mut parser = serde_json::Deserializer::from_slice(json);
+        let message =
+            DynamicMessage::deserialize_with_options(self.input.clone(), &mut parser, &options);
+        // The parser's error may quote a whole value.
+        let message = message.map_err(|error| invalid(&format!("{:.200}", error.to_string())))?;
+        let length = message.encoded_len();
+        let mut out = BytesMut::with_capacity(PREFIX_BYTES + length);
+        out.put_u8(0); // not compressed
+        out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+        message.encode(&mut out).expect("the buffer grows");
+        Ok(out.freeze())
+    }
+}
+
+impl Scan {
+    /// Scans up to the end of the object or of the bytes. Returns whether the object has ended.
+    fn advance(&mut self, json: &[u8]) -> Result<bool, Status> {
+        for &byte in &json[self.bytes..] {
+            self.bytes += 1;
+            if self.is_in_string {
+                self.is_in_string = self.is_escaped || byte != b'"';
+                self.is_escaped = !self.is_escaped && byte == b'\\';
+                continue;
+            }
+            match byte {
+                b'"' => self.is_in_string = true,
+                b'{' | b'[' => (self.depth, self.parts) = (self.depth + 1, self.parts + 1),
+                b',' => self.parts += 1,
+                b'}' | b']' if self.depth == 1 => return Ok(true),
+                b'}' | b']' => self.depth -= 1,
+                _ => {}
+            }
+            if self.depth > MOST_DEPTH {
+                return Err(invalid(&format!(
+                    "it is nested more than {MOST_DEPTH} levels deep"
+                )));
+            }
+            if self.parts > MOST_PARTS {
+                return Err(invalid(&format!("it has more than {MOST_PARTS} values")));
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn invalid(cause: &str) -> Status {
+    Status::invalid_argument(format!("multiraft: the request's JSON is invalid: {cause}"))
+}

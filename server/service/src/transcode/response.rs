@@ -1,0 +1,140 @@
+//! An encoded message becomes JSON, piece by piece.
+//!
+//! A decoded message would take many times its bytes, and a list may have a hundred MiB. So the fields are written in the order
+//! of their bytes. That needs the items of a repeated field to be adjacent, as prost writes them.
+
+use std::fmt::Write;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost_reflect::{Kind, MessageDescriptor};
+use tonic::Status;
+
+/// Writes one message.
+#[derive(Debug)]
+pub struct ResponseWriter {
+    /// The messages that are begun, the innermost last.
+    open: Vec<Object>,
+}
+
+#[derive(Debug)]
+struct Object {
+    descriptor: MessageDescriptor,
+    rest: Bytes,
+    /// The field that was written last, and whether it is a list.
+    last: Option<(u32, bool)>,
+}
+
+impl ResponseWriter {
+    /// For a message without its gRPC prefix.
+    pub fn new(descriptor: MessageDescriptor, message: Bytes) -> Self {
+        Self {
+            open: vec![Object::new(descriptor, message)],
+        }
+    }
+
+    /// Whether the whole message was written.
+    pub fn is_done(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Appends fields until `out` has so many bytes, or the message ends.
+    pub fn write(&mut self, out: &mut String, bytes: usize) -> Result<(), Status> {
+        while out.len() < bytes
+            && let Some(object) = self.open.last_mut()
+        {
+            if object.rest.is_empty() {
+                out.push_str(match object.last {
+                    None => "{}",
+                    Some((_, true)) => "]}",
+                    Some((_, false)) => "}",
+                });
+                self.open.pop();
+            } else {
+                let inner = object.write_field(out);
+                let inner = inner
+                    .ok_or_else(|| Status::internal("multiraft: the response has no JSON form"));
+                self.open.extend(inner?.0);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A field was written. If its value is a message, that follows.
+struct Written(Option<Object>);
+
+impl Object {
+    fn new(descriptor: MessageDescriptor, rest: Bytes) -> Self {
+        Self {
+            descriptor,
+            rest,
+            last: None,
+        }
+    }
+
+    /// `None`: the bytes are malformed.
+    fn write_field(&mut self, out: &mut String) -> Option<Written> {
+        let (number, wire) = decode_key(&mut self.rest).ok()?;
+        let Some(field) = self.descriptor.get_field(number) else {
+            // A newer node has answered a forwarded call.
+            skip_field(wire, number, &mut self.rest, DecodeContext::default()).ok()?;
+            return Some(Written(None));
+        };
+        let current = (number, field.is_list());
+        match self.last.replace(current) {
+            Some(last @ (_, true)) if last == current => out.push(','),
+            last => {
+                let before = last.map_or("{", |(_, was_list)| if was_list { "]," } else { "," });
+                let opening = if field.is_list() { "[" } else { "" };
+                write!(out, "{before}\"{}\":{opening}", field.name()).ok()?;
+            }
+        }
+        let kind = field.kind();
+        if wire == WireType::Varint {
+            write_number(out, &kind, decode_varint(&mut self.rest).ok()?)?;
+            return Some(Written(None));
+        }
+        let length = usize::try_from(decode_varint(&mut self.rest).ok()?).ok()?;
+        let is_whole = wire == WireType::LengthDelimited && length <= self.rest.len();
+        let mut value = is_whole.then(|| self.rest.split_to(length))?;
+        match kind {
+            Kind::Message(descriptor) => return Some(Written(Some(Self::new(descriptor, value)))),
+            Kind::Bytes => {
+                out.push('"');
+                BASE64_STANDARD.encode_string(&value, out);
+                out.push('"');
+            }
+            Kind::String => {
+                out.push_str(&serde_json::to_string(str::from_utf8(&value).ok()?).ok()?);
+            }
+            packed => {
+                while !value.is_empty() {
+                    write_number(out, &packed, decode_varint(&mut value).ok()?)?;
+                    out.push_str(if value.is_empty() { "" } else { "," });
+                }
+            }
+        }
+        Some(Written(None))
+    }
+}
+
+/// `None`: etcd's API has no field of this kind.
+fn write_number(out: &mut String, kind: &Kind, number: u64) -> Option<()> {
+    let small = || i32::try_from(number.cast_signed()).ok();
+    match kind {
+        Kind::Int64 => write!(out, "\"{}\"", number.cast_signed()),
+        Kind::Uint64 => write!(out, "\"{number}\""),
+        Kind::Int32 => write!(out, "{}", small()?),
+        Kind::Uint32 => write!(out, "{number}"),
+        Kind::Bool => write!(out, "{}", number != 0),
+        Kind::Enum(values) => match values.get_value(small()?) {
+            Some(value) => write!(out, "\"{}\"", value.name()),
+            None => write!(out, "{}", small()?),
+        },
+        _ => return None,
+    }
+    .ok()
+}

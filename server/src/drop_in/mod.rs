@@ -1,0 +1,192 @@
+//! `multiraft etcd`: a node that stands in for one etcd member.
+//!
+//! [`flags`] gathers etcd's settings, [`translate`] turns them into a node's, and [`cluster`] finds the member's identity. The
+//! node is the one of `multiraft serve`.
+
+mod auto_tls;
+mod cluster;
+mod flags;
+mod table;
+#[cfg(test)]
+mod tests;
+mod translate;
+mod url;
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::Args;
+use multiraft_engine::types::NodeId;
+use multiraft_server_service::api::etcd::ETCD_VERSION;
+use multiraft_server_service::node::Node;
+use sd_notify::NotifyState;
+use tracing::level_filters::LevelFilter;
+
+use self::cluster::Admission;
+use self::flags::{Flags, Request};
+use self::translate::Setup;
+use crate::cli::{Failure, print_line, start_logging};
+use crate::serve;
+use crate::stop::StopSignals;
+
+/// The subcommand, and the program name that stands for it.
+pub(crate) const NAME: &str = "etcd";
+
+/// The arguments of `multiraft etcd`. They have Go's syntax, so [`flags`] reads them.
+#[derive(Debug, Args)]
+pub(crate) struct EtcdArgs {
+    /// The flags of etcd.
+    #[arg(
+        value_name = "FLAG",
+        trailing_var_arg = true,
+        allow_hyphen_values = true
+    )]
+    words: Vec<String>,
+}
+
+/// The subcommand.
+pub(crate) fn command() -> clap::Command {
+    let command = EtcdArgs::augment_args(clap::Command::new(NAME));
+    command
+        .about("Run a node in place of one etcd member, with etcd's flags")
+        .long_about(None)
+        .after_long_help(table::help())
+        .disable_help_flag(true)
+}
+
+/// The program's arguments, with the subcommand in front if the program is called `etcd`.
+pub(crate) fn with_subcommand(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut arguments: Vec<_> = arguments.collect();
+    let called = arguments
+        .first()
+        .and_then(|path| Path::new(path).file_name());
+    if called.is_some_and(|name| name == NAME) {
+        arguments.splice(..1, ["multiraft".into(), NAME.into()]);
+    }
+    arguments
+}
+
+fn usage(message: String) -> Failure {
+    Failure::Usage { message }
+}
+
+fn refused(message: String) -> Failure {
+    Failure::Refused {
+        what: NAME,
+        message,
+    }
+}
+
+impl EtcdArgs {
+    /// Runs the member until SIGINT, SIGTERM or its removal.
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        let variables = std::env::vars_os();
+        let variables = variables
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let flags = match Flags::gather(&self.words, variables).map_err(usage)? {
+            Request::Run(flags) => flags,
+            Request::Help => {
+                return print_line(&format!("Usage: etcd [FLAG]...\n\n{}", table::help()));
+            }
+            Request::Version => {
+                let own = env!("CARGO_PKG_VERSION");
+                return print_line(&format!(
+                    "etcd Version: {ETCD_VERSION}\nmultiraft Version: {own}"
+                ));
+            }
+        };
+        let mut signals = StopSignals::new()?;
+        let setup = Setup::of(&flags).map_err(usage)?;
+        start_logging(&setup.logging, LevelFilter::OFF)?;
+        let ignored = flags.without_effect();
+        if !ignored.is_empty() {
+            tracing::warn!(
+                settings = ignored.join(", "),
+                "these settings have no effect on multiraft"
+            );
+        }
+        setup
+            .warnings
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
+        setup.prepare_directory()?;
+        serve::raise_file_limit();
+        let (node, admission) = tokio::select! {
+            started = start(&setup) => started?,
+            () = signals.recv() => return Ok(()),
+        };
+        let ended = tokio::select! {
+            biased;
+            () = signals.recv() => Ok(()),
+            () = node.removed() => {
+                tracing::warn!("the member has been permanently removed from the cluster");
+                Ok(())
+            }
+            failure = take_part(&node, &setup, admission) => Err(failure),
+        };
+        serve::stop(node).await.and(ended)
+    }
+}
+
+/// Starts the node. One with a new data directory has asked its peers who it is.
+async fn start(setup: &Setup) -> Result<(Node, Option<Admission>), Failure> {
+    let stored = multiraft_logdb::stored_identity(&setup.config.log_dir());
+    let stored = stored.map_err(|error| Failure::node(NAME, error))?;
+    let (identity, admission) = if let Some(identity) = stored {
+        (identity, None)
+    } else {
+        let admission = cluster::admission(setup).await?;
+        (admission.identity, Some(admission))
+    };
+    let mut config = setup.config.clone();
+    (config.cluster_id, config.node) = (identity.cluster_id, identity.node);
+    let node = Node::start_tuned(&config, setup.tuning.clone()).await;
+    let node = node.map_err(|error| refused(translate::in_etcds_words(&error)))?;
+    Ok((node, admission))
+}
+
+/// Returns only if the member cannot get its group.
+async fn take_part(node: &Node, setup: &Setup, admission: Option<Admission>) -> Failure {
+    let entered = async {
+        if node.knows_group() {
+            if setup.import.is_some() {
+                tracing::warn!("--import has no effect: the data directory has its data already");
+            }
+            return node
+                .resume()
+                .await
+                .map_err(|status| refused(status.message().to_owned()));
+        }
+        let admission = match admission {
+            Some(admission) => admission,
+            None => cluster::admission(setup).await?, // an earlier start was interrupted
+        };
+        check_identity(node, &admission, setup)?;
+        node.enter(admission.entry)
+            .await
+            .map_err(|status| refused(status.message().to_owned()))
+    };
+    if let Err(failure) = entered.await {
+        return failure;
+    }
+    node.serving().await;
+    // Scripts and etcd's own tests wait for these words.
+    tracing::info!("ready to serve client requests");
+    serve::notify(NotifyState::Ready);
+    serve::feed_watchdog(node).await;
+    std::future::pending().await
+}
+
+fn check_identity(node: &Node, admission: &Admission, setup: &Setup) -> Result<(), Failure> {
+    let (own, wanted): ((u64, NodeId), _) = (
+        (node.about().cluster_id, node.about().node),
+        admission.identity,
+    );
+    if own == (wanted.cluster_id, wanted.node) {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "{} was begun for another member or cluster, and does not have this cluster's data: give an empty --data-dir",
+        setup.config.data_dir.display()
+    )))
+}

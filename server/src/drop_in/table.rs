@@ -1,0 +1,105 @@
+//! The flags of etcd 3.4 to 3.6, by what becomes of them. A flag with the prefix `experimental-` counts as the one without.
+
+/// The flags that are translated.
+pub(super) const TRANSLATED: &str = "advertise-client-urls auth-token auth-token-ttl auto-compaction-mode \
+    auto-compaction-retention auto-tls bcrypt-cost cert-file cipher-suites client-cert-auth client-crl-file config-file \
+    corrupt-check-time data-dir election-timeout heartbeat-interval import initial-advertise-peer-urls initial-cluster \
+    initial-cluster-state initial-cluster-token key-file listen-client-http-urls listen-client-urls listen-metrics-urls \
+    listen-peer-urls log-format log-level max-concurrent-streams max-request-bytes max-txn-ops name peer-auto-tls \
+    peer-cert-allowed-cn peer-cert-allowed-hostname peer-cert-file peer-client-cert-auth peer-crl-file peer-key-file \
+    peer-skip-client-san-verification peer-trusted-ca-file quota-backend-bytes self-signed-cert-validity \
+    snapshot-catchup-entries snapshot-count tls-max-version tls-min-version trusted-ca-file \
+    warning-unary-request-duration watch-progress-notify-interval";
+
+/// The flags that have no effect.
+const WITHOUT_EFFECT: &str = "backend-batch-interval backend-batch-limit backend-bbolt-freelist-type \
+    bootstrap-defrag-threshold-megabytes client-cert-file client-key-file compact-hash-check-enabled \
+    compact-hash-check-time compaction-batch-limit compaction-sleep-interval cors debug discovery-cacert discovery-cert \
+    discovery-dial-timeout discovery-fallback discovery-insecure-skip-tls-verify discovery-insecure-transport \
+    discovery-keepalive-time discovery-keepalive-timeout discovery-key discovery-password discovery-proxy \
+    discovery-request-timeout discovery-srv-name discovery-user distributed-tracing-address \
+    distributed-tracing-instance-id distributed-tracing-sampling-rate distributed-tracing-service-name \
+    downgrade-check-time enable-distributed-tracing enable-grpc-gateway enable-lease-checkpoint \
+    enable-lease-checkpoint-persist enable-log-rotation enable-pprof enable-v2 feature-gates grpc-keepalive-interval \
+    grpc-keepalive-min-time grpc-keepalive-timeout initial-corrupt-check initial-election-tick-advance log-output \
+    log-outputs log-package-levels log-rotation-config-json logger max-learners max-snapshots max-wals memory-mlock \
+    metrics pre-vote proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval \
+    proxy-write-timeout raft-read-timeout raft-write-timeout socket-reuse-address socket-reuse-port \
+    stop-grpc-service-on-defrag strict-reconfig-check txn-mode-write-with-shared-buffer unsafe-no-fsync v2-deprecation \
+    wal-dir warning-apply-duration";
+
+/// The flags that take a value only after `=`.
+const SWITCHES: &str = "auto-tls client-cert-auth compact-hash-check-enabled debug discovery-insecure-skip-tls-verify \
+    discovery-insecure-transport enable-distributed-tracing enable-grpc-gateway enable-lease-checkpoint \
+    enable-lease-checkpoint-persist enable-log-rotation enable-pprof enable-v2 force-new-cluster initial-corrupt-check \
+    initial-election-tick-advance memory-mlock peer-auto-tls peer-client-cert-auth peer-skip-client-san-verification \
+    pre-vote socket-reuse-address socket-reuse-port stop-grpc-service-on-defrag strict-reconfig-check \
+    txn-mode-write-with-shared-buffer unsafe-no-fsync";
+
+const NO_DISCOVERY: &str = "list the members in --initial-cluster";
+const ONE_PEER_CERTIFICATE: &str =
+    "give --peer-cert-file one certificate for both server and client authentication";
+const NO_CLIENT_FILTER: &str =
+    "let --trusted-ca-file sign only the admitted clients, or use etcd's users and roles";
+
+/// The flags that are refused: the name, a value that is harmless, and what to do instead.
+pub(super) const REFUSED: [(&str, &str, &str); 11] = [
+    ("client-cert-allowed-cn", "", NO_CLIENT_FILTER),
+    ("client-cert-allowed-hostname", "", NO_CLIENT_FILTER),
+    ("discovery", "", NO_DISCOVERY),
+    ("discovery-endpoints", "", NO_DISCOVERY),
+    ("discovery-srv", "", NO_DISCOVERY),
+    ("discovery-token", "", NO_DISCOVERY),
+    (
+        "force-new-cluster",
+        "false",
+        "start the member without it, then run `multiraft group recover-quorum`",
+    ),
+    (
+        "host-whitelist",
+        "*",
+        "leave it out; the gateway refuses the requests of web pages",
+    ),
+    ("peer-client-cert-file", "", ONE_PEER_CERTIFICATE),
+    ("peer-client-key-file", "", ONE_PEER_CERTIFICATE),
+    (
+        "proxy",
+        "off",
+        "use `etcd grpc-proxy` or `etcd gateway` of etcd itself",
+    ),
+];
+
+fn has(list: &str, name: &str) -> bool {
+    list.split_whitespace().any(|known| known == name)
+}
+
+pub(super) fn is_switch(name: &str) -> bool {
+    has(SWITCHES, name)
+}
+
+/// Whether the flag is translated or refused.
+pub(super) fn matters(name: &str) -> bool {
+    has(TRANSLATED, name) || REFUSED.iter().any(|(known, ..)| *known == name)
+}
+
+pub(super) fn is_known(name: &str) -> bool {
+    matters(name) || has(WITHOUT_EFFECT, name)
+}
+
+pub(super) fn help() -> String {
+    let listed = |names: Vec<&str>| {
+        let lines = names
+            .chunks(4)
+            .map(|names| format!("  --{}", names.join(" --")));
+        lines.collect::<Vec<_>>().join("\n")
+    };
+    format!(
+        "The node takes etcd's flags, its ETCD_* variables and its YAML file. It serves one group. The program does the same \
+        under the name `etcd`.\n\n\
+        --import FILE begins a new cluster of one member from a file of `etcdctl snapshot save`.\n\n\
+        Translated:\n{}\n\nRefused:\n{}\n\nThe other flags of etcd have no effect. One warning names those that are given.\n\n\
+        Example:\n  multiraft etcd --data-dir demo.etcd",
+        listed(TRANSLATED.split_whitespace().collect()),
+        listed(REFUSED.iter().map(|(name, ..)| *name).collect()),
+    )
+}

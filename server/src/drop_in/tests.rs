@@ -1,0 +1,151 @@
+use std::time::Duration;
+
+use multiraft_server_service::config::Retention;
+use multiraft_transport::PeerCheck;
+
+use super::*;
+
+fn flags(line: &str, variables: &[(&str, &str)]) -> Result<Flags, String> {
+    let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+    let variables = variables
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.to_string()));
+    match Flags::gather(&words, variables)? {
+        Request::Run(flags) => Ok(flags),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn setup(line: &str) -> Result<Setup, String> {
+    Setup::of(&flags(line, &[])?)
+}
+
+fn of_file(text: &str, more: &str) -> Result<Flags, String> {
+    let file = tempfile::NamedTempFile::new().expect("it is valid");
+    std::fs::write(&file, text).expect("it is valid");
+    flags(
+        &format!("--config-file {} {more}", file.path().display()),
+        &[],
+    )
+}
+
+#[test]
+fn flags_override_variables_in_any_of_gos_spellings() {
+    let variables = [
+        ("ETCD_NAME", "a"),
+        ("ETCD_MAX_TXN_OPS", "7"),
+        ("ETCD_DATA_DIR", ""),
+        ("ETCD_SERVICE_HOST", "x"),
+    ];
+    let line = "-name b --experimental-watch-progress-notify-interval=5s --enable-pprof -quota-backend-bytes -1 --pre-vote=false";
+    let flags = flags(line, &variables).expect("it is valid");
+    assert_eq!(
+        flags.without_effect(),
+        ["enable-pprof", "pre-vote", "service-host"]
+    );
+    let setup = Setup::of(&flags).expect("it is valid");
+    assert_eq!(setup.config.data_dir, Path::new("b.etcd"));
+    assert_eq!(
+        (setup.tuning.max_txn_ops, setup.config.quotas.bytes.all),
+        (7, 0)
+    );
+    assert_eq!(setup.tuning.watch_progress_interval, Duration::from_secs(5));
+    assert_eq!(
+        (setup.config.api_port, setup.config.raft_port),
+        (2379, 2380)
+    );
+    assert_eq!(setup.member().client_urls, ["http://localhost:2379"]);
+}
+
+#[test]
+fn a_file_replaces_flags_and_has_its_own_spellings() {
+    let text = "\u{feff}name: 'f'\r\nwal-dir:\r\ndiscovery:\r\nproxy: 'off'\r\nforce-new-cluster: false\r\nlog-outputs: [stderr]\r\n\
+        auto-compaction-retention: \"1\"\r\ncorrupt-check-time: 60000000000\r\nlisten-peer-urls: https://localhost:2380\r\n\
+        peer-transport-security:\r\n  cert-file: c\r\n  key-file: k\r\n  trusted-ca-file: ca\r\n  allowed-cn: [x, y]\r\n";
+    let flags = of_file(text, "--max-txn-ops 9").expect("it is valid");
+    assert_eq!(
+        flags.without_effect(),
+        ["log-outputs", "max-txn-ops (beside --config-file)"]
+    );
+    let setup = Setup::of(&flags).expect("it is valid");
+    assert_eq!(
+        (&*setup.member().name, setup.tuning.max_txn_ops),
+        ("f", 128)
+    );
+    assert_eq!(
+        setup.config.retention,
+        Some(Retention::Time(Duration::from_secs(3600)))
+    );
+    assert_eq!(setup.config.corrupt_check_time, Duration::from_secs(60));
+    assert!(
+        matches!(&setup.member().peer_check, PeerCheck::Host(check) if check.common_names == ["x", "y"])
+    );
+    for (text, cause) in [
+        (
+            "client-transport-security:\n  trusted-ca: x",
+            "no field `trusted-ca`",
+        ),
+        (
+            "client-transport-security:\n  allowed-hostname: x",
+            "--client-cert-allowed-hostname is not supported",
+        ),
+        ("- a", "write fields"),
+        ("name: [", "not valid YAML"),
+        ("data-dir: {a: b}", "data-dir: write text"),
+    ] {
+        let error = of_file(text, "").expect_err("it is refused");
+        assert!(error.contains(cause), "{text}: {error}");
+    }
+}
+
+#[test]
+fn settings_that_would_be_lost_or_misread_are_refused() {
+    let https = "--listen-client-urls https://127.0.0.1:1";
+    for (line, cause) in [
+        ("--force-new-cluster", "recover-quorum"),
+        ("--discovery-srv example.com", "--initial-cluster"),
+        ("--bcrypt-cost 12", "cost 10"),
+        ("--host-whitelist a", "not supported"),
+        ("--data-dri x", "no flag --data-dri"),
+        ("--name", "needs a value"),
+        ("--client-cert-auth true", "not a flag"),
+        ("--election-timeout soon", "--election-timeout soon"),
+        ("--listen-client-urls unix://a:1", "Unix sockets"),
+        ("--listen-client-urls 127.0.0.1:1", "write a URL"),
+        (https, "needs --cert-file and --key-file"),
+        (
+            &format!("{https} --cert-file c --key-file k --client-cert-auth"),
+            "need --trusted-ca-file",
+        ),
+        (
+            "--listen-peer-urls https://127.0.0.1:1 --peer-cert-file c --peer-key-file k",
+            "--peer-trusted-ca-file",
+        ),
+        (
+            "--listen-peer-urls https://127.0.0.1:1 --peer-auto-tls --peer-cert-allowed-cn a",
+            "--peer-trusted-ca-file",
+        ),
+        (
+            "--initial-cluster default=http://a:1,b=https://b:1",
+            "the same scheme",
+        ),
+        (
+            "--initial-cluster default=http://a:1,b=http://a:1",
+            "two members",
+        ),
+        ("--tls-min-version TLS1.3 --tls-max-version TLS1.2", "above"),
+    ] {
+        let error = setup(line).expect_err("it is refused");
+        assert!(error.contains(cause), "{line}: {error}");
+    }
+}
+
+#[test]
+fn the_program_name_stands_for_the_subcommand() {
+    let words = |line: &str| with_subcommand(line.split(' ').map(OsString::from));
+    assert_eq!(
+        words("/usr/bin/etcd -name a"),
+        ["multiraft", "etcd", "-name", "a"]
+    );
+    assert_eq!(words("/etcd/multiraft dev"), ["/etcd/multiraft", "dev"]);
+}

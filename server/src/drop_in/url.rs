@@ -1,0 +1,86 @@
+//! The URLs in etcd's flags.
+
+use std::str::FromStr;
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_server_client::address::parse_host;
+use multiraft_server_service::config::{HOST, Listen};
+
+use super::flags::Flags;
+
+/// An `http` or `https` URL with a port and no path.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Url {
+    pub host: String,
+    pub port: u16,
+    pub has_tls: bool,
+}
+
+impl FromStr for Url {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (scheme, _) = text
+            .trim()
+            .split_once("://")
+            .ok_or("write a URL, as in http://10.0.0.1:2379")?;
+        let (host, port) = parse_host(text)?;
+        Ok(Self {
+            host,
+            port: port.expect("a URL has a port"),
+            has_tls: scheme.eq_ignore_ascii_case("https"),
+        })
+    }
+}
+
+impl std::fmt::Display for Url {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let scheme = if self.has_tls { "https" } else { "http" };
+        write!(f, "{scheme}://{}", self.address())
+    }
+}
+
+impl Url {
+    /// The URLs of a flag, each once.
+    pub(super) fn all_of(flags: &Flags, name: &str) -> Result<Vec<Self>, String> {
+        let mut urls = Vec::new();
+        for text in flags.list(name) {
+            let url = text
+                .parse()
+                .map_err(|error| format!("--{name} {text}: {error}"))?;
+            if !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+        Ok(urls)
+    }
+
+    /// The default of etcd's flags for this port.
+    pub(super) fn local(port: u16) -> Self {
+        let host = "localhost".to_owned();
+        Self {
+            host,
+            port,
+            has_tls: false,
+        }
+    }
+
+    pub(super) fn address(&self) -> PeerAddress {
+        let (host, port) = (self.host.clone(), self.port);
+        PeerAddress { host, port }
+    }
+
+    /// `localhost` is the IPv4 address, as in etcd, whatever the resolver lists first.
+    pub(super) fn listen(&self) -> Listen {
+        let host = if self.host == "localhost" {
+            HOST
+        } else {
+            &self.host
+        };
+        Listen {
+            host: host.to_owned(),
+            port: self.port,
+            has_tls: self.has_tls,
+        }
+    }
+}

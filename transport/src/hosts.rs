@@ -1,0 +1,231 @@
+//! Peers that are known by their hosts, as etcd knows its peers, and not by a certificate for their node id.
+//!
+//! | End | Check beyond the authority and its revocation list |
+//! |---|---|
+//! | Dialler | The certificate is for the dialled host. |
+//! | Acceptor | A certificate with alternative names has one for the dialler's address, and it has an allowed name. |
+//!
+//! Any peer that passes can speak for any node.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::verify_server_name;
+use tokio_rustls::rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::{
+    DigitallySignedStruct, DistinguishedName, Error as TlsError, SignatureScheme,
+};
+use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate};
+
+use crate::error::Error;
+use crate::verifier::algorithms;
+
+/// What the certificates of peers must say.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PeerCheck {
+    /// The id of their node ([`crate::credentials`]).
+    #[default]
+    Node,
+    /// Their host.
+    Host(HostCheck),
+    /// Nothing: TLS encrypts, and any certificate passes.
+    Nothing,
+}
+
+/// What an acceptor asks of a dialler's certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostCheck {
+    /// The dialler's address need not be among the certificate's names.
+    pub skips_address: bool,
+    /// If not empty: the common name must be one of these.
+    pub common_names: Vec<String>,
+    /// If not empty: the certificate must be for one of these hosts.
+    pub hosts: Vec<String>,
+}
+
+impl PeerCheck {
+    /// Checks the certificate of the peer at this host.
+    pub(crate) fn check_dialled(
+        &self,
+        chain: &[CertificateDer<'_>],
+        host: &str,
+    ) -> Result<(), Error> {
+        match (self, chain.first()) {
+            (Self::Host(_), Some(own)) if !is_for(own, host) => Err(mismatch(own, host)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the certificate of a peer that has dialled from this address.
+    pub(crate) async fn check_accepted(
+        &self,
+        chain: &[CertificateDer<'_>],
+        from: IpAddr,
+    ) -> Result<(), Error> {
+        let (Self::Host(check), Some(own)) = (self, chain.first()) else {
+            return Ok(());
+        };
+        let names = Names::of(own).ok_or(Error::Refused("its certificate cannot be read"))?;
+        if !check.common_names.is_empty() && !check.common_names.contains(&names.common) {
+            return Err(Error::Host {
+                expected: check.common_names.join(" or "),
+                found: names.common.escape_debug().to_string(),
+            });
+        }
+        if !check.hosts.is_empty() && !check.hosts.iter().any(|host| is_for(own, host)) {
+            return Err(mismatch(own, &check.hosts.join(" or ")));
+        }
+        let from = from.to_canonical();
+        if check.skips_address || names.include(from).await {
+            Ok(())
+        } else {
+            Err(mismatch(own, &from.to_string()))
+        }
+    }
+}
+
+fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let both = ParsedCertificate::try_from(certificate)
+        .ok()
+        .zip(ServerName::try_from(host).ok());
+    both.is_some_and(|(parsed, name)| verify_server_name(&parsed, &name).is_ok())
+}
+
+fn mismatch(certificate: &[u8], expected: &str) -> Error {
+    let names = Names::of(certificate).unwrap_or_default();
+    let addresses = names.addresses.iter().map(ToString::to_string);
+    let all: Vec<_> = names.hosts.into_iter().chain(addresses).collect();
+    Error::Host {
+        expected: expected.to_owned(),
+        found: format!("[{}]", all.join(", ").escape_debug()),
+    }
+}
+
+#[derive(Default)]
+struct Names {
+    common: String,
+    hosts: Vec<String>,
+    addresses: Vec<IpAddr>,
+}
+
+impl Names {
+    fn of(certificate: &[u8]) -> Option<Self> {
+        let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+        let common = parsed.subject().iter_common_name().last();
+        let common = common.map(AttributeTypeAndValue::as_str).transpose().ok()?;
+        let mut names = Self {
+            common: common.unwrap_or_default().to_owned(),
+            ..Self::default()
+        };
+        let alternatives = parsed.subject_alternative_name().ok()?;
+        for name in alternatives.iter().flat_map(|all| &all.value.general_names) {
+            match *name {
+                GeneralName::DNSName(host) => names.hosts.push(host.to_owned()),
+                GeneralName::IPAddress(bytes) => {
+                    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                    let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                    names.addresses.push(address.ok()?.to_canonical());
+                }
+                _ => {}
+            }
+        }
+        Some(names)
+    }
+
+    /// Whether an address is among the names, or a name resolves to it. A wildcard matches the address's reverse name.
+    async fn include(&self, address: IpAddr) -> bool {
+        if self.addresses.contains(&address) || self.addresses.len() + self.hosts.len() == 0 {
+            return true;
+        }
+        for host in &self.hosts {
+            let is_match = if let Some(domain) = host.strip_prefix('*') {
+                let name = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address));
+                matches!(name.await, Ok(Ok(name)) if name.trim_end_matches('.').ends_with(domain))
+            } else {
+                let found = tokio::net::lookup_host((host.as_str(), 0)).await;
+                found.is_ok_and(|mut all| all.any(|one| one.ip().to_canonical() == address))
+            };
+            if is_match {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// The verifier of [`PeerCheck::Nothing`]. A peer still proves that it has the key of its certificate.
+#[derive(Debug)]
+pub(crate) struct AnyCertificate;
+
+impl AnyCertificate {
+    pub fn verifiers() -> (Arc<dyn ClientCertVerifier>, Arc<dyn ServerCertVerifier>) {
+        (Arc::new(Self), Arc::new(Self))
+    }
+}
+
+/// The methods that the verifiers of both ends have in common.
+macro_rules! verify_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            leaf: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, TlsError> {
+            verify_tls12_signature(message, leaf, signed, &algorithms())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            leaf: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, TlsError> {
+            verify_tls13_signature(message, leaf, signed, &algorithms())
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            algorithms().supported_schemes()
+        }
+    };
+}
+
+impl ClientCertVerifier for AnyCertificate {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, TlsError> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, TlsError> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
