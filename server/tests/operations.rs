@@ -66,6 +66,21 @@ fn alerts_and_dashboard_find_their_metrics() {
 }
 
 #[test]
+fn alerts_on_the_metrics_of_etcd_fire_and_clear_for_one_group() {
+    passes("etcd_alerts");
+}
+
+#[test]
+fn patroni_bootstraps_replicates_and_switches_over_while_nodes_die() {
+    passes("patroni");
+}
+
+#[test]
+fn etcd3gw_and_tooz_keep_their_watches_and_locks_when_a_leader_dies() {
+    passes("openstack");
+}
+
+#[test]
 fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
     passes("documents");
 }

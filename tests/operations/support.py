@@ -71,8 +71,8 @@ def until(what, condition):
     raise AssertionError(f"never true: {what}: {last}")
 
 
-def fetch(url):
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=PATIENCE_SECONDS) as answer:
+def fetch(url, body=None):
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, body, PATIENCE_SECONDS) as answer:
         return answer.read().decode()
 
 
