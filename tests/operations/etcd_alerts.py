@@ -43,7 +43,8 @@ def start_prometheus(nodes):
     Path("rules.yml").write_text(json.dumps({"groups": [{"name": "etcd", "rules": rules}]}))
     periods = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     Path("etcd.yml").write_text(json.dumps({"global": periods, "rule_files": ["rules.yml"], "scrape_configs": jobs}))
-    spawn("prometheus", "prometheus", "--config.file=etcd.yml", "--log.level=warn", f"--web.listen-address={PROMETHEUS}")
+    flags = ["--config.file=etcd.yml", "--storage.tsdb.path=tsdb", "--log.level=warn"]
+    spawn("prometheus", "prometheus", *flags, f"--web.listen-address={PROMETHEUS}")
 
 
 def jobs_of(query):
