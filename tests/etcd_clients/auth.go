@@ -378,10 +378,14 @@ func sameRights(endpoints []string) (failures []string) {
 // ask gives the differences of the answers. The group is asked at each of its nodes in turn.
 func (p pair) ask(name string, requests []message, nodes []*side) (failures []string) {
 	for at, request := range requests {
+		node := p.group
 		if !isLocal(request) {
-			p.group = nodes[at%len(nodes)]
+			node = nodes[at%len(nodes)]
 		}
-		want, got := both(p.etcd, p.group, func(s *side) string { return s.ask(request) })
+		want, got := both(p.etcd, node, func(s *side) string { return s.ask(request) })
+		if strings.HasPrefix(got, "header:") { // a node may refuse a request before it has caught up
+			p.group = node
+		}
 		if want != got {
 			failures = append(failures, fmt.Sprintf("%s:\n%s", name, tell(requests[at:at+1], differ(want, got))))
 		}
@@ -389,7 +393,7 @@ func (p pair) ask(name string, requests []message, nodes []*side) (failures []st
 	return failures
 }
 
-// isLocal tells whether a node answers by what it has. So does the one that was asked before, which has all.
+// isLocal tells whether a node answers by what it has. So does the one that answered before, which has all.
 func isLocal(request message) bool {
 	if sent, ok := request.(by); ok {
 		request = sent.message

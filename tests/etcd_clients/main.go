@@ -2,6 +2,7 @@
 //
 //	etcd_clients [-group N] same ENDPOINT        the same requests to a group and to an etcd: equal answers
 //	etcd_clients [-group N] users ENDPOINTS      the same about users and by users, whose rights differ
+//	etcd_clients [-group N] odd ENDPOINTS        only the calls with odd arguments of those two, see odd.go
 //	etcd_clients [-group N] recipes ENDPOINTS    sessions, locks, elections, transactions in memory, queues
 //	etcd_clients [-group N] lasting ENDPOINTS    the same while a node is killed, see lasting.go
 //	etcd_clients [-group N] moving ENDPOINTS     a group that follows an etcd, and an etcd from the group, see moving.go
@@ -9,8 +10,8 @@
 //	etcd_clients commands ENDPOINTS              etcdctl, to the default group
 //	etcd_clients etcdctl …                       is etcdctl
 //
-// An etcd for comparison runs in this process. `same` and `users` need a group that nobody else uses, and
-// empty it.
+// An etcd for comparison runs in this process. `same`, `users` and `odd` need a group that nobody else uses,
+// and empty it.
 package main
 
 import (
@@ -60,9 +61,11 @@ func judge(part, endpoints string) []string {
 	all := strings.Split(endpoints, ",")
 	switch part {
 	case "same":
-		return same(all[0])
+		return append(same(all[0]), sameOddities(all, oddScenes)...)
 	case "users":
-		return sameRights(all)
+		return append(sameRights(all), sameOddities(all, oddUserScenes)...)
+	case "odd":
+		return sameOddities(all, slices.Concat(oddScenes, oddUserScenes))
 	case "commands":
 		etcd, stop := startEtcd()
 		defer stop()
@@ -99,7 +102,7 @@ func same(endpoint string) (failures []string) {
 			failures = append(failures, fmt.Sprintf("-seed %d -seeds 1:\n%s", at, difference))
 		}
 	}
-	return failures
+	return append(failures, sameOddWatches(pair)...)
 }
 
 func tryRecipes(ctx context.Context, endpoints []string) (failures []string) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"math"
@@ -10,6 +11,7 @@ import (
 	"os"
 	"sort"
 	"strings"
+	"syscall"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -27,6 +29,8 @@ const patience = 20 * time.Second
 
 // One of the two servers that get the same requests.
 type side struct {
+	connection *grpc.ClientConn
+
 	client *clientv3.Client
 	kv     pb.KVClient
 	lease  pb.LeaseClient
@@ -58,14 +62,34 @@ func startEtcdIn(dir string) (endpoint string, stop func()) {
 	config.LogLevel = "fatal"
 	config.UnsafeNoFsync = true
 	free := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
-	config.ListenPeerUrls, config.ListenClientUrls = free, free
-	etcd, err := embed.StartEtcd(config)
+	config.ListenPeerUrls = free
+	config.EnableGRPCGateway = true
+	etcd, err := startOnFreePort(config)
 	check(err)
 	<-etcd.Server.ReadyNotify()
 	return etcd.Clients[0].Addr().String(), func() {
 		etcd.Close()
 		os.RemoveAll(dir)
 	}
+}
+
+// startOnFreePort chooses the client port itself, because etcd's gateway dials the configured address. Another process
+// may take the port first.
+func startOnFreePort(config *embed.Config) (*embed.Etcd, error) {
+	for {
+		listener := listenOnLoopback()
+		config.ListenClientUrls = []url.URL{{Scheme: "http", Host: listener.Addr().String()}}
+		check(listener.Close())
+		if etcd, err := embed.StartEtcd(config); !errors.Is(err, syscall.EADDRINUSE) {
+			return etcd, err
+		}
+	}
+}
+
+func listenOnLoopback() net.Listener {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	check(err)
+	return listener
 }
 
 // connect gives etcd's official client. A group other than 0 is named by the host name of the endpoints.
@@ -114,6 +138,8 @@ func newSide(client *clientv3.Client) *side {
 
 func sideOf(connection *grpc.ClientConn) *side {
 	return &side{
+		connection: connection,
+
 		kv:     pb.NewKVClient(connection),
 		lease:  pb.NewLeaseClient(connection),
 		watch:  pb.NewWatchClient(connection),
