@@ -37,6 +37,7 @@ REACH = {
     "snapshot_chunks": [*WIRE, *SNAPSHOTS, "transport/src/snapshot"],
     "kv_ops": [ENGINE, *SNAPSHOTS, "server/kv/src"],
     "config_file": ["server/service/src/config", "server/client/src/address", "server/client/src/group_ref"],
+    "gateway_json": ["server/service/src/transcode"],
 }
 
 

@@ -97,11 +97,15 @@ fn what_it_prints_works_as_printed_and_the_data_is_found_again() {
     let other = command(&data, free_base()).arg("--fresh").output().unwrap();
     assert!(!other.status.success(), "it would delete what is in use");
     let commands = dev.printed_commands();
-    let [put, get, create, put_far, list, watch] = &commands[..] else {
+    let [own_port, put, get, create, put_far, list, watch] = &commands[..] else {
         panic!("{commands:?}")
     };
     out(&shell(put));
     assert_eq!(out(&shell(get)).trim(), "hello");
+    let address = format!("127.0.0.1:{}", base + 51);
+    assert!(own_port.contains(&address), "{own_port}");
+    let at_own_port = get.replace(&format!("127.0.0.1:{}", base + 3), &address);
+    assert_eq!(out(&shell(&at_own_port)).trim(), "hello");
     out(&shell(create));
     out(&shell(put_far));
     assert!(out(&shell(list)).contains("orders"));

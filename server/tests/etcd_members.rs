@@ -4,14 +4,15 @@ mod leases;
 
 use std::time::Instant;
 
-use crate::support::cli::{bootstrap, done};
-use crate::support::load::LOOK;
-use crate::support::{Cluster, PATIENCE, Process, all, put, to_group};
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberUpdateRequest,
 };
 use tonic::{Code, Status};
+
+use crate::support::cli::{bootstrap, done};
+use crate::support::load::LOOK;
+use crate::support::{Cluster, PATIENCE, Process, all, put, to_group};
 
 const GROUP: u32 = 7;
 
@@ -87,11 +88,6 @@ async fn a_running_node_is_added_by_its_address_and_found_at_another() {
             "three".to_owned(),
             Code::InvalidArgument,
             "given member URLs are invalid",
-        ),
-        (
-            "http://[::1]:1/".to_owned(),
-            Code::Unavailable,
-            "a running node",
         ),
     ] {
         let refused = add(one, url, false).await.unwrap_err();

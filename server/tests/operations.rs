@@ -81,6 +81,21 @@ fn etcd3gw_and_tooz_keep_their_watches_and_locks_when_a_leader_dies() {
 }
 
 #[test]
+fn the_gateway_has_the_routing_and_the_guards_of_grpc() {
+    passes("gateway");
+}
+
+#[test]
+fn the_options_of_a_group_hold_on_all_replicas() {
+    passes("group_options");
+}
+
+#[test]
+fn the_program_stands_in_for_etcd() {
+    passes("drop_in");
+}
+
+#[test]
 fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
     passes("documents");
 }

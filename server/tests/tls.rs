@@ -7,11 +7,6 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::support::certificates::Authority;
-use crate::support::judge::build_go;
-use crate::support::load::LOOK;
-use crate::support::running::Running;
-use crate::support::{PATIENCE, free_ports, skip};
 use multiraft_proto::descriptor_pool;
 use multiraft_proto::etcdserverpb::MemberAddRequest;
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -24,6 +19,12 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 use tonic::{Code, Request, Status};
+
+use crate::support::certificates::Authority;
+use crate::support::judge::build_go;
+use crate::support::load::LOOK;
+use crate::support::running::Running;
+use crate::support::{PATIENCE, free_ports, skip};
 
 /// A node with TLS, and a client of it.
 struct Secure {
@@ -188,7 +189,7 @@ fn connect(node: &Secure, (certificate, key): &(PathBuf, PathBuf)) -> Channel {
 }
 
 /// What somebody with this certificate is told who has a member added to `orders`, as etcd's clients do it.
-async fn adding(node: &Secure, files: &(PathBuf, PathBuf)) -> Status {
+async fn adding(node: &Secure, files: &(PathBuf, PathBuf)) -> Result<(), Status> {
     let channel = connect(node, files);
     let mut request = Request::new(MemberAddRequest {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
@@ -197,7 +198,7 @@ async fn adding(node: &Secure, files: &(PathBuf, PathBuf)) -> Status {
     let group = "orders".parse().unwrap();
     request.metadata_mut().insert("multiraft-group", group);
     let added = ClusterClient::new(channel).member_add(request).await;
-    added.unwrap_err()
+    added.map(drop)
 }
 
 fn stranger(files: &Path) -> (PathBuf, PathBuf) {
@@ -299,15 +300,12 @@ fn certificates_let_in_whom_they_are_for() {
 
     // Nor may they place members, or have the node connect to where they like.
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    for (who, code, text) in [
-        (&tenant, Code::PermissionDenied, "only operators"),
-        (&user, Code::PermissionDenied, "only operators"),
-        (&operator, Code::FailedPrecondition, "multiraft group add"),
-    ] {
-        let refused = runtime.block_on(adding(&node, who));
-        assert_eq!(refused.code(), code, "{refused}");
-        assert!(refused.message().contains(text), "{refused}");
+    for who in [&tenant, &user] {
+        let refused = runtime.block_on(adding(&node, who)).unwrap_err();
+        assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+        assert!(refused.message().contains("only operators"), "{refused}");
     }
+    runtime.block_on(adding(&node, &operator)).unwrap();
 }
 
 #[test]

@@ -9,6 +9,7 @@
 
 mod bytes;
 mod config;
+mod gateway;
 mod handshake;
 mod kv;
 mod raft_input;
@@ -23,6 +24,7 @@ use multiraft_judges::sim::{self, Fault, FaultSet, Plan};
 
 pub use self::bytes::{message_decode, wire_frame};
 pub use self::config::config_file;
+pub use self::gateway::{gateway_json, gateway_seeds};
 pub use self::handshake::{handshake, handshake_seeds};
 pub use self::kv::{kv_ops, kv_seeds};
 pub use self::raft_input::raft_input;
@@ -33,7 +35,7 @@ pub use self::snapshots::{snapshot_chunks, transfer_bytes};
 pub type Target = fn(&[u8]);
 
 /// All of them, by name.
-pub const TARGETS: [(&str, Target); 10] = [
+pub const TARGETS: [(&str, Target); 11] = [
     ("raft_step", raft_step),
     ("raft_input", raft_input),
     ("handshake", handshake),
@@ -44,6 +46,7 @@ pub const TARGETS: [(&str, Target); 10] = [
     ("snapshot_chunks", snapshot_chunks),
     ("kv_ops", kv_ops),
     ("config_file", config_file),
+    ("gateway_json", gateway_json),
 ];
 
 /// The bytes of a random input, at most so many, by its number.

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 
 use super::conf_change::{Change, ConfChange, Transition};
+use super::membership::{MemberRole, Membership};
 use super::{Group, Role};
 use crate::types::NodeId;
 
@@ -93,13 +94,34 @@ impl Formats {
     }
 }
 
+impl Membership {
+    /// The newest form that stops no voter: [`Formats::in_force`], or less while a voter runs an older version.
+    ///
+    /// A learner does not count: it tells its format only when it has caught up.
+    pub fn usable_format(&self) -> u32 {
+        let voters = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.role == MemberRole::Voter);
+        voters
+            .map(|(id, _)| self.formats.of(*id))
+            .fold(self.formats.in_force(), u32::min)
+    }
+}
+
 impl Group {
     /// Whether the group has to be told which form of commands this node knows.
     pub(super) fn has_news_of_format(&self) -> bool {
         let applies = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
+        // Only one change is logged at a time, and the record of incarnations is the more urgent one.
+        let is_recorded =
+            self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // One that cannot apply would not see that it is logged, and ask for ever.
-        applies && !self.is_stateless() && self.membership.formats.of(self.node) != self.format
+        applies
+            && is_recorded
+            && !self.is_stateless()
+            && self.membership.formats.of(self.node) != self.format
     }
 
     /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again
@@ -161,6 +183,30 @@ mod tests {
             );
         }
         assert_eq!(formats.of(id(1)), FIRST_FORMAT, "who left is forgotten");
+    }
+
+    #[test]
+    fn a_member_that_was_rolled_back_holds_new_commands_back() {
+        let member = |role| crate::raft::membership::Member {
+            role,
+            address: crate::traits::PeerAddress {
+                host: "a".to_owned(),
+                port: 1,
+            },
+        };
+        let roles = [
+            MemberRole::Voter,
+            MemberRole::Voter,
+            MemberRole::Witness,
+            MemberRole::Learner,
+        ];
+        let mut members = Membership::new((1..).map(id).zip(roles.map(member)).collect());
+        for (node, format, usable) in [(1, 2, 1), (2, 2, 2), (2, 1, 1), (2, 2, 2)] {
+            members.formats = members
+                .formats
+                .changed(&[(id(node), format)].into(), [1, 2].map(id).into_iter());
+            assert_eq!(members.usable_format(), usable, "{members:?}");
+        }
     }
 
     #[test]

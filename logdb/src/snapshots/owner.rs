@@ -52,10 +52,8 @@ pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Resu
     if found == incarnation {
         return Ok(());
     }
-    if !names
-        .iter()
-        .any(|name| Name::from_file_name(name).is_some())
-    {
+    let mut files = names.iter().filter_map(|name| Name::from_file_name(name));
+    if files.all(|file| matches!(file, Name::Temporary(..))) {
         return adopt();
     }
     Err(Error::OtherIncarnation {

@@ -290,6 +290,11 @@ impl Method {
         })
     }
 
+    /// Whether it is meant for a group without a quorum.
+    pub(crate) fn is_recovery(self) -> bool {
+        self.name == "RecoverQuorum"
+    }
+
     /// The role on the node that a caller needs.
     pub fn role(self) -> Option<Role> {
         match self.kind {

@@ -260,8 +260,10 @@ impl Node {
         watching.spawn(group_ports::keep(parts.clone(), port.doors()));
         for address in &member.listeners {
             let listener = listen(&address.host, address.port, "the API", "--api-port").await?;
-            let (group, is_plain) = (None, !address.has_tls);
-            watching.spawn(port.doors().accept(listener, Door { group, is_plain }));
+            watching.spawn(
+                port.doors()
+                    .accept(listener, Door::of_node(address.has_tls)),
+            );
         }
         let server = serve(admin, health_service, figures, port, stopped)?;
         let about = &parts.about;

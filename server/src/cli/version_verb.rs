@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::admin::StatusResponse;
 use multiraft_server_client::Client;
+use multiraft_server_client::groups::Invitation;
 use serde_json::json;
 
 use super::status_table::table;
@@ -44,7 +45,14 @@ pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
             Err(failure) => Failure::from(failure).report(),
         }
     }
-    silent.retain(|id| !nodes.contains_key(id));
+    let is_unstarted = |id| {
+        Invitation::of(id).is_some()
+            && nodes
+                .values()
+                .flat_map(|node| &node.peers)
+                .all(|peer| peer.node_id != id || peer.api_address.is_empty())
+    };
+    silent.retain(|id| !nodes.contains_key(id) && !is_unstarted(*id));
     show(&nodes, args)?;
     if silent.is_empty() {
         return Ok(());

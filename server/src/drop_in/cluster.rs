@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::types::NodeId;
 use multiraft_logdb::Identity;
+use multiraft_server_service::config::PeerIdentity;
 use multiraft_server_service::node::member::{Entry, ask_for_members};
 use sha2::{Digest, Sha256};
 
@@ -24,8 +25,10 @@ const ASK_PERIOD: Duration = Duration::from_millis(200);
 /// What the flags say of the cluster.
 #[derive(Debug)]
 pub(super) struct InitialCluster {
-    /// This member's peer URL.
-    pub own: Url,
+    /// This member's peer URL in `members`.
+    own: Url,
+    /// Its peer URL now. It differs after `etcdctl member update`.
+    pub advertised: Url,
     /// One peer URL of each member, sorted. Empty: the flag lacks this member, which matters at the first start alone.
     members: Vec<Url>,
     token: String,
@@ -59,12 +62,8 @@ impl InitialCluster {
         if named.is_empty() {
             named.insert(name.to_owned(), own.clone());
         }
-        if !advertised.is_empty() && advertised.iter().all(|url| url.port != own.port) {
-            return Err(format!(
-                "--initial-cluster has {name}={own}, but --initial-advertise-peer-urls has {}",
-                advertised[0]
-            ));
-        }
+        let is_own = advertised.is_empty() || advertised.contains(&own);
+        let advertised = if is_own { &own } else { &advertised[0] }.clone();
         let is_listed = named.contains_key(name);
         let mut members: Vec<_> = named.into_values().filter(|_| is_listed).collect();
         members.sort();
@@ -78,6 +77,7 @@ impl InitialCluster {
         })?;
         Ok(Self {
             own,
+            advertised,
             members,
             token: flags
                 .text("initial-cluster-token")
@@ -87,8 +87,27 @@ impl InitialCluster {
         })
     }
 
-    pub(super) fn others(&self) -> impl Iterator<Item = &Url> {
-        self.members.iter().filter(|url| **url != self.own)
+    /// Refuses flags that contradict each other. A later start does not, because its data directory has the members.
+    async fn check(&self, has_tls: bool) -> Result<(), String> {
+        if let Some(other) = self.members.iter().find(|url| url.has_tls != has_tls) {
+            return Err(format!(
+                "--initial-cluster has {other}, and --listen-peer-urls the other scheme: all peers need the same one"
+            ));
+        }
+        let resolve = async |url: &Url| -> Vec<_> {
+            let found = tokio::net::lookup_host((url.host.as_str(), url.port)).await;
+            found.into_iter().flatten().collect()
+        };
+        let (own, advertised) = (&self.own, &self.advertised);
+        if own != advertised {
+            let (listed, given) = (resolve(own).await, resolve(advertised).await);
+            if !listed.iter().any(|address| given.contains(address)) {
+                return Err(format!(
+                    "--initial-cluster has {own} for this member, but --initial-advertise-peer-urls has {advertised}"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// The id of the cluster that these members found.
@@ -108,7 +127,8 @@ impl InitialCluster {
     }
 }
 
-pub(super) async fn admission(setup: &Setup) -> Result<Admission, Failure> {
+/// `begun` is the cluster id of a first start that was interrupted.
+pub(super) async fn admission(setup: &Setup, begun: Option<u64>) -> Result<Admission, Failure> {
     let cluster = &setup.cluster;
     let Some((node, _)) = cluster.founders().find(|(_, url)| **url == cluster.own) else {
         return Err(super::usage(format!(
@@ -116,6 +136,10 @@ pub(super) async fn admission(setup: &Setup) -> Result<Admission, Failure> {
             setup.member().name
         )));
     };
+    cluster
+        .check(setup.config.peers != PeerIdentity::None)
+        .await
+        .map_err(super::usage)?;
     if setup.import.is_some() && (cluster.exists || cluster.members.len() > 1) {
         return Err(super::usage(
             "--import begins a new cluster of one member: give --initial-cluster this member alone, then add the others with \
@@ -125,10 +149,24 @@ pub(super) async fn admission(setup: &Setup) -> Result<Admission, Failure> {
     if cluster.exists {
         return joining(setup).await;
     }
-    let cluster_id = cluster.id();
+    // A sole founder may have run before, and what is left of that cluster must not take it for its member.
+    let cluster_id = match cluster.members[..] {
+        [_] => begun.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
+        _ => cluster.id(),
+    };
     for (url, answer) in ask_peers(setup).await? {
         match answer {
-            Ok((theirs, _)) if theirs != cluster_id => {
+            Ok((theirs, members)) if theirs != cluster_id => {
+                if members
+                    .members
+                    .values()
+                    .any(|member| member.address == cluster.own.address())
+                {
+                    return Err(refused(format!(
+                        "{url} is in another cluster that lists this member: to join it, give --initial-cluster-state existing; to \
+                        found one together, give all members the same --initial-cluster and --initial-cluster-token"
+                    )));
+                }
                 tracing::warn!(peer = %url, "the peer is of another cluster: its --initial-cluster or --initial-cluster-token differs");
             }
             Ok((_, members))

@@ -116,6 +116,11 @@ impl Flags {
     fn check_refused(&self) -> Result<(), String> {
         for (name, harmless, advice) in table::REFUSED {
             let is_off = table::is_switch(name) && !self.switch(name)?;
+            // A peer's second certificate may be its first.
+            let first = name
+                .strip_prefix("peer-client-")
+                .and_then(|file| self.text(&format!("peer-{file}")));
+            let harmless = first.unwrap_or(harmless);
             if !is_off && self.text(name).is_some_and(|value| value != harmless) {
                 return Err(format!("--{name} is not supported: {advice}"));
             }

@@ -135,13 +135,14 @@ async fn start(setup: &Setup) -> Result<(Node, Option<Admission>), Failure> {
     let (identity, admission) = if let Some(identity) = stored {
         (identity, None)
     } else {
-        let admission = cluster::admission(setup).await?;
+        let admission = cluster::admission(setup, None).await?;
         (admission.identity, Some(admission))
     };
     let mut config = setup.config.clone();
     (config.cluster_id, config.node) = (identity.cluster_id, identity.node);
     let node = Node::start_tuned(&config, setup.tuning.clone()).await;
     let node = node.map_err(|error| refused(translate::in_etcds_words(&error)))?;
+    setup.keep_etcd_out();
     Ok((node, admission))
 }
 
@@ -159,7 +160,7 @@ async fn take_part(node: &Node, setup: &Setup, admission: Option<Admission>) -> 
         }
         let admission = match admission {
             Some(admission) => admission,
-            None => cluster::admission(setup).await?, // an earlier start was interrupted
+            None => cluster::admission(setup, Some(node.about().cluster_id)).await?, // an earlier start was interrupted
         };
         check_identity(node, &admission, setup)?;
         node.enter(admission.entry)

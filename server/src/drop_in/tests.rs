@@ -102,6 +102,14 @@ fn a_file_replaces_flags_and_has_its_own_spellings() {
 fn settings_that_would_be_lost_or_misread_are_refused() {
     let https = "--listen-client-urls https://127.0.0.1:1";
     for (line, cause) in [
+        (
+            "--listen-client-urls http://a:1,https://a:1",
+            "http and https on port 1",
+        ),
+        (
+            "--peer-cert-file a --peer-client-cert-file b",
+            "one certificate",
+        ),
         ("--force-new-cluster", "recover-quorum"),
         ("--discovery-srv example.com", "--initial-cluster"),
         ("--bcrypt-cost 12", "cost 10"),
@@ -124,10 +132,6 @@ fn settings_that_would_be_lost_or_misread_are_refused() {
         (
             "--listen-peer-urls https://127.0.0.1:1 --peer-auto-tls --peer-cert-allowed-cn a",
             "--peer-trusted-ca-file",
-        ),
-        (
-            "--initial-cluster default=http://a:1,b=https://b:1",
-            "the same scheme",
         ),
         (
             "--initial-cluster default=http://a:1,b=http://a:1",

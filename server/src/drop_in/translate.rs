@@ -21,6 +21,8 @@ use super::flags::Flags;
 use super::url::Url;
 use crate::cli::{Failure, LogFormat, LoggingArgs};
 
+/// What etcd has in its data directory.
+const ETCD_DATA: &str = "member";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 /// The cost of the password hashes that a node makes.
@@ -98,13 +100,31 @@ impl Setup {
     /// Refuses the data directory of a real etcd, and makes the self-signed certificates.
     pub(super) fn prepare_directory(&self) -> Result<(), Failure> {
         let dir = self.config.data_dir.display();
-        if self.config.data_dir.join("member").exists() {
+        if self.config.data_dir.join(ETCD_DATA).is_dir() {
+            if self.config.log_dir().exists() {
+                return Err(super::refused(format!(
+                    "both etcd and multiraft have used {dir}: move {dir}/{ETCD_DATA} away to go on with multiraft's data"
+                )));
+            }
             return Err(super::refused(format!(
                 "{dir} is the data directory of an etcd, and stays as it is. To move its data, run `etcdctl snapshot save FILE` \
                 against that etcd, then `multiraft etcd --import FILE --data-dir NEW` with this member's other flags"
             )));
         }
         self.self_signed.iter().try_for_each(SelfSigned::make)
+    }
+
+    /// An etcd would ignore this node's data and serve an empty cluster. A file in the place of its directory stops it.
+    pub(super) fn keep_etcd_out(&self) {
+        let path = self.config.data_dir.join(ETCD_DATA);
+        if !path.exists()
+            && let Err(error) = std::fs::write(
+                &path,
+                "This directory has the data of multiraft, which etcd cannot read.\n",
+            )
+        {
+            tracing::warn!(path = %path.display(), %error, "the file that keeps an etcd out cannot be written");
+        }
     }
 
     fn serve_clients(&mut self, flags: &Flags, member: &mut EtcdMember) -> Result<(), String> {
@@ -119,13 +139,25 @@ impl Setup {
             .collect();
         listeners.sort_by_key(|listener| (!listener.has_tls, listener.port, listener.host.clone()));
         listeners.dedup();
+        let has_twin = |one: &&Listen| {
+            listeners
+                .iter()
+                .any(|other| (&other.host, other.port) == (&one.host, one.port) && other != *one)
+        };
+        if let Some(both) = listeners.iter().find(has_twin) {
+            return Err(format!(
+                "--listen-client-urls has http and https on port {}: give each a port of its own",
+                both.port
+            ));
+        }
         let first = listeners.remove(0);
         let shown = advertised
             .iter()
             .find(|url| url.has_tls == first.has_tls)
             .unwrap_or(&advertised[0]);
         (self.config.api_host, self.config.api_port) = (first.host, first.port);
-        self.config.api_advertise = Some((shown.host.clone(), Some(shown.port)));
+        self.config.api_advertise =
+            (shown.port != 0).then(|| (shown.host.clone(), Some(shown.port)));
         member.client_urls = advertised.iter().map(Url::to_string).collect();
         member.listeners = listeners;
         member.metrics = Url::all_of(flags, "listen-metrics-urls")?
@@ -149,7 +181,7 @@ impl Setup {
         given: &[Url],
         member: &mut EtcdMember,
     ) -> Result<(), String> {
-        let own = self.cluster.own.clone();
+        let own = self.cluster.advertised.clone();
         let url = given.iter().find(|url| url.address() == own.address());
         let url = url
             .or_else(|| given.iter().find(|url| url.port == own.port))
@@ -157,15 +189,6 @@ impl Setup {
         if given.len() > 1 {
             self.warnings
                 .push(format!("of --listen-peer-urls, only {url} is served"));
-        }
-        if let Some(other) = self
-            .cluster
-            .others()
-            .find(|other| other.has_tls != url.has_tls)
-        {
-            return Err(format!(
-                "--initial-cluster has {other}, but this member listens on {url}: all peers need the same scheme"
-            ));
         }
         let Listen {
             host,
@@ -341,7 +364,11 @@ fn urls(flags: &Flags, name: &str, default_port: u16) -> Result<Vec<Url>, String
 fn logging(flags: &Flags) -> Result<LoggingArgs, String> {
     let format = flags.read("log-format", |text| LogFormat::from_str(text, true))?;
     let logging = LoggingArgs {
-        log_level: flags.text("log-level").unwrap_or("info").to_owned(),
+        log_level: match flags.text("log-level") {
+            Some("debug") => "info,multiraft=debug", // not each frame of the libraries
+            level => level.unwrap_or("info"),
+        }
+        .to_owned(),
         log_format: format.unwrap_or(LogFormat::Json),
     };
     logging.check().map(|()| logging)

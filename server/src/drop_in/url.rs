@@ -20,14 +20,16 @@ impl FromStr for Url {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (scheme, _) = text
+        let (scheme, rest) = text
             .trim()
             .split_once("://")
             .ok_or("write a URL, as in http://10.0.0.1:2379")?;
-        let (host, port) = parse_host(text)?;
+        // Port 0 is any free one.
+        let without_port = rest.strip_suffix(":0");
+        let (host, port) = parse_host(without_port.unwrap_or(text))?;
         Ok(Self {
             host,
-            port: port.expect("a URL has a port"),
+            port: port.unwrap_or(0),
             has_tls: scheme.eq_ignore_ascii_case("https"),
         })
     }

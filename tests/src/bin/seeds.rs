@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use bytes::BytesMut;
 use clap::Parser;
 use multiraft_judges::sim::{self, Options, Plan};
-use multiraft_tests::fuzz::{TARGETS, handshake_seeds, kv_seeds, log_image, transfer_bytes};
+use multiraft_tests::fuzz::{
+    TARGETS, gateway_seeds, handshake_seeds, kv_seeds, log_image, transfer_bytes,
+};
 use multiraft_transport::codec::{Item, encode};
 use multiraft_transport::frame::FrameBuilder;
 use rand::rngs::SmallRng;
@@ -39,6 +41,7 @@ fn main() -> std::io::Result<()> {
 fn inputs(target: &str) -> Vec<Vec<u8>> {
     match target {
         "handshake" => handshake_seeds(),
+        "gateway_json" => gateway_seeds(),
         "wire_frame" => turns().iter().map(|items| frame(items)).collect(),
         "message_decode" => turns().iter().map(|items| message(&items[0])).collect(),
         "logdb_recover" => {

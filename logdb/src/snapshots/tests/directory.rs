@@ -77,6 +77,15 @@ fn foreign_files_are_left_alone_and_unfinished_ones_deleted() {
 }
 
 #[test]
+fn a_directory_with_only_unfinished_files_serves_any_log() {
+    let disk = SimDisk::new();
+    drop(open(&disk).unwrap());
+    put(&disk, "7-2-3.snap.tmp", b"unfinished");
+    SnapshotDir::open(Arc::<SimDisk>::clone(&disk), INCARNATION + 1).unwrap();
+    assert_eq!(disk.names(), ["OWNER"]);
+}
+
+#[test]
 fn a_directory_serves_the_log_it_was_made_for() {
     let disk = SimDisk::new();
     let dir = open(&disk).unwrap();

@@ -1,6 +1,6 @@
 //! Nodes that join or leave a group.
 
-use multiraft_proto::admin::RemoveMemberRequest;
+use multiraft_proto::admin::{GroupStatus, RemoveMemberRequest};
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, JoinRequest, MemberConfig};
 use tonic::Code;
@@ -34,6 +34,30 @@ impl NewMember {
         Ok(Self { client, member })
     }
 
+    /// Refuses a node that could not serve a group's port, or would stop serving another group's.
+    async fn check_port(&self, group: &GroupStatus) -> Result<(), Error> {
+        let (node, port) = (self.client.status(&[]).await?, group.port);
+        let other = node
+            .groups
+            .iter()
+            .find(|other| other.port == port && other.group_id != group.group_id);
+        let message = match other {
+            Some(other) => format!(
+                "group {} on node {} has port {port} too: change one with `group set`",
+                other.group_id, node.node_id
+            ),
+            None if node.command_format < group.command_format => format!(
+                "node {} is too old for a group with a port: upgrade it",
+                node.node_id
+            ),
+            None => return Ok(()),
+        };
+        Err(Error::Refused {
+            what: "add",
+            message,
+        })
+    }
+
     /// Has it join a group that has these members. Returns when it has its role.
     ///
     /// # Errors
@@ -60,8 +84,11 @@ pub async fn add(
     options: &Options,
 ) -> Result<MemberConfig, Error> {
     let status = member.status(&[group_id.into()]).await?;
-    let members = status.groups.into_iter().flat_map(|group| group.members);
     let new = NewMember::meet(endpoint, options, raft_address, role).await?;
+    if let Some(group) = status.groups.iter().find(|group| group.port != 0) {
+        new.check_port(group).await?;
+    }
+    let members = status.groups.into_iter().flat_map(|group| group.members);
     // The node takes the place that was kept for its address.
     let (invited, members): (Vec<_>, Vec<_>) = members.partition(|other| {
         Invitation::of(other.node_id).is_some()

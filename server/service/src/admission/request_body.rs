@@ -30,7 +30,7 @@ use crate::error::BackendError;
 use crate::methods::{Kind, Method, PREFIX_BYTES, Shape};
 
 /// How long one message may take from its first byte to its last.
-const MESSAGE_TIME: Duration = Duration::from_secs(60);
+pub(crate) const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// What a header takes in memory beside its bytes.
 const HEADER_BYTES: usize = 128;
 
@@ -40,6 +40,11 @@ fn too_large(call: &OpenCall) -> Status {
         "multiraft: the request has more than {} bytes without compression",
         call.message_bytes()
     ))
+}
+
+/// The error for a message that takes longer than [`MESSAGE_TIME`].
+pub(crate) fn too_late() -> Status {
+    Status::deadline_exceeded("multiraft: the request did not arrive within a minute")
 }
 
 /// Reads the one message of a call, with its prefix.
@@ -174,9 +179,7 @@ impl RequestBody {
         let deadline = self
             .deadline
             .get_or_insert_with(|| Box::pin(sleep(MESSAGE_TIME)));
-        let late =
-            |()| Status::deadline_exceeded("multiraft: the request did not arrive within a minute");
-        deadline.as_mut().poll(cx).map(late)
+        deadline.as_mut().poll(cx).map(|()| too_late())
     }
 }
 
@@ -205,6 +208,11 @@ impl Body for RequestBody {
                 group.received_bytes.fetch_add(data.len() as u64, Relaxed);
             }
             let ended = self.framing.feed(data);
+            let announced = self.framing.received + self.framing.missing() - PREFIX_BYTES;
+            if self.method.is_etcds() && announced > self.call.message_bytes() {
+                // The decoder's code for this is etcd's for a compacted revision.
+                return Poll::Ready(Some(Err(too_large(&self.call))));
+            }
             if self.method.has_request_stream() {
                 self.settle_messages(data.len(), ended);
             }

@@ -13,11 +13,11 @@ use tonic::{Code, Status};
 use tracing::Level;
 
 use crate::access::{audit_refusal, caller};
-use crate::config::Role;
+use crate::config::{EtcdMember, Role};
 use crate::error::BackendError;
-use crate::groups::Gate;
 use crate::groups::local::HostBackend;
 use crate::groups::route::PortGroup;
+use crate::groups::{Backend, Gate};
 use crate::methods::{self, Kind, Method, PREFIX_BYTES};
 use crate::telemetry::calls::on_end;
 
@@ -43,6 +43,13 @@ async fn admit(
         )));
     }
     if let Some(role) = method.role() {
+        // A member without a quorum can still be looked at and recovered.
+        let is_exempt = role == Role::Read
+            || (method.is_recovery() && !gate.backend().has_leader(EtcdMember::GROUP));
+        if gate.is_opening() && !is_exempt {
+            gate.check_role(head.extensions(), role)?;
+            gate.opened().await;
+        }
         return gate.check_role(head.extensions(), role);
     }
     let group = gate.admit(head, Need::Root).await?;

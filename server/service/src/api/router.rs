@@ -37,7 +37,7 @@ use super::{console, guard};
 use crate::api::admin::AdminService;
 use crate::api::node::NodeService;
 use crate::groups::{Backend, NodeParts};
-use crate::methods::is_grpc;
+use crate::methods::{self, is_grpc};
 use crate::net::dispatch;
 use crate::net::dispatch::Dispatcher;
 use crate::net::forward::Forwarder;
@@ -128,6 +128,8 @@ fn services(
 async fn grpc_only(request: axum::extract::Request, next: Next) -> Response {
     if is_grpc(&request) {
         next.run(request).await
+    } else if methods::descriptor(request.uri().path()).is_none() {
+        StatusCode::NOT_FOUND.into_response()
     } else {
         StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response()
     }

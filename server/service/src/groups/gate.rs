@@ -1,6 +1,7 @@
 //! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
 
 mod identity;
+mod opening;
 mod options;
 mod work;
 
@@ -45,6 +46,8 @@ pub struct Gate<B> {
     /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
     pub(crate) lock_queues: Arc<ConcurrencyLimit<(GroupId, u64)>>,
     lookout: Arc<OutageMonitor>,
+    /// Set when an etcd member has caught up with its group for the first time since its start.
+    opened: Arc<tokio::sync::OnceCell<()>>,
 }
 
 impl<B> Clone for Gate<B> {
@@ -54,6 +57,7 @@ impl<B> Clone for Gate<B> {
             admission: Arc::clone(&self.admission),
             lock_queues: Arc::clone(&self.lock_queues),
             lookout: Arc::clone(&self.lookout),
+            opened: Arc::clone(&self.opened),
         }
     }
 }
@@ -75,6 +79,7 @@ impl<B: Backend> Gate<B> {
             admission: Admission::new(limits, tuning),
             lock_queues: Arc::new(ConcurrencyLimit::new(1)),
             lookout: Arc::default(),
+            opened: Arc::default(),
         }
     }
 

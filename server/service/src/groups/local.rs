@@ -13,8 +13,7 @@ use bytes::Bytes;
 use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::host::{Host, Timeline};
 use multiraft_engine::raft::effects::Refusal;
-use multiraft_engine::raft::formats::Formats;
-use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
@@ -222,7 +221,11 @@ impl Backend for HostBackend {
     /// A group of an earlier version has the cluster's id. The id of a newer one never changes, and needs no storage.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.about.cluster_id;
-        if self.events.format(group, Formats::founded_in) < Some(2) {
+        if self
+            .events
+            .format(group, |members| members.formats.founded_in())
+            < Some(2)
+        {
             return cluster;
         }
         // The multiplier is odd, so no two groups of a cluster have the same id.
@@ -232,7 +235,9 @@ impl Backend for HostBackend {
     }
 
     fn command_format(&self, group: GroupId) -> u32 {
-        self.events.format(group, Formats::in_force).unwrap_or(0)
+        self.events
+            .format(group, Membership::usable_format)
+            .unwrap_or(0)
     }
 
     fn machine(&self) -> &KvMachine {

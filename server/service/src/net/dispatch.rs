@@ -27,6 +27,7 @@ use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use multiraft_engine::types::GroupId;
 use multiraft_transport::pending::holder;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
@@ -40,7 +41,7 @@ use tonic::codegen::{BoxFuture, Service};
 use super::authority;
 use super::forward::{Credentials, ForwardTarget, Forwarder};
 use super::gateway::{self, Endpoint};
-use super::listener::{Door, Listener};
+use super::listener::Listener;
 use crate::access::{Principal, SharedAccess, audit_refusal};
 use crate::admission::address::Outcome;
 use crate::admission::connection::{CloseReason, ConnectionUsage, OpenCall};
@@ -167,6 +168,7 @@ where
                 Box::pin(async { Ok(refusal) })
             }
         };
+        let answer = self.after_opening(method, answer);
         let time = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         ResponseFuture {
             answer,
@@ -177,6 +179,21 @@ where
             outcome,
             is_refused,
             may_go_on,
+        }
+    }
+
+    fn after_opening(
+        &self,
+        method: Method,
+        answer: BoxFuture<Response<Body>, Infallible>,
+    ) -> BoxFuture<Response<Body>, Infallible> {
+        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcds());
+        match forwarder.and_then(|forwarder| forwarder.opening()) {
+            Some(opened) => Box::pin(async {
+                opened.await;
+                answer.await
+            }),
+            None => answer,
         }
     }
 
@@ -207,7 +224,7 @@ where
             request.extensions_mut().insert(client.from); // for the audit
         }
         known.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
-        if let Some(group) = client.door.group {
+        if let Some(group) = client.group {
             request.extensions_mut().insert(PortGroup(group));
         }
         keep_authority(request);
@@ -318,7 +335,8 @@ struct Client<K> {
     dispatcher: Arc<Dispatcher<K>>,
     principal: Arc<Principal>,
     from: SocketAddr,
-    door: Door,
+    /// The group whose own port it has connected to.
+    group: Option<GroupId>,
     account: Arc<ConnectionUsage>,
     batches: Arc<Batches>,
     chain: Arc<[CertificateDer<'static>]>,
@@ -405,6 +423,7 @@ pub(crate) async fn serve<K>(
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
         let lapse = port.lapse(&connection);
+        let closed = Box::pin(connection.door.closed());
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
         connection.pace(Arc::clone(&batches));
@@ -412,7 +431,7 @@ pub(crate) async fn serve<K>(
             dispatcher: Arc::clone(&dispatcher),
             principal: Principal::new(access, connection.certificate.clone()),
             from: connection.from,
-            door: connection.door,
+            group: connection.door.group,
             account: dispatcher
                 .admission
                 .connections
@@ -443,6 +462,7 @@ pub(crate) async fn serve<K>(
             let ended = tokio::select! {
                 ended = served.as_mut() => ended,
                 () = lapse => Err("its certificate has expired, or is revoked".into()),
+                () = closed => Err("its port no longer serves its group".into()),
                 () = unwelcome => Err("it has no name, or has lost a right".into()),
                 verdict = judged => {
                     if verdict == CloseReason::Idle {

@@ -111,6 +111,16 @@ impl Forwarder {
         })
     }
 
+    /// What a call of etcd's waits for first, if the node is an etcd member that has just started.
+    pub fn opening(&self) -> Option<impl Future<Output = ()> + use<>> {
+        let gate = self
+            .node
+            .gate
+            .is_opening()
+            .then(|| self.node.gate.clone())?;
+        Some(async move { gate.opened().await })
+    }
+
     fn serves(&self, group: GroupId) -> bool {
         let backend = self.node.gate.backend();
         backend.check_local(group).is_ok() && !backend.machine().is_corrupt(group)

@@ -18,12 +18,14 @@ use hyper::body::{Frame, Incoming};
 use prost_reflect::MethodDescriptor;
 use rustc_hash::FxHashMap;
 use serde_json::json;
+use tokio::time::timeout_at;
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 
 use crate::admission::budget::keeping;
 use crate::admission::connection::OpenCall;
+use crate::admission::request_body::{MESSAGE_TIME, too_late};
 use crate::error::BackendError;
 use crate::methods::{self, PREFIX_BYTES};
 use crate::transcode::{Requests, ResponseWriter};
@@ -188,6 +190,7 @@ struct Upload {
 
 impl Upload {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let mut deadline = None;
         while let Some(body) = &mut self.body {
             let began = Instant::now();
             let message = self.requests.next_message();
@@ -196,7 +199,15 @@ impl Upload {
                 self.needs_message = false;
                 return Ok(Some(message));
             }
-            let Some(frame) = body.frame().await else {
+            let frame = if self.requests.end().is_ok() {
+                body.frame().await // a stream may be idle between two messages
+            } else {
+                let deadline = *deadline.get_or_insert(began + MESSAGE_TIME);
+                timeout_at(deadline.into(), body.frame())
+                    .await
+                    .map_err(|_| too_late())?
+            };
+            let Some(frame) = frame else {
                 self.body = None;
                 self.requests.end()?;
                 break;

@@ -24,7 +24,7 @@ use multiraft_transport::throttle::Throttle;
 use multiraft_transport::tunnel::Tunnel;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -71,19 +71,39 @@ pub(crate) struct Listener {
 }
 
 /// What is special about the address to which a client has connected.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Door {
     /// It serves this group alone.
     pub group: Option<GroupId>,
     /// It has no TLS, whatever the port's own address has.
     pub is_plain: bool,
+    /// Its sender is dropped when the address is no longer served.
+    open: Option<watch::Receiver<()>>,
 }
 
 impl Door {
     pub fn of_group(group: GroupId) -> Self {
         Self {
             group: Some(group),
-            is_plain: false,
+            ..Self::default()
+        }
+    }
+
+    pub fn of_node(has_tls: bool) -> Self {
+        Self {
+            is_plain: !has_tls,
+            ..Self::default()
+        }
+    }
+
+    /// Returns when the address no longer serves its group. It may be another group's then, so its connections must end.
+    pub fn closed(&self) -> impl Future<Output = ()> + use<> {
+        let open = self.open.clone().filter(|_| self.group.is_some());
+        async {
+            match open {
+                Some(mut open) => drop(open.changed().await),
+                None => std::future::pending().await,
+            }
         }
     }
 }
@@ -94,11 +114,13 @@ pub(crate) struct Doors(mpsc::Sender<(TcpStream, Door)>);
 
 impl Doors {
     /// Until it is dropped, or the listener is.
-    pub async fn accept(self, listener: TcpListener, door: Door) {
+    pub async fn accept(self, listener: TcpListener, mut door: Door) {
+        let serving = watch::Sender::new(());
+        door.open = Some(serving.subscribe());
         let mut incoming = incoming(listener);
         while self
             .0
-            .send((accept(&mut incoming).await, door))
+            .send((accept(&mut incoming).await, door.clone()))
             .await
             .is_ok()
         {}
@@ -306,10 +328,10 @@ impl Listener {
         let greeting = async move {
             let is_throttled = timeout(time, paid).await?;
             let mut connection = timeout(time, greet(stream, from, tls, is_throttled)).await??;
-            connection.door = door;
             if door.is_plain {
                 connection.certificate = Some(ClientCertificate::nameless());
             }
+            connection.door = door;
             Ok(connection)
         };
         self.greetings.spawn(async move {

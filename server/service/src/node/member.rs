@@ -1,7 +1,6 @@
 //! How a node that stands in for an etcd member comes into its group, and how it learns that it was removed.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::traits::PeerAddress;
@@ -13,11 +12,8 @@ use tonic::Status;
 use super::{Node, NodeError, authentication};
 use crate::api::admin::AdminService;
 use crate::config::{EtcdMember, PeerIdentity};
+use crate::groups::convert;
 use crate::groups::local::peers::members_at;
-use crate::groups::{Backend, convert};
-
-/// How often the group's state is looked at.
-const LOOK_PERIOD: Duration = Duration::from_millis(50);
 
 /// How a node gets the group if its data directory has none.
 #[derive(Debug, Clone)]
@@ -106,16 +102,7 @@ impl Node {
 
     /// Returns when the group has a quorum, and this member has caught up with it.
     pub async fn serving(&self) {
-        while self
-            .parts
-            .gate
-            .backend()
-            .read_barrier(EtcdMember::GROUP)
-            .await
-            .is_err()
-        {
-            tokio::time::sleep(LOOK_PERIOD).await;
-        }
+        self.parts.gate.opened().await;
     }
 
     /// Returns when this member was removed from the group.

@@ -211,7 +211,7 @@ fn peer_address(urls: &[String]) -> Result<PeerAddress, Status> {
     let [url] = urls else {
         return Err(bad());
     };
-    let url: Uri = url.parse().map_err(|_| bad())?;
+    let url: Uri = url.trim().parse().map_err(|_| bad())?;
     let is_plain = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
     let port = url.port_u16().filter(|port| *port > 0 && is_plain);
     let host = url.host().unwrap_or_default();

@@ -62,7 +62,9 @@ impl<B: Backend> Election for ElectionService<B> {
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
         let line = WaitQueue::new(self.gate.clone(), group, from, &name);
-        let (place, header) = binding.guard(line.join(lease, value).await?.wait()).await?;
+        let (place, header) = binding
+            .guard(line.join(lease, Some(value)).await?.wait())
+            .await?;
         let leader = LeaderKey {
             name,
             key: place.key,

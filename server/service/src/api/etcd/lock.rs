@@ -1,6 +1,5 @@
 //! `v3lockpb.Lock`: a lock that its holder keeps as long as its lease lives.
 
-use bytes::Bytes;
 use multiraft_kv::command;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use multiraft_proto::v3lockpb::lock_server::Lock;
@@ -33,9 +32,7 @@ impl<B: Backend> Lock for LockService<B> {
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
         let lease = grant_if_none(&self.gate, group, &from, lease).await?;
         let line = WaitQueue::new(self.gate.clone(), group, from, &name);
-        let (place, header) = binding
-            .guard(line.join(lease, Bytes::new()).await?.wait())
-            .await?;
+        let (place, header) = binding.guard(line.join(lease, None).await?.wait()).await?;
         let key = place.key;
         Ok(Reply::new(LockResponse { header, key }))
     }

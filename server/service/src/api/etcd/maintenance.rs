@@ -119,8 +119,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Reply<AlarmResponse>, Status> {
         let is_question = request.get_ref().action == AlarmAction::Get as i32;
         let need = if is_question { Need::Known } else { Need::Root };
-        let group = self.gate.admit(&request, need).await?;
+        let group = self.gate.admit(&request, need.clone()).await?;
         self.catch_up(group).await?;
+        self.gate.admit(&request, need).await?;
         let request = request.into_inner();
         let alarm = AlarmMember {
             member_id: request.member_id,
@@ -167,10 +168,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let group = self.gate.admit(&request, Need::Known).await?;
         let replica = self.replica(group).await?;
         let alarms = self.alarms(group).await?;
-        let alarms = alarms.iter().map(|alarm| {
-            let kind = alarm.alarm().as_str_name();
-            format!("memberID:{} alarm:{kind} ", alarm.member_id) // as Go prints the message
-        });
+        let alarms = alarms.into_iter().map(alarm_text);
         let size = self.gate.ask(group, move |machine| machine.size(group));
         let (revision, bytes) = size.await?;
         // Never 0, as of an etcd: `etcdctl endpoint status` divides by it.
@@ -228,7 +226,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         Ok(Reply::new(HashKvResponse {
             header: Some(hash.header),
             hash: hash.hash,
-            compact_revision: hash.compacted,
+            compact_revision: if hash.compacted == 0 {
+                -1
+            } else {
+                hash.compacted
+            },
             hash_revision: hash.revision,
         }))
     }
@@ -239,6 +241,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Reply<Self::SnapshotStream>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let index = self.gate.barrier(group, false).await?;
+        self.gate.admit(&request, Need::Root).await?; // a replica that was behind may have learnt of users now
         if self.gate.is_corrupt(group).await {
             return Err(refused(Refusal::Corrupt));
         }
@@ -265,7 +268,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let target = u32::try_from(request.into_inner().target_id).ok();
         let target = target.and_then(NodeId::new);
         let replica = self.replica(group).await?;
-        let heir = target.filter(|id| replica.membership.members.contains_key(id));
+        let heir = target.filter(|id| replica.membership.configuration().may_lead(*id));
         let heir =
             heir.ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
         let moving = async {
@@ -290,9 +293,13 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Reply<DowngradeResponse>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
-        if request.action() == DowngradeAction::Cancel {
+        let action = DowngradeAction::try_from(request.action);
+        if action.map_err(|_| Status::unknown("etcdserver: unknown method"))?
+            == DowngradeAction::Cancel
+        {
+            let revision = self.gate.ask(group, move |machine| machine.revision(group));
             return Ok(Reply::new(DowngradeResponse {
-                header: self.gate.header(group, 0),
+                header: self.gate.header(group, revision.await?),
                 version: "3.6".to_owned(),
             }));
         }
@@ -306,11 +313,23 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 }
 
-/// Major and minor number of a version such as `3.5` or `3.5.1`.
+/// An alarm as Go prints the message.
+fn alarm_text(AlarmMember { member_id, alarm }: AlarmMember) -> String {
+    let kind =
+        AlarmType::try_from(alarm).map_or(alarm.to_string(), |kind| kind.as_str_name().to_owned());
+    match member_id {
+        0 => format!("alarm:{kind} "),
+        _ => format!("memberID:{member_id} alarm:{kind} "),
+    }
+}
+
+/// Major and minor number of a version such as `3.5`, `3.5.1` or `3.5.0-rc.1`.
 fn minor(version: &str) -> Option<(u64, u64)> {
-    let numbers = version.split('.').map(|number| number.parse().ok());
+    let release = version.split(['-', '+']).next()?;
+    let numbers = release.split('.').map(|number| number.parse().ok());
     match numbers.collect::<Option<Vec<u64>>>()?[..] {
-        [major, minor] | [major, minor, _] => Some((major, minor)),
+        [major, minor] if release == version => Some((major, minor)),
+        [major, minor, _] => Some((major, minor)),
         _ => None,
     }
 }

@@ -67,19 +67,21 @@ impl<B: Backend> WaitQueue<B> {
         }
     }
 
-    /// Takes a place, or finds the one that this lease has.
-    pub async fn join(self, lease: i64, value: Bytes) -> Result<Waiter<B>, Status> {
+    /// Takes a place, or finds the one that this lease has. Without a value, a found key keeps its own.
+    pub async fn join(self, lease: i64, value: Option<Bytes>) -> Result<Waiter<B>, Status> {
         self.check_reader().await?;
-        let key = Bytes::from([&self.prefix, format!("{lease:x}").as_bytes()].concat());
+        let sign = if lease < 0 { "-" } else { "" }; // etcd's clients spell their keys so too
+        let name = format!("{sign}{:x}", lease.unsigned_abs());
+        let key = Bytes::from([&self.prefix, name.as_bytes()].concat());
         let room = self
             .gate
             .tenants()
             .room_in_stream(self.group, TASK_BYTES + 2 * key.len());
         let room = Arc::new(room.ok_or(BackendError::Busy)?);
-        let value = Bytes::copy_from_slice(&value); // a slice would keep the whole request
+        let value = value.as_deref().map(Bytes::copy_from_slice); // a slice would keep the whole request
         let put = PutRequest {
             key: key.clone(),
-            value: value.clone(),
+            value: value.clone().unwrap_or_default(),
             lease,
             ..PutRequest::default()
         };
@@ -117,7 +119,7 @@ impl<B: Backend> WaitQueue<B> {
         });
         let (mut waiter, known) = joining.await.map_err(|_| BackendError::Stopped)??;
         waiter.turn = None;
-        if known.is_some_and(|known| known.value != value) {
+        if let Some(value) = value.filter(|value| known.is_some_and(|known| known.value != value)) {
             waiter.line.change(&waiter.place, value).await?;
         }
         Ok(waiter)

@@ -96,7 +96,8 @@ fn page_of<B: Backend>(
     match role {
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
-        Ok(()) | Err(_) => Ok((Some(gate.meant_by(&metadata, extensions)?), shows_node)),
+        Ok(()) => Ok((Some(gate.meant_by(&metadata, extensions)?), shows_node)),
+        Err(_) => Ok((Some(gate.open_group(&metadata, extensions)?), false)),
     }
 }
 

@@ -15,8 +15,8 @@ use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::NodeCondition;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::ConstCounter;
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::metrics::info::Info;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
@@ -222,8 +222,12 @@ impl Metrics {
 
     fn node(&self) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
-        let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
-        registry.register("build", "The program", build);
+        // Parsers of the classic text format refuse a page with the type `info`.
+        let build = Family::<_, Gauge>::default();
+        build
+            .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
+            .set(1);
+        registry.register("build_info", "The program", build);
         let is_full = !self.node.host.has_room() || self.node.host.machine().lacks_room();
         registry.register(
             "disk_full",

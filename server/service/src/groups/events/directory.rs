@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use multiraft_engine::raft::formats::Formats;
 use multiraft_engine::raft::membership::{DataMembers, MemberRole, Membership};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId, Term};
@@ -51,9 +50,9 @@ impl EventHub {
     }
 
     /// A number from what a group knows of command formats; `None` if it has no replica here.
-    pub(crate) fn format(&self, group: GroupId, of: fn(&Formats) -> u32) -> Option<u32> {
+    pub(crate) fn format(&self, group: GroupId, of: fn(&Membership) -> u32) -> Option<u32> {
         let present = self.present.lock();
-        Some(of(&present.groups.get(&group)?.membership.formats))
+        Some(of(&present.groups.get(&group)?.membership))
     }
 
     /// The groups that this node leads.

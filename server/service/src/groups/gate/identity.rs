@@ -31,12 +31,30 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
+        self.reach(metadata, extensions, || audit_refusal("keys", extensions))
+    }
+
+    /// The same, but a refusal is not audited.
+    pub(crate) fn open_group(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<GroupId, Status> {
+        self.reach(metadata, extensions, || {})
+    }
+
+    fn reach(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+        on_refusal: impl FnOnce(),
+    ) -> Result<GroupId, Status> {
         let own = self.certified(extensions)?;
         if let (None, Some(access), Some(names)) =
             (own, self.backend.access(), self.client(extensions)?)
         {
             let allowed = access.borrow().check_keys(names);
-            allowed.inspect_err(|_| audit_refusal("keys", extensions))?;
+            allowed.inspect_err(|_| on_refusal())?;
         }
         self.choose(own, metadata, extensions)
     }
@@ -72,14 +90,13 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// The group whose counters a request belongs to. Nothing is audited, and no right is checked.
+    /// The group whose counters a request belongs to. A client that may not reach the group moves none.
     pub(crate) fn counts_of(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Option<Arc<GroupCounts>> {
-        let own = self.certified(extensions).ok()?;
-        self.counts(self.choose(own, metadata, extensions).ok()?)
+        self.counts(self.open_group(metadata, extensions).ok()?)
     }
 
     /// The group that a request selects by its port, its metadata or its host name.

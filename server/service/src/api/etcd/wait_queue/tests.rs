@@ -30,7 +30,7 @@ fn line(gate: &Gate<GroupOfOne>) -> WaitQueue<GroupOfOne> {
 }
 
 async fn join(gate: &Gate<GroupOfOne>) -> Waiter<GroupOfOne> {
-    line(gate).join(LEASE, Bytes::new()).await.unwrap()
+    line(gate).join(LEASE, None).await.unwrap()
 }
 
 /// The revision, and whether the lock is held, when all tasks have ended.
@@ -49,7 +49,7 @@ async fn outcome(gate: &Gate<GroupOfOne>) -> (i64, bool) {
 #[tokio::test]
 async fn a_call_that_is_cancelled_while_it_joins_leaves_the_line() {
     let gate = with_lease().await;
-    let _holder = line(&gate).join(0, Bytes::new()).await.unwrap();
+    let _holder = line(&gate).join(0, None).await.unwrap();
     tokio::select! {
         biased;
         _ = join(&gate) => panic!("the proposal is not under way"),
@@ -91,7 +91,7 @@ async fn errors_without_a_code_of_etcd_have_its_texts() {
 #[tokio::test]
 async fn two_calls_of_one_lease_wait_behind_a_holder() {
     let gate = with_lease().await;
-    let holder = line(&gate).join(0, Bytes::new()).await.unwrap();
+    let holder = line(&gate).join(0, None).await.unwrap();
     let (held, _) = holder.wait().await.unwrap();
     drop([join(&gate).await, join(&gate).await]);
     assert_eq!(outcome(&gate).await.0, 4, "their place is deleted");
@@ -106,7 +106,7 @@ async fn two_calls_of_one_lease_wait_behind_a_holder() {
 #[tokio::test]
 async fn a_call_that_is_repeated_at_once_keeps_its_place() {
     let gate = with_lease().await;
-    let holder = line(&gate).join(0, Bytes::new()).await.unwrap();
+    let holder = line(&gate).join(0, None).await.unwrap();
     let (held, _) = holder.wait().await.unwrap();
     drop(join(&gate).await);
     let repeated = join(&gate).await;

@@ -1,0 +1,166 @@
+"""The program under the name `etcd`: founding, joining, removal, peer certificates, and the data of a real etcd."""
+
+import ssl
+from pathlib import Path
+
+from json_calls import Endpoint, b64, tls
+from support import BASE_PORT, PATIENCE_SECONDS, PROGRAM, attempt, main, need, run, spawn, until
+
+
+def certify(name, common_name, hosts):
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}.key", "-out", f"{name}.pem"]
+    leaf = ["-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:FALSE", "-addext", f"subjectAltName={hosts}"]
+    run("openssl", "req", "-x509", *key, "-days", 2, "-subj", f"/CN={common_name}", *(leaf if hosts else []))
+
+
+class Member:
+    def __init__(self, number, scheme="https", certificate="peer"):
+        self.name, self.port = f"m{number}", BASE_PORT + 2 * number
+        self.url, self.client = f"{scheme}://127.0.0.1:{self.port + 1}", Endpoint(self.port)
+        self.flags = ["-name", self.name, f"--listen-peer-urls={self.url}", "--listen-client-urls", f"http://127.0.0.1:{self.port}"]
+        if scheme == "https" and certificate:
+            self.flags += ["--peer-cert-file", f"{certificate}.pem", "--peer-key-file", f"{certificate}.key"]
+            self.flags += ["--peer-trusted-ca-file", "ca.pem", "--peer-client-cert-auth", "--peer-cert-allowed-cn", "peer"]
+
+    def command(self, cluster, *flags):
+        return ["./etcd", *self.flags, "--initial-cluster", ",".join(f"{one.name}={one.url}" for one in cluster), *flags]
+
+    def start(self, cluster, *flags):
+        self.process = spawn(self.name, *self.command(cluster, *flags))
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def says(self, text):
+        until(f"{self.name} logs {text!r}", lambda: text in Path(f"{self.name}.log").read_text())
+
+
+def refused(cause, command):
+    ended = attempt(*command)
+    assert ended.returncode != 0 and cause in ended.stderr, ended
+
+
+def members_come_and_go():
+    founders = one, two, three = [Member(number) for number in (1, 2, 3)]
+    refused("the same one", one.command([one, Member(2, scheme="http")]))
+    refused("--initial-advertise-peer-urls has", one.command(founders, f"--initial-advertise-peer-urls={two.url}"))
+    for member in one, two:
+        member.start(founders, "--enable-pprof", "--max-wals=3")
+    one.says("ready to serve client requests")
+    one.says("enable-pprof, max-wals")
+    one.client.put("a", "1")
+    three.start(founders[::-1])
+    assert three.client.get("a") == "1"
+    until("all have names", lambda: [member.get("name") for member in one.client.members()] == ["m1", "m2", "m3"])
+
+    # The order of kubeadm: a learner is added, then started, then promoted.
+    four, existing = Member(4), "--initial-cluster-state=existing"
+    added = two.client.call("cluster/member/add", peerURLs=[four.url], isLearner=True)["member"]["ID"]
+    two.client.refuses(400, "in sync with leader", "cluster/member/promote", {"ID": added})
+    refused("--initial-cluster-state existing", four.command([*founders, four]))
+    four.start([*founders, four], existing)
+    four.says("ready to serve client requests")
+    until("the learner is promoted", lambda: one.client.call("cluster/member/promote", ID=added))
+    assert four.client.get("a") == "1"
+
+    # A member without its data must not vote under its old id.
+    three.kill()
+    refused("already been bootstrapped", three.command(founders, "--data-dir=empty"))
+    until("the member is removed", lambda: one.client.call("cluster/member/remove", ID="3"))
+    refused("already been bootstrapped", three.command(founders, "--data-dir=empty"))
+    until("it is added again", lambda: one.client.call("cluster/member/add", peerURLs=[three.url]))
+    three.start([*founders, four], existing, "--data-dir=empty")
+    until("four members vote", lambda: [member.get("isLearner") for member in three.client.members()] == [None] * 4)
+
+    until("a running member is removed", lambda: one.client.call("cluster/member/remove", ID=added))
+    assert four.process.wait(PATIENCE_SECONDS) == 0
+    for member in one, two:
+        member.kill()
+    two.start([Member(2, scheme="http")])  # the data directory counts, and not the flag
+    three.client.put("b", "2")
+    assert two.client.get("b") == "2"
+
+    for number, certificate, cause in (5, "other-host", "192.0.2.1"), (6, "other-name", "stranger"):
+        stranger = Member(number, certificate=certificate)
+        stranger.start([two, stranger], existing)
+        two.says(cause)
+        stranger.kill()
+        assert not Path(f"{stranger.name}.etcd").exists()
+    return two
+
+
+def data_is_imported(source):
+    run(PROGRAM, "group", "export", "1", "snapshot.db", "--endpoint", f"127.0.0.1:{source.port}")
+    member = Member(7, scheme="http")
+    Path("old/member/wal").mkdir(parents=True)
+    refused("multiraft etcd --import", member.command([member], "--data-dir=old"))
+    assert [path.name for path in Path("old").iterdir()] == ["member"]
+    Path("damaged.db").write_bytes(Path("snapshot.db").read_bytes()[:-100])
+    refused("etcd:", member.command([member], "--import=damaged.db"))
+    member.start([member], "--import=snapshot.db")
+    assert member.client.get("b") == "2"
+    cluster_id = member.client.put("b", "3")["header"]["cluster_id"]
+    member.kill()
+    member.start([member], "--import=snapshot.db", "--data-dir=again")
+    assert member.client.put("b", "4")["header"]["cluster_id"] != cluster_id
+    assert Path("again/member").is_file()
+    member.kill()
+    member.start([member], "--import=snapshot.db")
+    assert member.client.get("b") == "3"
+
+    # The node's own services close when the group has users.
+    member.client.enable_users()
+    for verb in ["group", "delete", "1", "--confirm", "1"], ["group", "export", "1", "stolen.db"], ["group", "create", "2"]:
+        assert attempt(PROGRAM, *verb, "--endpoint", f"127.0.0.1:{member.port}").returncode == 1, verb
+    member.client.refuses(400, "user name is empty", "cluster/member/add", {"peerURLs": ["http://127.0.0.1:1"]})
+
+
+def a_member_that_is_behind_lets_nobody_in():
+    founders = one, two, late = [Member(number, scheme="http") for number in (10, 11, 12)]
+    for member in one, two:
+        member.start(founders)
+    for at in range(30):
+        one.client.put(f"k{at}", "x" * 500_000)
+    one.client.enable_users()
+    late.start(founders)
+    path, get = "kv/range", {"key": b64("k0"), "serializable": True}
+    status, error = until("the member listens", lambda: late.client.attempt(path, get))
+    assert status == 400 and "user name is empty" in error["message"], status
+    for member in founders:
+        member.kill()
+
+
+def certificates_are_made_or_demanded():
+    pair = one, two = [Member(number, certificate=None) for number in (8, 9)]
+    secure = BASE_PORT + 50
+    both = f"--listen-client-urls=http://127.0.0.1:{one.port},https://127.0.0.1:{secure}"
+    files = ["--cert-file=peer.pem", "--key-file=peer.key", "--trusted-ca-file=ca.pem", "--client-cert-auth=true"]
+    one.start(pair, "--peer-auto-tls", both, *files, "--tls-min-version=TLS1.3")
+    two.start(pair, "--peer-auto-tls")
+    Endpoint(secure, tls("ca.pem", "other-name")).put("a", "1")
+    assert (one.client.get("a"), two.client.get("a")) == ("1", "1")
+    old = tls("ca.pem", "peer")
+    old.maximum_version = ssl.TLSVersion.TLSv1_2
+    for context in tls("ca.pem"), old:
+        try:
+            Endpoint(secure, context).attempt("kv/range", {"key": b64("a")})
+        except OSError:
+            continue
+        raise AssertionError("the handshake has passed")
+
+
+def test():
+    need("openssl")
+    Path("etcd").symlink_to(PROGRAM)
+    assert run("./etcd", "--version").startswith("etcd Version: 3.6")
+    certify("ca", "ca", None)
+    certify("peer", "peer", "IP:127.0.0.1")
+    certify("other-host", "peer", "IP:192.0.2.1")
+    certify("other-name", "stranger", "IP:127.0.0.1")
+    data_is_imported(members_come_and_go())
+    a_member_that_is_behind_lets_nobody_in()
+    certificates_are_made_or_demanded()
+
+
+main(test)
