@@ -79,6 +79,16 @@ var exceptions = []exception{
 		"A negative revision means the current one, as in a range. etcd hashes no key and echoes the number.",
 	},
 
+	// Elections
+	{
+		`^Proclaim .* key:"forged/1" rev:\d+ lease:99 `, anyStatus + `{"code":2,"message":"etcdserver: requested lease not found"}`, succeeded,
+		"Proclaim keeps the lease of the key. etcd attaches the lease that the request names.",
+	},
+	{
+		`^Proclaim .* key:"forged/2" lease:1 `, succeeded, anyStatus + `{"code":3,"message":"etcdserver: key not found"}`,
+		"Proclaim never creates a key. etcd does so for the revision 0, without a campaign.",
+	},
+
 	// Headers
 	{
 		`^Campaign `, `"revision":"(\d+)"`, `"revision":"` + nextNumber + `"`,
@@ -155,6 +165,10 @@ var exceptions = []exception{
 	{
 		`\[Grpc-Timeout: soon\]`, invalid, succeeded,
 		"A malformed timeout is ignored, as in a gRPC call.",
+	},
+	{
+		`^POST /v3alpha/`, `\(text/plain; charset=utf-8\) no JSON$`, `\(\)$`,
+		"The 404 of a path outside the gateway has no body.",
 	},
 	{
 		`^POST /v3(//kv/range|/kv/%72ange)? `, `^HTTP 307 \(\)$|` + succeeded, `^HTTP 404 .*`,

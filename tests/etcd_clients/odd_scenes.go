@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"encoding/base64"
 	"fmt"
 	"math"
@@ -27,6 +28,9 @@ func oddKeys(d *oddDraw) []call { return d.repeat(200, d.oddRequest) }
 // oddRequest is a request of KV, Lease or Watch with up to two odd fields.
 func (d *oddDraw) oddRequest() message {
 	request := d.request()
+	if _, isTxn := request.(*pb.TxnRequest); isTxn && d.clears {
+		return d.oddRequest() // etcd has exited on a later read: "range failed to find revision pair"
+	}
 	spoilt := request
 	if watch, isWatch := request.(*pb.WatchRequest); isWatch {
 		if endsWatches(watch) {
@@ -68,7 +72,19 @@ func oddSizes(d *oddDraw) (calls []call) {
 func oddLocks(d *oddDraw) []call {
 	grants := d.calls(&pb.LeaseGrantRequest{ID: 1, TTL: 1000}, &pb.LeaseGrantRequest{ID: -2, TTL: 1000})
 	shared := d.calls(put("shared/1", "kept"), &lockpb.LockRequest{Name: []byte("shared"), Lease: 1}, get("shared/1", ""))
-	return slices.Concat(grants, d.repeat(80, d.lockRequest), shared)
+	return slices.Concat(grants, forgedLeaders(d), d.repeat(80, d.lockRequest), shared)
+}
+
+// forgedLeaders has two leader keys that no campaign gives. Each side accepts one, so their revisions meet again.
+func forgedLeaders(d *oddDraw) []call {
+	name := []byte("forged")
+	proclaim := func(key string, revision, lease int64) message {
+		return &officepb.ProclaimRequest{Leader: &officepb.LeaderKey{Name: name, Key: []byte(key), Rev: revision, Lease: lease}}
+	}
+	campaign := &officepb.CampaignRequest{Name: name, Lease: 1}
+	calls := d.calls(campaign, proclaim("forged/1", d.first+1, 99), proclaim("forged/2", 0, 1))
+	d.first += 2
+	return calls
 }
 
 // lockRequest never waits: each name belongs to one lease.
@@ -83,9 +99,8 @@ func (d *oddDraw) lockRequest() message {
 	if d.is(3) {
 		d.spoil(leader)
 	}
-	if leader.Lease == 0 {
-		leader.Lease = 99 // etcd would grant a lease and abandon it
-	}
+	// etcd would grant a lease for 0 and abandon it. Another lease and the revision 0 are in forgedLeaders.
+	leader.Lease, leader.Rev = cmp.Or(lease, 99), cmp.Or(leader.Rev, -1)
 	switch d.Intn(8) {
 	case 0:
 		return &lockpb.LockRequest{Name: name, Lease: lease}
@@ -110,11 +125,13 @@ func oddMaintenance(d *oddDraw) []call {
 		}
 		return d.maintenanceRequest()
 	})
-	return append(calls, d.calls(&pb.DefragmentRequest{}, &pb.SnapshotRequest{}, &pb.MoveLeaderRequest{TargetID: ownID})...)
+	// These are few, because a node allows a group 30 snapshots and leader moves in 30 s.
+	return append(calls, d.calls(&pb.DefragmentRequest{}, &pb.SnapshotRequest{},
+		&pb.MoveLeaderRequest{TargetID: d.unknownID()}, &pb.MoveLeaderRequest{TargetID: ownID})...)
 }
 
 func (d *oddDraw) maintenanceRequest() message {
-	switch d.Intn(8) {
+	switch d.Intn(7) {
 	case 0:
 		return &pb.StatusRequest{}
 	case 1:
@@ -125,8 +142,6 @@ func (d *oddDraw) maintenanceRequest() message {
 			revision = 0 // etcd may answer with the hash that it took during that compaction
 		}
 		return &pb.HashKVRequest{Revision: revision}
-	case 5:
-		return &pb.MoveLeaderRequest{TargetID: d.unknownID()}
 	default:
 		// No version is 3.5, to which etcd would go.
 		version := oneOf(d, "", "3", "3.4", "3.6", "3.6.0", "3.7.1", "4.0", "v3.4", "3.4.0-rc.1", "3.4.0.0", "03.4", "-3.4", "x")
