@@ -1,15 +1,16 @@
 //! The fourteen kinds of events, each from its natural cause, on five nodes: fields and order as it really was.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
+
+use multiraft_proto::node::Event;
+use multiraft_proto::node::event::Event as Kind;
 
 use crate::support::cli::{add, bootstrap, done};
 use crate::support::load::LOOK;
 use crate::support::proxy::Proxy;
 use crate::support::watching::Watcher;
 use crate::support::{Cluster, PATIENCE, Process, group_status, put};
-use multiraft_proto::node::Event;
-use multiraft_proto::node::event::Event as Kind;
 
 const GROUP: u32 = 1;
 /// Entries after which the log is compacted, and that are kept then.
@@ -181,6 +182,9 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
     let older = watchers[1].first("the end of a snapshot", snapshot_compacted);
     assert_eq!(older.await, made[0]);
 
+    // Without its history the state has the size that the link is made for.
+    done(&[first], &["kv", "compact"]);
+
     // A transfer that fails, since the receiver dies, and one that does not.
     done(&[first], &["group", "transfer", "1", "--to", "1"]);
     let joining = {
@@ -262,7 +266,7 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
     }
     one_leader_a_term(&watchers);
     for watcher in &watchers {
-        in_order(&watcher.events());
+        in_order(watcher);
     }
     let seen = watchers.iter().flat_map(|w| w.all(|kind| Some(name(kind))));
     let seen: BTreeSet<String> = seen.collect();
@@ -299,11 +303,11 @@ fn one_leader_a_term(watchers: &[Watcher]) {
 }
 
 /// The times of live events never go back; those of the present state come first, with times of their own.
-fn in_order(events: &[Event]) {
-    let times = events.iter().map(|event| {
-        let time = event.timestamp.unwrap();
-        (time.seconds, time.nanos)
-    });
-    let times: Vec<_> = times.collect();
-    assert!(times.is_sorted(), "{events:?}");
+fn in_order(watcher: &Watcher) {
+    let events = watcher.events();
+    let times = events
+        .iter()
+        .map(|event| SystemTime::try_from(event.timestamp.unwrap()).unwrap());
+    let live: Vec<_> = times.skip_while(|time| *time < watcher.began).collect();
+    assert!(!live.is_empty() && live.is_sorted(), "{events:?}");
 }

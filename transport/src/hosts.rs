@@ -2,7 +2,7 @@
 //!
 //! | End | Check beyond the authority and its revocation list |
 //! |---|---|
-//! | Dialler | The certificate is for the dialled host. |
+//! | Dialler | The certificate is for the dialled host, and it has an allowed name. |
 //! | Acceptor | A certificate with alternative names has one for the dialler's address, and it has an allowed name. |
 //!
 //! Any peer that passes can speak for any node.
@@ -39,7 +39,7 @@ pub enum PeerCheck {
     Nothing,
 }
 
-/// What an acceptor asks of a dialler's certificate.
+/// What a peer's certificate must say beside its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostCheck {
@@ -51,6 +51,23 @@ pub struct HostCheck {
     pub hosts: Vec<String>,
 }
 
+impl HostCheck {
+    /// The names of a certificate, if they are allowed. One connection carries both directions, so both ends ask.
+    fn allowed(&self, own: &CertificateDer<'_>) -> Result<Names, Error> {
+        let names = Names::of(own).ok_or(Error::Refused("its certificate cannot be read"))?;
+        if !self.common_names.is_empty() && !self.common_names.contains(&names.common) {
+            return Err(Error::Host {
+                expected: self.common_names.join(" or "),
+                found: format!("{:?}", names.common),
+            });
+        }
+        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| is_for(own, host)) {
+            return Err(mismatch(own, &self.hosts.join(" or ")));
+        }
+        Ok(names)
+    }
+}
+
 impl PeerCheck {
     /// Checks the certificate of the peer at this host.
     pub(crate) fn check_dialled(
@@ -60,6 +77,7 @@ impl PeerCheck {
     ) -> Result<(), Error> {
         match (self, chain.first()) {
             (Self::Host(_), Some(own)) if !is_for(own, host) => Err(mismatch(own, host)),
+            (Self::Host(check), Some(own)) => check.allowed(own).map(drop),
             _ => Ok(()),
         }
     }
@@ -73,16 +91,7 @@ impl PeerCheck {
         let (Self::Host(check), Some(own)) = (self, chain.first()) else {
             return Ok(());
         };
-        let names = Names::of(own).ok_or(Error::Refused("its certificate cannot be read"))?;
-        if !check.common_names.is_empty() && !check.common_names.contains(&names.common) {
-            return Err(Error::Host {
-                expected: check.common_names.join(" or "),
-                found: names.common.escape_debug().to_string(),
-            });
-        }
-        if !check.hosts.is_empty() && !check.hosts.iter().any(|host| is_for(own, host)) {
-            return Err(mismatch(own, &check.hosts.join(" or ")));
-        }
+        let names = check.allowed(own)?;
         let from = from.to_canonical();
         if check.skips_address || names.include(from).await {
             Ok(())
@@ -228,4 +237,39 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     verify_signatures!();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn both_ends_ask_for_an_allowed_name() {
+        let made =
+            rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), "one.test".to_owned()])
+                .expect("it is made");
+        let chain = [made.cert.der().clone()];
+        let own = Names::of(&chain[0]).expect("it is read").common;
+        let list = |name: Option<&str>| name.map(str::to_owned).into_iter().collect();
+        for (common_name, host, is_allowed) in [
+            (None, None, true),
+            (Some(&*own), Some("one.test"), true),
+            (Some("other"), None, false),
+            (None, Some("two.test"), false),
+        ] {
+            let check = PeerCheck::Host(HostCheck {
+                skips_address: false,
+                common_names: list(common_name),
+                hosts: list(host),
+            });
+            let accepted = check.check_accepted(&chain, [127, 0, 0, 1].into()).await;
+            let dialled = check.check_dialled(&chain, "127.0.0.1");
+            assert_eq!(
+                [accepted.is_ok(), dialled.is_ok()],
+                [is_allowed; 2],
+                "{check:?}"
+            );
+            assert!(check.check_dialled(&chain, "127.0.0.2").is_err());
+        }
+    }
 }

@@ -6,7 +6,7 @@
 )]
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::node_client::NodeClient;
@@ -30,6 +30,8 @@ pub async fn next(events: &mut Streaming<Event>) -> Result<Option<Event>, Status
 #[derive(Clone)]
 pub struct Watcher {
     node: u32,
+    /// The events of the present state are older than this.
+    pub began: SystemTime,
     seen: Arc<Mutex<Vec<Event>>>,
 }
 
@@ -39,6 +41,7 @@ impl Watcher {
         let mut events = client.watch(WatchRequest {}).await.unwrap().into_inner();
         let watcher = Self {
             node: node.id,
+            began: SystemTime::now(),
             seen: Arc::default(),
         };
         let seen = Arc::clone(&watcher.seen);
