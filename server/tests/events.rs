@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Instant, SystemTime};
 
-use multiraft_proto::node::Event;
 use multiraft_proto::node::event::Event as Kind;
 
 use crate::support::cli::{add, bootstrap, done};

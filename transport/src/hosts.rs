@@ -24,7 +24,7 @@ use tokio_rustls::rustls::{
 use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate};
 
 use crate::error::Error;
-use crate::verifier::algorithms;
+use crate::verifier::{algorithms, verify_signatures};
 
 /// What the certificates of peers must say.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -178,33 +178,6 @@ impl AnyCertificate {
     pub fn verifiers() -> (Arc<dyn ClientCertVerifier>, Arc<dyn ServerCertVerifier>) {
         (Arc::new(Self), Arc::new(Self))
     }
-}
-
-/// The methods that the verifiers of both ends have in common.
-macro_rules! verify_signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            message: &[u8],
-            leaf: &CertificateDer<'_>,
-            signed: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, TlsError> {
-            verify_tls12_signature(message, leaf, signed, &algorithms())
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            leaf: &CertificateDer<'_>,
-            signed: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, TlsError> {
-            verify_tls13_signature(message, leaf, signed, &algorithms())
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            algorithms().supported_schemes()
-        }
-    };
 }
 
 impl ClientCertVerifier for AnyCertificate {

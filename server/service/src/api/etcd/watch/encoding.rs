@@ -76,19 +76,28 @@ impl Part {
         counted: impl Fn(Bytes) -> Bytes,
     ) -> Vec<Self> {
         let mut parts = Vec::new();
-        let mut left = events.iter().peekable();
-        while left.peek().is_some() {
-            let (mut bytes, mut last) = (BytesMut::new(), 0);
-            while let Some((change, before)) = left.next_if(|(change, _)| {
+        let mut left = events;
+        while !left.is_empty() {
+            let (mut length, mut last) = (0, 0);
+            let fitting = left.iter().take_while(|(change, before)| {
                 let is_split = !takes_fragments && change.revision.main == last;
-                bytes.len() < PART_BYTES || is_split
-            }) {
-                last = change.revision.main;
+                let fits = length < PART_BYTES || is_split;
+                if fits {
+                    last = change.revision.main;
+                    length += field_len(event_len(change, before.as_deref()));
+                }
+                fits
+            });
+            let own;
+            (own, left) = left.split_at(fitting.count());
+            // A buffer that grows would take up to twice the bytes that are counted.
+            let mut bytes = BytesMut::with_capacity(length);
+            for (change, before) in own {
                 put_event(&mut bytes, change, before.as_deref());
             }
             parts.push(Self {
                 events: counted(bytes.freeze()),
-                is_fragment: takes_fragments && left.peek().is_some(),
+                is_fragment: takes_fragments && !left.is_empty(),
             });
         }
         parts
@@ -111,13 +120,21 @@ impl Part {
     }
 }
 
-fn put_event(buffer: &mut BytesMut, change: &Change, before: Option<&Change>) {
-    let field_len = |kv: &[u8]| 1 + encoded_len_varint(kv.len() as u64) + kv.len();
-    let (kv, before) = (change.encoded(), before.map(Change::encoded));
+/// The bytes of a field whose value has so many.
+fn field_len(value_len: usize) -> usize {
+    1 + encoded_len_varint(value_len as u64) + value_len
+}
+
+fn event_len(change: &Change, before: Option<&Change>) -> usize {
     let type_len = if change.is_deletion() { 2 } else { 0 };
-    let len = type_len + field_len(kv) + before.map_or(0, field_len);
+    let kvs = [Some(change), before].into_iter().flatten();
+    type_len + kvs.map(|kv| field_len(kv.encoded().len())).sum::<usize>()
+}
+
+fn put_event(buffer: &mut BytesMut, change: &Change, before: Option<&Change>) {
     encode_key(EVENTS, WireType::LengthDelimited, buffer);
-    encode_varint(len as u64, buffer);
+    encode_varint(event_len(change, before) as u64, buffer);
+    let (kv, before) = (change.encoded(), before.map(Change::encoded));
     if change.is_deletion() {
         encode_key(TYPE, WireType::Varint, buffer);
         encode_varint(EventType::Delete as u64, buffer);
