@@ -157,13 +157,14 @@ pub(super) async fn admission(setup: &Setup, begun: Option<u64>) -> Result<Admis
     for (url, answer) in ask_peers(setup).await? {
         match answer {
             Ok((theirs, members)) if theirs != cluster_id => {
-                if members
-                    .members
-                    .values()
-                    .any(|member| member.address == cluster.own.address())
-                {
+                // A member that has run there is of an old cluster, which this one may be replacing.
+                let is_awaited = |(id, member): (_, &Member)| {
+                    member.address == cluster.own.address()
+                        && !members.incarnations.contains_key(id)
+                };
+                if members.members.iter().any(is_awaited) {
                     return Err(refused(format!(
-                        "{url} is in another cluster that lists this member: to join it, give --initial-cluster-state existing; to \
+                        "{url} is in another cluster that waits for this member: to join it, give --initial-cluster-state existing; to \
                         found one together, give all members the same --initial-cluster and --initial-cluster-token"
                     )));
                 }
