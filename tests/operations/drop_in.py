@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """The program under the name `etcd`: founding, joining, removal, peer certificates, and the data of a real etcd."""
 
 import ssl

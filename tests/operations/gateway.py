@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """The JSON gateway has the routing, authorization, audit and metrics of gRPC, and refuses web pages and bad JSON."""
 
 import json

@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Measures the CPU of a put through the JSON gateway, beside etcd's.
 
 usage: gateway_cost.py PROGRAM BASE-PORT ETCD

@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """A group's port, cluster id and alarms hold on all replicas and across restarts. Each node has its own request limits."""
 
 import contextlib
