@@ -26,7 +26,14 @@ const IDENTITY_TMP: &str = "IDENTITY.tmp";
 /// The lock, held until dropped. The kernel releases it when the process ends in any way.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock {
-    _file: File,
+    file: File,
+}
+
+impl Drop for DirectoryLock {
+    /// Closing the file is not enough: a child process has a copy of it until it runs its program.
+    fn drop(&mut self) {
+        self.file.unlock().ok(); // the lock then ends with the last copy
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -150,7 +157,7 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
 
 fn lock(file: File, dir: &Path) -> Result<DirectoryLock, Error> {
     match file.try_lock() {
-        Ok(()) => Ok(DirectoryLock { _file: file }),
+        Ok(()) => Ok(DirectoryLock { file }),
         Err(TryLockError::WouldBlock) => {
             let path = dir.join(LOCK);
             Err(Error::Locked { path })

@@ -47,7 +47,7 @@ pub(crate) struct Store {
     /// No directory name is used twice while an older tree may still be read.
     next_generation: AtomicU64,
     pub space: Space,
-    _lock: File,
+    _lock: format::Lock,
 }
 
 impl Store {

@@ -55,15 +55,36 @@ pub(super) fn write(dir: &Path) -> io::Result<()> {
     parent.map_or(Ok(()), sync_dir)
 }
 
-/// Keeps a second process out until the file is dropped. fjall locks the file `lock` itself, so this is the directory.
-pub(super) fn lock(dir: &Path) -> Result<File, StoreError> {
+/// The lock of a store's directory.
+pub(super) struct Lock(File);
+
+impl Drop for Lock {
+    /// Closing the file is not enough: a child process has a copy of it until it runs its program.
+    fn drop(&mut self) {
+        self.0.unlock().ok(); // the lock then ends with the last copy
+    }
+}
+
+/// Keeps a second process out until the lock is dropped. fjall locks the file `lock` itself, so this is the directory.
+pub(super) fn lock(dir: &Path) -> Result<Lock, StoreError> {
     let file = File::open(dir)?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(Lock(file)),
         Err(TryLockError::WouldBlock) => {
             let what = format!("{} is in use: stop its node first", dir.display());
             Err(io::Error::new(ErrorKind::WouldBlock, what).into())
         }
         Err(TryLockError::Error(error)) => Err(error.into()),
     }
+}
+
+#[cfg(test)]
+#[test]
+fn a_copy_of_its_file_does_not_keep_a_lock() {
+    let dir = tempfile::tempdir().expect("it is made");
+    let first = lock(dir.path()).expect("it is free");
+    let _inherited = first.0.try_clone().expect("it is open");
+    assert!(lock(dir.path()).is_err());
+    drop(first);
+    assert!(lock(dir.path()).is_ok());
 }
