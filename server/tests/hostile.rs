@@ -297,7 +297,7 @@ async fn bombs_are_refused_before_they_take_memory() {
     for (message, code) in [
         (comparisons, Code::InvalidArgument),
         (nested, Code::InvalidArgument),
-        (vec![0; 5 << 20], Code::OutOfRange),
+        (vec![0; 5 << 20], Code::ResourceExhausted),
     ] {
         assert_eq!(client.fill("KV/Txn", &message, 0).await.1.code(), code);
     }

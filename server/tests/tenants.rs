@@ -68,9 +68,11 @@ async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_nothing() {
+    // A comparison of the replicas loads a group that has changed, at a time of its own.
+    const NO_COMPARISON: &str = "--corrupt-check-time=off";
     let mut cluster = Cluster::start(2);
     for node in &mut cluster.nodes {
-        node.restart_with(&["--snapshot-byte-threshold=256KiB"]);
+        node.restart_with(&["--snapshot-byte-threshold=256KiB", NO_COMPARISON]);
     }
     cluster.bootstrap_on(&[1, 2], 1..=GROUPS).await;
     let node = &cluster.nodes[0];
@@ -131,7 +133,7 @@ async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_noth
     assert_eq!(cluster.nodes[0].stop(), Some(0));
     cluster.nodes[0].start();
     starts_unloaded(&cluster.nodes[0]).await;
-    cluster.nodes[0].restart_with(&["--memory=256MiB"]);
+    cluster.nodes[0].restart_with(&["--memory=256MiB", NO_COMPARISON]);
     let node = &cluster.nodes[0];
     starts_unloaded(node).await;
     let keys = RangeRequest {
