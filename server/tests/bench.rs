@@ -227,7 +227,6 @@ fn groups_that_compact_their_logs_are_measured_too() {
 
 #[test]
 fn loaded_data_is_recovered_read_and_compacted() {
-    // The benchmark stops waiting for free space after a second without a change, which a busy disk exceeds.
     let _alone = MACHINE.blocking_write();
     let dir = tempfile::tempdir().unwrap();
     let load = ["--groups", "10", "--entries", "20003"];

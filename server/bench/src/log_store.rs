@@ -63,6 +63,13 @@ impl LogStore {
         self.log.metrics()
     }
 
+    /// Whether the segments in use exceed the size that the log promises for its live bytes.
+    pub(super) fn is_too_large(&self) -> bool {
+        let space = self.log.space();
+        let allowance = multiraft_logdb::SPACE_SEGMENTS * self.options.segment_bytes;
+        space.file_bytes > space.live_bytes * multiraft_logdb::SPACE_FACTOR + allowance
+    }
+
     /// First and last index of each group, as found when the log was opened.
     pub(super) fn stored_bounds(&self) -> BTreeMap<u32, (u64, u64)> {
         let groups = self.log.take_stored_groups();

@@ -31,7 +31,7 @@ const KEPT_SHARE: u64 = 10;
 /// The files are said to change no more when they did not for so long.
 const SETTLED: Duration = Duration::from_secs(1);
 /// The longest wait for that.
-const SETTLE_LIMIT: Duration = Duration::from_secs(20);
+const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Index of the last entry of a group.
@@ -366,6 +366,8 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
         if now != after_files {
             (after_files, still) = (now, Instant::now());
             compact_s = started.elapsed().as_secs_f64();
+        } else if store.is_too_large() {
+            still = Instant::now(); // moving live entries into a preallocated segment changes no file's size
         }
     }
     let spent = Spent::now(work.path(), store.syncs()).since(&before);
