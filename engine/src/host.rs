@@ -69,6 +69,12 @@ type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
 type Read = oneshot::Sender<Result<Index, ReadError>>;
 type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 
+/// A request to a shard that has no response and can wait for a tick.
+enum Chore {
+    ShortenLog(u64),
+    Discard,
+}
+
 /// Told of connections on the transport's threads: must not block.
 pub trait ConnectionSink: Send + Sync + 'static {
     /// The outgoing connection to `node` changed.
@@ -111,8 +117,8 @@ struct Inner<M: StateMachine> {
     shards: Vec<ShardBox<M>>,
     places: Places,
     worked: Vec<Worked>,
-    /// For each shard, the logs to shorten at its next tick.
-    long_logs: Vec<Mutex<Vec<(GroupId, u64)>>>,
+    /// For each shard, what it does at its next tick.
+    chores: Vec<Mutex<Vec<(GroupId, Chore)>>>,
     appliers: Vec<ApplyStage<M>>,
     /// Work on snapshots, of all shards.
     snapshot_tasks: TaskQueue<Work>,
@@ -143,7 +149,7 @@ impl<M: StateMachine> Host<M> {
             begin: Instant::now(),
             shards: (0..count).map(|_| Mailbox::default()).collect(),
             places: Places::default(),
-            long_logs: (0..count).map(|_| Mutex::default()).collect(),
+            chores: (0..count).map(|_| Mutex::default()).collect(),
             worked: (0..count).map(|_| Worked::default()).collect(),
             appliers: (0..count)
                 .map(|_| ApplyStage::new(&parts.machine))
@@ -255,8 +261,20 @@ impl<M: StateMachine> Host<M> {
 
     /// Asks for [`Shard::shorten_log`]. A group that is moving to another shard ignores the request.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
-        let long_logs = &self.inner.long_logs[self.inner.shard_of(group)];
-        long_logs.lock().push((group, kept));
+        self.add_chore(group, Chore::ShortenLog(kept));
+    }
+
+    /// Asks for [`Shard::discard`]. A group that is moving to another shard ignores the request.
+    ///
+    /// Only for a group that is deleted on all its nodes, or that has long removed this one. Otherwise the group loses a copy
+    /// that it counts on.
+    pub fn discard(&self, group: GroupId) {
+        self.add_chore(group, Chore::Discard);
+    }
+
+    fn add_chore(&self, group: GroupId, chore: Chore) {
+        let chores = &self.inner.chores[self.inner.shard_of(group)];
+        chores.lock().push((group, chore));
     }
 
     /// For how long each shard and its apply stage have worked since the start.
@@ -405,8 +423,11 @@ impl<M: StateMachine> Inner<M> {
             if now >= next_tick {
                 inputs.push(ShardInput::Tick);
                 inputs.shrink_to(IDLE_ITEMS);
-                for (group, kept) in std::mem::take(&mut *self.long_logs[at].lock()) {
-                    shard.shorten_log(group, kept);
+                for (group, chore) in std::mem::take(&mut *self.chores[at].lock()) {
+                    match chore {
+                        Chore::ShortenLog(kept) => shard.shorten_log(group, kept),
+                        Chore::Discard => shard.discard(group),
+                    }
                 }
                 timelines.tend();
                 self.shards[at].tend();

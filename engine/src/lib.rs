@@ -17,6 +17,7 @@ pub mod block;
 pub mod budget;
 pub mod config;
 pub mod description;
+pub mod enrolment;
 pub mod error;
 pub mod events;
 pub mod host;

@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
+use multiraft_engine::enrolment::{NotAdmitted, Roster};
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -24,6 +26,8 @@ const MAX_KNOWN_PEERS: usize = 1024;
 pub struct Admission {
     refused: watch::Sender<BTreeSet<NodeId>>,
     known: Mutex<BTreeMap<NodeId, IpAddr>>,
+    /// `None`: this node is not enrolled.
+    roster: watch::Sender<Option<Roster>>,
 }
 
 impl Admission {
@@ -31,7 +35,37 @@ impl Admission {
         Self {
             refused: watch::Sender::new(refused.iter().copied().collect()),
             known: Mutex::default(),
+            roster: watch::Sender::default(),
         }
+    }
+
+    pub(crate) fn set_roster(&self, roster: Roster) {
+        self.roster.send_replace(Some(roster));
+    }
+
+    /// The directory that has enrolled this node.
+    pub(crate) fn directory(&self) -> Option<NonZeroU64> {
+        self.roster.borrow().as_ref().map(Roster::directory)
+    }
+
+    /// Whether Raft's messages and snapshots may be exchanged with a peer.
+    pub(crate) fn check_enrolment(
+        &self,
+        node: NodeId,
+        incarnation: u64,
+        directory: Option<NonZeroU64>,
+    ) -> Result<(), NotAdmitted> {
+        let roster = self.roster.borrow();
+        (roster.as_ref()).map_or(Ok(()), |roster| roster.admit(node, incarnation, directory))
+    }
+
+    /// Waits until the id of a connected peer turns out to belong to another disk.
+    pub(crate) async fn contradicted(&self, node: NodeId, incarnation: u64) -> Error {
+        let is_other = |roster: &Roster| roster.contradicts(node, incarnation);
+        let mut rosters = self.roster.subscribe();
+        let waited = rosters.wait_for(|roster| roster.as_ref().is_some_and(is_other));
+        drop(waited.await); // the sender lives as long as `self`
+        NotAdmitted::OtherIncarnation(node).into()
     }
 
     pub(crate) fn set_refused(&self, nodes: BTreeSet<NodeId>) {

@@ -36,6 +36,7 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
         result = read_frames(reader, link, peer.incarnation) => result,
         result = write_frames(writer, link, generation) => result,
         error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
+        error = common.admission.contradicted(link.node, peer.incarnation) => Err(error),
         () = link.replaced(generation) => Err(Error::Replaced(link.node)),
     };
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));

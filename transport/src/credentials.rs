@@ -96,7 +96,7 @@ impl Credentials {
             Authentication::None => Self::None,
             Authentication::Secret(secret) => Self::Secret(secret.clone()),
             Authentication::Certificates(files) => {
-                let (uri, check) = (node_uri(cluster_id, node), Arc::new(check));
+                let (uri, check) = (uris(cluster_id, node), Arc::new(check));
                 let make = move |files: &CertificateFiles, found| ends(files, found, &uri, &check);
                 Self::Certificates(Renewed::open(files.clone(), make)?)
             }
@@ -117,6 +117,20 @@ pub fn node_uri(cluster_id: u64, node: NodeId) -> String {
     format!("multiraft://{cluster_id}/node/{node}")
 }
 
+/// The distance between the ids of one seat. Seat 3 has the ids 3, 10003, 20003 and so on, one for each of its disks.
+pub const SEAT_STRIDE: u32 = 10_000;
+
+/// What a certificate for all ids of a seat has among its alternative names, such as `multiraft://1/seat/3`.
+pub fn seat_uri(cluster_id: u64, seat: u32) -> String {
+    format!("multiraft://{cluster_id}/seat/{seat}")
+}
+
+/// The names that identify a node: its own, and that of its seat.
+fn uris(cluster_id: u64, node: NodeId) -> [String; 2] {
+    let seat = seat_uri(cluster_id, node.get() % SEAT_STRIDE);
+    [node_uri(cluster_id, node), seat]
+}
+
 /// Whether a certificate is for this node; the signatures were checked before.
 ///
 /// # Errors
@@ -126,20 +140,23 @@ pub fn check_identity(
     cluster_id: u64,
     node: NodeId,
 ) -> Result<(), Error> {
-    check_uri(certificate, &node_uri(cluster_id, node))
+    check_uri(certificate, &uris(cluster_id, node))
 }
 
-fn check_uri(certificate: &CertificateDer<'_>, expected: &str) -> Result<(), Error> {
+fn check_uri(
+    certificate: &CertificateDer<'_>,
+    [expected, seat]: &[String; 2],
+) -> Result<(), Error> {
     let parsed = webpki::EndEntityCert::try_from(certificate);
     let found: Vec<&str> = match &parsed {
         Ok(certificate) => certificate.valid_uri_names().collect(),
         Err(_) => Vec::new(),
     };
-    if found.contains(&expected) {
+    if found.iter().any(|uri| uri == expected || uri == seat) {
         return Ok(());
     }
     Err(Error::Identity {
-        expected: expected.to_owned(),
+        expected: expected.clone(),
         found: match found.as_slice() {
             [] => "no node".to_owned(),
             found => found.join(", ").escape_debug().to_string(),
@@ -150,7 +167,7 @@ fn check_uri(certificate: &CertificateDer<'_>, expected: &str) -> Result<(), Err
 fn ends(
     files: &CertificateFiles,
     found: Certificates,
-    uri: &str,
+    uri: &[String; 2],
     check: &Arc<PeerCheck>,
 ) -> Result<Ends, CertificateError> {
     let Certificates {

@@ -83,6 +83,9 @@ pub enum Error {
     /// The configuration keeps this node out.
     #[error("node {0} is among the refused nodes")]
     Banned(u32),
+    /// This node is enrolled, and the peer is not, or not with it.
+    #[error(transparent)]
+    NotAdmitted(#[from] multiraft_engine::enrolment::NotAdmitted),
     /// After a power loss the former process counts as connected until its silence is noticed.
     #[error(
         "another process is connected as node {0}: if this lasts, its id or its data directory was copied; stop the copy"

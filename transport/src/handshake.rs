@@ -26,6 +26,10 @@
 //! before any address. The acceptor answers 0 and closes if another process of that node is connected. Else: 1. a data
 //! directory is copied, and both copies run; 2. their connections replace each other; 3. both vote under one incarnation.
 //!
+//! From minor version 7 on the id of a directory follows each process, as a u64; 0 stands for none. An enrolled node then
+//! applies its [`Roster`](multiraft_engine::enrolment::Roster) to all connections but inquiries. An inquiry may name node 0
+//! as its receiver, which means whoever listens there.
+//!
 //! Within TLS the certificate of each end has to be for the node that it says it is ([`crate::credentials`]). A node with a
 //! secret of its cluster sets the highest bit of the kind; then both ends prove that they know it, right behind the hellos
 //! ([`crate::secret`]).
@@ -53,7 +57,7 @@ const MAGIC: &[u8; 4] = b"MRFT";
 /// With these bytes every connection within TLS begins.
 const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 const MAJOR: u16 = 2;
-const MINOR: u16 = 6;
+const MINOR: u16 = 7;
 const MESSAGES: u32 = 1;
 const SNAPSHOTS: u32 = 2;
 const INTRODUCTION: u32 = 3;
@@ -68,6 +72,8 @@ const TELLS_ADDRESS: u16 = 2;
 const TELLS_CLIENT_ADDRESS: u16 = 3;
 /// From this minor version on both ends name their process.
 const TELLS_PROCESS: u16 = 6;
+/// From this minor version on both ends name their directory.
+const TELLS_DIRECTORY: u16 = 7;
 /// In a hello's kind: who says it has a secret to prove.
 const HAS_SECRET: u32 = 1 << 31;
 /// Bytes of a hello.
@@ -201,30 +207,63 @@ pub(crate) async fn connect_to_inquire(
         .ok_or(Error::Refused("its version knows no inquiries"))
 }
 
+/// Connects to whoever listens at an address, to ask it something. Takes as long as the peer likes.
+pub(crate) async fn connect_to_any(
+    common: &Common,
+    address: &PeerAddress,
+) -> Result<(Stream, NodeId), Error> {
+    let (stream, node, _) = dial_for(common, None, address, INQUIRY).await?;
+    Ok((stream, node))
+}
+
 async fn dial(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
     kind: u32,
 ) -> Result<(Stream, Peer), Error> {
+    common.admission.check(peer)?;
+    let (stream, _, theirs) = dial_for(common, Some(peer), address, kind).await?;
+    Ok((stream, theirs))
+}
+
+async fn dial_for(
+    common: &Common,
+    expected: Option<NodeId>,
+    address: &PeerAddress,
+    kind: u32,
+) -> Result<(Stream, NodeId, Peer), Error> {
     let Common {
         config,
         credentials,
         ..
     } = common;
-    common.admission.check(peer)?;
     let mut stream = Stream::dial(address, credentials).await?;
-    stream.check_identity(config.cluster_id, peer)?;
-    let ours = hello(common, peer.get(), kind);
+    if let Some(peer) = expected {
+        stream.check_identity(config.cluster_id, peer)?;
+    }
+    let ours = hello(common, expected.map_or(0, NodeId::get), kind);
     stream.writer.send(&encode(ours)).await?;
     let theirs = read(&mut stream).await?;
     check(config, theirs)?;
-    if theirs.from != peer.get() {
-        return Err(Error::Node {
-            expected: peer.get(),
-            found: theirs.from,
-        });
-    }
+    let peer = match (expected, NodeId::new(theirs.from)) {
+        (Some(peer), found) if found == Some(peer) => peer,
+        (None, Some(peer)) if peer == config.node => return Err(Error::Duplicate(peer)),
+        (None, Some(_)) if theirs.minor < TELLS_DIRECTORY => {
+            return Err(Error::Refused("its version knows no directory"));
+        }
+        (None, Some(peer)) => {
+            common.admission.check(peer)?;
+            stream.check_identity(config.cluster_id, peer)?;
+            peer
+        }
+        _ => {
+            return Err(Error::Node {
+                expected: ours.to,
+                found: theirs.from,
+            });
+        }
+    };
     if theirs.kind != ours.kind {
         return Err(Error::Malformed("an answer for another kind of connection"));
     }
@@ -234,15 +273,32 @@ async fn dial(
     }
     let mut theirs = theirs.peer();
     if theirs.minor >= TELLS_PROCESS {
-        stream
-            .writer
-            .send(&common.process.get().to_le_bytes())
-            .await?;
+        tell_process(&mut stream, common, &theirs).await?;
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
         theirs.process = Some(process.ok_or(Error::Duplicate(config.node))?);
     }
+    let directory = read_directory(&mut stream, &theirs).await?;
+    if kind != INQUIRY {
+        (common.admission).check_enrolment(peer, theirs.incarnation, directory)?;
+    }
     common.admission.on_authenticated(peer, stream.remote);
-    Ok((stream, theirs))
+    Ok((stream, peer, theirs))
+}
+
+/// Names this process, and its directory if the peer's version reads that.
+async fn tell_process(stream: &mut Stream, common: &Common, peer: &Peer) -> Result<(), Error> {
+    let mut bytes = common.process.get().to_le_bytes().to_vec();
+    if peer.minor >= TELLS_DIRECTORY {
+        bytes.put_u64_le(common.admission.directory().map_or(0, NonZeroU64::get));
+    }
+    Ok(stream.writer.send(&bytes).await?)
+}
+
+async fn read_directory(stream: &mut Stream, peer: &Peer) -> Result<Option<NonZeroU64>, Error> {
+    if peer.minor < TELLS_DIRECTORY {
+        return Ok(None);
+    }
+    Ok(NonZeroU64::new(stream.reader.read_u64_le().await?))
 }
 
 /// Accepts: learns who dials and what for; answers before it refuses. `connected` gives the process of a node that
@@ -275,19 +331,20 @@ pub async fn accept(
     if let Some(secret) = credentials.secret() {
         prove_as_acceptor(&mut stream, secret, [encode(theirs), answer], random).await?;
     }
-    let mut peer = theirs.peer();
+    let (mut peer, mut directory) = (theirs.peer(), None);
     if theirs.minor >= TELLS_PROCESS {
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
         peer.process = Some(process.ok_or(Error::Malformed("process 0"))?);
+        directory = read_directory(&mut stream, &peer).await?;
         if connected(node).is_some_and(|first| Some(first) != process) {
             common.metrics.duplicates.inc();
             stream.writer.send(&0_u64.to_le_bytes()).await?;
             return Err(Error::Duplicate(node));
         }
-        stream
-            .writer
-            .send(&common.process.get().to_le_bytes())
-            .await?;
+        tell_process(&mut stream, common, &peer).await?;
+    }
+    if theirs.kind != INQUIRY {
+        (common.admission).check_enrolment(node, peer.incarnation, directory)?;
     }
     common.admission.on_authenticated(node, stream.remote);
     let purpose = match theirs.kind {
@@ -398,7 +455,7 @@ fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
     if theirs.incarnation == 0 {
         return Err(Error::Malformed("a hello without an incarnation"));
     }
-    if theirs.to != config.node.get() {
+    if theirs.to != config.node.get() && (theirs.to, theirs.kind) != (0, INQUIRY) {
         return Err(Error::Node {
             expected: theirs.to,
             found: config.node.get(),

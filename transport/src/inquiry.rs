@@ -155,6 +155,18 @@ pub async fn inquire_as_visitor(
     }
 }
 
+/// Asks whoever listens at an address, as the node of `config`, which needs no transport yet.
+pub async fn inquire_at(
+    config: Config,
+    address: &PeerAddress,
+    question: &[u8],
+) -> Result<Vec<u8>, Error> {
+    let credentials = Credentials::open(&config.authentication, config.cluster_id, config.node)?;
+    let common = Common::new(config, credentials, address.clone());
+    let (mut stream, _) = handshake::connect_to_any(&common, address).await?;
+    exchange(&mut stream, question).await
+}
+
 async fn exchange(stream: &mut Stream, question: &[u8]) -> Result<Vec<u8>, Error> {
     write(stream, question).await?;
     let head = read_head(stream).await?;

@@ -129,6 +129,19 @@ impl TcpTransport {
         admission.set_refused(nodes.into_iter().collect());
     }
 
+    /// Enrols this node: from now on it exchanges messages and snapshots only with peers that the roster admits.
+    pub fn set_roster(&self, roster: multiraft_engine::enrolment::Roster) {
+        self.shared.common.admission.set_roster(roster);
+    }
+
+    /// The id of the node that listens at an address.
+    pub async fn identify(&self, address: &PeerAddress) -> Result<NodeId, Error> {
+        let common = &self.shared.common;
+        let dialling = handshake::connect_to_any(common, address);
+        let dialled = tokio::time::timeout(common.config.handshake_timeout, dialling).await;
+        Ok(dialled.unwrap_or(Err(Error::Silent))?.1)
+    }
+
     /// The other members of this node's groups, and where they are reached.
     pub fn peers(&self) -> BTreeMap<NodeId, PeerAddress> {
         self.shared.links.named()

@@ -26,8 +26,8 @@ const ACCEPTED: u8 = 1;
 /// Bytes that are buffered in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
 /// Accepted tunnels, of all peers and of one.
-const MOST_OPEN: usize = 256;
-const MOST_OF_PEER: usize = 4;
+const MOST_OPEN: usize = 4096;
+const MOST_OF_PEER: usize = 8;
 
 /// A tunnel that a peer has opened.
 #[derive(Debug)]

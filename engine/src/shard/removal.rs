@@ -88,6 +88,14 @@ impl<P, R> Shard<P, R> {
             .insert(stored.group, (stored.hard_state, membership.into()));
     }
 
+    /// Deletes the replica without the consent of its group. Its term and vote stay, as after any removal.
+    pub fn discard(&mut self, group: GroupId) {
+        self.with(group, |replica, turn| {
+            let membership = replica.raft.membership().clone();
+            turn.leaving.insert(group, membership);
+        });
+    }
+
     /// Whether something of an earlier replica of the group is still being deleted: what a new one puts in its place would
     /// go too.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
