@@ -7,7 +7,7 @@ use std::{env, error, fs};
 
 use prost::Message;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 18] = [
     "atomix/multiraft/v1/config.proto",
     "atomix/multiraft/v1/node.proto",
     "authpb/auth.proto",
@@ -18,6 +18,9 @@ const FILES: [&str; 15] = [
     "etcdserverpb/rpc.proto",
     "etcdserverpb/watch.proto",
     "multiraft/admin/v1/admin.proto",
+    "multiraft/cluster/v1/cluster.proto",
+    "multiraft/cluster/v1/peer.proto",
+    "multiraft/cluster/v1/records.proto",
     "multiraft/console/v1/console.proto",
     "multiraft/kv/v1/command.proto",
     "mvccpb/kv.proto",

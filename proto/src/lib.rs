@@ -6,6 +6,7 @@
 //! | [`etcdserverpb`], [`mvccpb`], [`authpb`] | the same | the etcd v3 API that every group speaks |
 //! | [`v3lockpb`], [`v3electionpb`] | the same | etcd's locks and elections, part of that API |
 //! | [`admin`] | `multiraft.admin.v1` | what operators ask a node |
+//! | [`cluster`] | `multiraft.cluster.v1` | the directory of nodes and groups, and its planner |
 //! | [`console`] | `multiraft.console.v1` | the whole cluster, as one node gathers it |
 //! | [`kv_command`] | `multiraft.kv.v1` | what the key-value machine writes into the Raft log |
 //!
@@ -33,6 +34,7 @@ mod generated {
 
 pub use generated::atomix::multiraft::v1 as node;
 pub use generated::multiraft::admin::v1 as admin;
+pub use generated::multiraft::cluster::v1 as cluster;
 pub use generated::multiraft::console::v1 as console;
 pub use generated::multiraft::kv::v1 as kv_command;
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
