@@ -24,6 +24,11 @@ use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};
 /// The largest answer taken. A range without a limit can be large; a node's own limits are lower.
 pub const ANSWER_BYTES: usize = 256 << 20;
 
+/// The metadata with which a call of the Node, Admin or Console service names a node by its id. An enrolled node passes it on.
+pub const NODE_METADATA: &str = "multiraft-node";
+/// The metadata with which a node that is not enrolled refuses a call of the Directory service.
+pub const NOT_ENROLLED: &str = "multiraft-not-enrolled";
+
 /// How long to wait for a connection, and for what a node answers at once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for what a node works on: longer than the minute after which it gives up itself and

@@ -20,7 +20,7 @@ mod survey;
 pub mod text;
 pub mod tls;
 
-pub use client::{ANSWER_BYTES, Channel, Client};
+pub use client::{ANSWER_BYTES, Channel, Client, NODE_METADATA, NOT_ENROLLED};
 pub use dial::dial;
 pub use error::{Error, Warning};
 pub use failover::Failover;
