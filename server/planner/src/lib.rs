@@ -2,11 +2,38 @@
 //!
 //! The planner has no clock, no I/O and no randomness. Its caller describes the cluster with [`Planner::set_node`] and
 //! [`Planner::set_group`], and carries out the [`Step`]s of each [`Planner::round`].
+//!
+//! ```text
+//! set_node, set_group ─▶ index: loads of nodes, and the groups and cells that have changed
+//! round ─▶ needs:   each changed group, the most urgent first; choice finds its new node
+//!       ─▶ disk:    each changed cell
+//!       ─▶ balance: each changed cell in which no other move waits, towards its shares
+//! ```
+//!
+//! Invariants:
+//! - A move starts only if a majority of the old voters and a majority of the new voters are up.
+//! - A group has one move at most.
+//! - A new planner with the same description is as good as the old one. Only the hysteresis of balancing starts anew.
 
 #![forbid(unsafe_code)]
+#![expect(clippy::cast_precision_loss, reason = "loads are compared as ratios")]
 
+mod balance;
+mod cell;
+mod choice;
+mod config;
+mod disk;
+mod index;
 mod model;
+mod needs;
+mod round;
+mod shares;
 
+use std::collections::BTreeMap;
+
+use rustc_hash::{FxHashMap, FxHashSet};
+
+pub use config::{RECEIVING_BYTES, RECEIVING_MOVES, SENDING_MOVES};
 pub use model::{
     Blocked, CELL_NODES, Group, Health, Hold, Move, Node, Obstacle, PlaceError, Plan, Reason, Step,
     WhatIf, Wish,
@@ -14,47 +41,20 @@ pub use model::{
 
 /// The cluster as the caller has described it, with indexes.
 #[derive(Debug, Clone, Default)]
-pub struct Planner {}
-
-#[allow(unused_variables, clippy::needless_pass_by_value, clippy::unused_self)]
-impl Planner {
-    /// Adds a node, or replaces its description.
-    pub fn set_node(&mut self, id: u32, node: Node) {}
-
-    /// Adds a group, or replaces its description.
-    pub fn set_group(&mut self, id: u32, group: Group) {}
-
-    /// Forgets a group.
-    pub fn remove_group(&mut self, id: u32) {}
-
-    /// A paused planner starts no move. It still undoes moves.
-    pub fn set_paused(&mut self, is_paused: bool) {}
-
-    /// Chooses the voters of a new group, and adds the group with [`Hold::Creating`].
-    pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
-        Err(PlaceError::TooFewNodes {
-            wanted: voters,
-            usable: 0,
-        })
-    }
-
-    /// The steps that are due. The planner assumes that they are taken, until `set_group` says otherwise.
-    pub fn round(&mut self) -> Vec<Step> {
-        Vec::new()
-    }
-
-    /// All steps until the cluster is at rest, if each move succeeds, and what is left blocked then.
-    pub fn plan(&self, what_if: &WhatIf) -> Plan {
-        Plan::default()
-    }
-
-    /// The groups that need a move now and cannot get one.
-    pub fn blocked(&self) -> Vec<Blocked> {
-        Vec::new()
-    }
-
-    /// The cells in which a mass failure has stopped healing and balancing.
-    pub fn guarded_cells(&self) -> Vec<u32> {
-        Vec::new()
-    }
+pub struct Planner {
+    /// Every node that is described, or that a group names.
+    hosts: FxHashMap<u32, index::Host>,
+    groups: FxHashMap<u32, index::Entry>,
+    cells: BTreeMap<u32, cell::Cell>,
+    /// A number for each zone name.
+    zones: BTreeMap<String, usize>,
+    /// The zones with a node that is not retired.
+    zone_count: usize,
+    /// The groups that the next round examines.
+    queued: FxHashSet<u32>,
+    /// The groups whose need lasts until the group, a node or the pause changes.
+    parked: FxHashSet<u32>,
+    /// A change has come since the last round.
+    is_due: bool,
+    is_paused: bool,
 }

@@ -1,0 +1,194 @@
+//! Moves that even out replicas, and then bytes.
+//!
+//! Nothing swings: each move lowers the sum of `replicas² / weight` over the nodes. Each exchange of two groups leaves that sum
+//! as it is, and lowers the same sum over bytes.
+
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use crate::choice::tie;
+use crate::config::{BALANCE_END, BALANCE_START};
+use crate::disk::Room;
+use crate::index::Host;
+use crate::round::Round;
+use crate::shares::{Measure, Shares};
+use crate::{Move, Planner, Reason};
+
+/// Ids and sizes of groups.
+type Groups = Vec<(u32, u64)>;
+
+impl Planner {
+    pub(crate) fn balance(&mut self, nodes: &[u32], round: &mut Round) {
+        if self.balance_replicas(nodes, round) {
+            self.balance_bytes(nodes, round);
+        }
+    }
+
+    /// The groups of a node that need nothing else, and whose voters are all up and in its cell.
+    pub(crate) fn movable_groups(&self, node: u32) -> Groups {
+        let host = &self.hosts[&node];
+        let is_sound =
+            |voter: &Host| voter.is_live() && voter.is_wanted() && voter.cell() == host.cell();
+        let groups = host.groups.iter().map(|id| (*id, &self.groups[id].group));
+        let movable = groups.filter(|(_, group)| {
+            group.hold.is_none()
+                && group.moving.is_none()
+                && group.destination.is_empty()
+                && !group.is_essential
+                && group
+                    .voters
+                    .iter()
+                    .all(|voter| is_sound(&self.hosts[voter]))
+        });
+        movable.map(|(id, group)| (id, group.bytes)).collect()
+    }
+
+    /// Returns whether the replicas are as even as they get.
+    fn balance_replicas(&mut self, nodes: &[u32], round: &mut Round) -> bool {
+        let shares = Shares::new(self, nodes, Measure::Replicas);
+        let mut lists = FxHashMap::<u32, Groups>::default();
+        let mut spent = FxHashSet::default();
+        // The nodes without a slot, and the nodes that keep their surplus for them.
+        let (mut busy, mut promised) = (FxHashSet::default(), FxHashSet::default());
+        let mut is_even = true;
+        'moves: loop {
+            for (from, to) in self.pairs(nodes, &shares) {
+                let (giver, taker) = (&self.hosts[&from], &self.hosts[&to]);
+                let is_gain = (taker.replicas as f64 + 0.5) / taker.weight
+                    < (giver.replicas as f64 - 0.5) / giver.weight;
+                let is_kept =
+                    promised.contains(&from) && !taker.is_uneven[Measure::Replicas as usize];
+                let is_allowed = giver.zone == taker.zone || shares.may_cross(giver, taker);
+                if !is_gain || is_kept || !is_allowed || spent.contains(&(from, to)) {
+                    continue;
+                }
+                if busy.contains(&to) {
+                    promised.insert(from);
+                    continue;
+                }
+                let list = lists
+                    .entry(from)
+                    .or_insert_with(|| self.sorted_groups(from, |_| 0));
+                let Some(&(id, bytes)) = list.iter().find(|(id, _)| self.may_shift(*id, from, to))
+                else {
+                    spent.insert((from, to));
+                    continue;
+                };
+                is_even = false;
+                if taker.has_slot(bytes) {
+                    self.shift(id, from, to, round);
+                    continue 'moves;
+                }
+                busy.insert(to);
+                promised.insert(from);
+            }
+            return is_even;
+        }
+    }
+
+    /// Exchanges a large group for a small one within a zone, so that the numbers of replicas stay even.
+    fn balance_bytes(&mut self, nodes: &[u32], round: &mut Round) {
+        let shares = Shares::new(self, nodes, Measure::Bytes);
+        let mut lists = FxHashMap::<u32, Groups>::default();
+        let mut spent = FxHashSet::default();
+        'exchanges: loop {
+            for (from, to) in self.pairs(nodes, &shares) {
+                if self.hosts[&from].zone != self.hosts[&to].zone || spent.contains(&(from, to)) {
+                    continue;
+                }
+                for node in [from, to] {
+                    lists
+                        .entry(node)
+                        .or_insert_with(|| self.sorted_groups(node, |bytes| bytes));
+                }
+                if let Some((large, small)) = self.exchange(from, to, &lists) {
+                    self.shift(large, from, to, round);
+                    self.shift(small, to, from, round);
+                    continue 'exchanges;
+                }
+                spent.insert((from, to));
+            }
+            return;
+        }
+    }
+
+    /// The smallest group of `to`, and the largest group of `from` that narrows their gap and is worth both copies.
+    fn exchange(&self, from: u32, to: u32, lists: &FxHashMap<u32, Groups>) -> Option<(u32, u32)> {
+        let (giver, taker) = (&self.hosts[&from], &self.hosts[&to]);
+        let gap = (giver.bytes as f64 * taker.weight - taker.bytes as f64 * giver.weight)
+            / (giver.weight + taker.weight);
+        let &(small, small_bytes) = lists[&to]
+            .iter()
+            .find(|(id, _)| self.may_shift(*id, to, from))?;
+        let larger = lists[&from]
+            .iter()
+            .rev()
+            .take_while(|(_, bytes)| bytes / 2 > small_bytes);
+        let mut fitting = larger.filter(|(_, bytes)| (bytes - small_bytes) as f64 <= gap * 1.5);
+        let &(large, large_bytes) = fitting.find(|(id, _)| self.may_shift(*id, from, to))?;
+        let is_worthwhile = (large_bytes - small_bytes) as f64 >= gap / 1000.0;
+        (is_worthwhile && taker.has_slot(large_bytes) && giver.has_slot(small_bytes))
+            .then_some((large, small))
+    }
+
+    /// Givers and takers of which at least one is uneven. The emptiest taker comes first, with the fullest giver.
+    fn pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
+        let measure = shares.measure;
+        let mut levels = Vec::new();
+        for node in nodes {
+            let Some(host) = self.hosts.get_mut(node).filter(|host| host.is_receiver()) else {
+                continue;
+            };
+            let (load, share) = (measure.of(host), shares.of(host));
+            let is_uneven = &mut host.is_uneven[measure as usize];
+            let band = if *is_uneven {
+                BALANCE_END
+            } else {
+                BALANCE_START
+            };
+            *is_uneven = (load - share).abs() > (share * band).max(measure.grain());
+            levels.push((
+                load / host.weight,
+                *node,
+                if *is_uneven { load - share } else { 0.0 },
+            ));
+        }
+        levels.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        let mut pairs = Vec::new();
+        for (position, &(_, to, lack)) in levels.iter().enumerate() {
+            let givers = levels[position + 1..]
+                .iter()
+                .rev()
+                .filter(|(.., surplus)| *surplus > 0.0 || lack < 0.0);
+            pairs.extend(givers.map(|(_, from, _)| (*from, to)));
+        }
+        pairs
+    }
+
+    fn sorted_groups(&self, node: u32, key: fn(u64) -> u64) -> Groups {
+        let mut groups = self.movable_groups(node);
+        groups.sort_unstable_by_key(|(id, bytes)| (key(*bytes), tie(*id, !node)));
+        groups
+    }
+
+    /// The move keeps the group's spread, and leaves its leader a slot for the other half of an exchange.
+    fn may_shift(&self, id: u32, from: u32, to: u32) -> bool {
+        let group = &self.groups[&id].group;
+        group.moving.is_none()
+            && self.peers(group, Some(from), to) <= self.peers(group, Some(from), from)
+            && self.may_join(group, Some(from), to)
+            && self.sending_slots(id, group, None) >= 2
+            && self.hosts[&to].room(group.bytes, || self.emptiest(group, &[])) == Room::Ample
+    }
+
+    fn shift(&mut self, id: u32, from: u32, to: u32, round: &mut Round) {
+        self.start(
+            id,
+            Move {
+                from: Some(from),
+                to: Some(to),
+                reason: Reason::Balance,
+            },
+            round,
+        );
+    }
+}

@@ -1,0 +1,183 @@
+//! Cells: which one a new node joins, and the guard against a mass failure.
+
+use std::collections::BTreeMap;
+
+use crate::index::Host;
+use crate::{CELL_NODES, Health, Planner, Wish};
+
+/// A cell leaves room for at least this many zones.
+const EXPECTED_ZONES: usize = 3;
+
+impl Planner {
+    /// The cell for a new node.
+    ///
+    /// A successor gets the cell of its predecessor, even a full one. A cluster has one cell until that is full. After that, a node
+    /// goes where a node is lost or leaving, or else to the first cell in which its zone has less than its part.
+    pub fn cell_for(&self, zone: &str, predecessor: Option<u32>) -> u32 {
+        if let Some(cell) = predecessor.and_then(|node| self.hosts.get(&node)?.cell()) {
+            return cell;
+        }
+        let is_unzoned = zone.is_empty() && self.zone_count <= 1;
+        let part = if is_unzoned {
+            CELL_NODES
+        } else {
+            CELL_NODES.div_ceil(self.zone_count.max(EXPECTED_ZONES))
+        };
+        let open = self.cells.iter().filter(|(_, cell)| cell.size < CELL_NODES);
+        let ranked = open.filter_map(|(id, cell)| {
+            let hosts = || self.hosts_of(cell).map(|(_, host)| host);
+            let gone = || hosts().filter(|host| !host.is_staying());
+            let peers = hosts()
+                .filter(|host| host.is_staying() && host.node.zone == zone)
+                .count();
+            let claims = [
+                gone().any(|host| host.voters > 0 && host.node.zone == zone),
+                gone().any(|host| host.voters > 0),
+                gone().any(|host| host.node.zone == zone),
+                peers < part && gone().next().is_some(),
+                peers < part || self.cells.len() == 1,
+            ];
+            Some((claims.iter().position(|claim| *claim)?, *id))
+        });
+        let unused = || {
+            (0..u32::MAX)
+                .find(|id| !self.cells.contains_key(id))
+                .unwrap_or(u32::MAX)
+        };
+        ranked.min().map_or_else(unused, |(_, id)| id)
+    }
+
+    /// The cells in which a mass failure has stopped healing and balancing.
+    pub fn guarded_cells(&self) -> Vec<u32> {
+        let guarded = self
+            .cells
+            .iter()
+            .filter(|(_, cell)| cell.guard == Guard::Tripped);
+        guarded.map(|(id, _)| *id).collect()
+    }
+
+    pub(crate) fn hosts_of<'a>(
+        &'a self,
+        cell: &'a Cell,
+    ) -> impl Iterator<Item = (u32, &'a Host)> + Clone {
+        cell.nodes.iter().map(|node| (*node, &self.hosts[node]))
+    }
+
+    /// The cell with most of these voters.
+    pub(crate) fn home(&self, voters: &[u32]) -> Option<&Cell> {
+        let cells = || voters.iter().filter_map(|voter| self.hosts[voter].cell());
+        let home = cells().max_by_key(|cell| cells().filter(|other| other == cell).count())?;
+        self.cells.get(&home)
+    }
+
+    /// The strictest guard among the cells of these voters.
+    pub(crate) fn guard(&self, voters: &[u32]) -> Guard {
+        let cells = voters.iter().filter_map(|voter| self.hosts[voter].cell());
+        cells
+            .map(|cell| self.cells[&cell].guard)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Has the next round examine the loads of a cell.
+    pub(crate) fn touch_cell(&mut self, id: u32) {
+        self.is_due = true;
+        self.cells.entry(id).or_default().is_touched = true;
+    }
+
+    /// Recomputes what depends on the nodes of a cell, and has the next round examine all its groups.
+    pub(crate) fn refresh_cell(&mut self, id: u32) {
+        let mut cell = self.cells.remove(&id).unwrap_or_default();
+        let capacities = self
+            .hosts_of(&cell)
+            .map(|(_, host)| host.node.capacity_bytes)
+            .filter(|bytes| *bytes > 0);
+        let known = capacities.clone().count().max(1);
+        let mean = capacities.map(|bytes| bytes as f64).sum::<f64>().max(1.0) / known as f64;
+        let mut receivers = BTreeMap::new();
+        (cell.size, cell.replicas, cell.weight) = (0, 0, 0.0);
+        for node in &cell.nodes {
+            let host = self
+                .hosts
+                .get_mut(node)
+                .expect("a cell lists described nodes");
+            let capacity = host.node.capacity_bytes;
+            host.weight = if capacity > 0 { capacity as f64 } else { mean };
+            cell.size += usize::from(host.node.wish != Wish::Retired);
+            cell.replicas += host.replicas;
+            if host.is_staying() {
+                cell.weight += host.weight;
+            }
+            if host.is_receiver() {
+                *receivers.entry(host.zone).or_default() += 1;
+            }
+        }
+        cell.receivers_by_zone = receivers.into_values().collect();
+        cell.invalidate();
+        self.is_due = true;
+        self.cells.insert(id, cell);
+        self.refresh_guard(id);
+    }
+
+    pub(crate) fn refresh_guard(&mut self, id: u32) {
+        let cell = &self.cells[&id];
+        let is_mass_failure = |health| {
+            let failed = self.hosts_of(cell).filter(|(_, host)| {
+                let is_explained = host.node.is_confirmed_down
+                    || matches!(host.node.wish, Wish::Maintenance | Wish::Retired);
+                host.node.health >= health && host.voters > 0 && !is_explained
+            });
+            let failed = failed.count();
+            failed >= 2 && failed * 4 > cell.size
+        };
+        let guard = if is_mass_failure(Health::Silent) {
+            Guard::Tripped
+        } else if is_mass_failure(Health::Late) {
+            Guard::Suspected
+        } else {
+            Guard::Clear
+        };
+        let cell = self.cells.entry(id).or_default();
+        if std::mem::replace(&mut cell.guard, guard) != guard {
+            cell.invalidate();
+        }
+    }
+}
+
+/// The nodes among which a group moves.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Cell {
+    /// Sorted.
+    pub nodes: Vec<u32>,
+    /// Its nodes that are not retired.
+    pub size: usize,
+    pub replicas: usize,
+    /// The weight of the nodes that stay.
+    pub weight: f64,
+    /// The number of receivers in each zone that has one.
+    pub receivers_by_zone: Vec<usize>,
+    pub guard: Guard,
+    /// A load has changed since the last round.
+    pub is_touched: bool,
+    /// A node has changed since the last round, so any group of the cell may need a move.
+    pub is_stale: bool,
+}
+
+impl Cell {
+    pub fn invalidate(&mut self) {
+        (self.is_touched, self.is_stale) = (true, true);
+    }
+}
+
+/// Whether a cell has a mass failure. Moves start only while it is clear.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) enum Guard {
+    #[default]
+    Clear,
+    /// The guard trips if the late nodes become silent. Without this state:
+    /// 1. a zone is cut off;
+    /// 2. its first node is dead a second before the others are silent;
+    /// 3. healing starts.
+    Suspected,
+    Tripped,
+}

@@ -1,0 +1,283 @@
+//! The choice of a node for a new replica, and the limits on moves.
+
+use std::cmp::Ordering;
+
+use crate::cell::Cell;
+use crate::config::{
+    BALANCE_END, MAX_PREDECESSORS, RECEIVING_BYTES, RECEIVING_MOVES, SENDING_MOVES,
+};
+use crate::disk::Room;
+use crate::index::{Host, leader};
+use crate::shares::even_level;
+use crate::{Group, Hold, PlaceError, Planner, Reason};
+
+impl Planner {
+    /// Chooses the voters of a new group, and adds the group with [`Hold::Creating`].
+    ///
+    /// The cell with the best spread over zones wins, and among equal ones the emptiest.
+    pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
+        let rank = |(number, cell): (&u32, &'_ Cell)| {
+            let tie = tie(id, !*number);
+            let replicas = cell.replicas + jitter(cell.replicas / voters.max(1), tie) * voters;
+            (
+                crowding(&cell.receivers_by_zone, voters),
+                (replicas as f64 / cell.weight).to_bits(),
+                tie,
+                *number,
+            )
+        };
+        let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
+        cells.sort_unstable();
+        let mut usable = 0;
+        for least_room in [Room::Tight, Room::Reserve] {
+            for (.., cell) in &cells {
+                let group = self.found(id, voters, &self.cells[cell], least_room);
+                usable = usable.max(group.voters.len());
+                if usable == voters {
+                    self.set_group(id, group);
+                    return Ok(self.groups[&id].group.voters.clone());
+                }
+            }
+        }
+        Err(PlaceError::TooFewNodes {
+            wanted: voters,
+            usable,
+        })
+    }
+
+    /// A new group with as many of the wanted voters as the cell offers.
+    fn found(&self, id: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
+        let mut group = Group {
+            wanted,
+            hold: Some(Hold::Creating),
+            ..Group::default()
+        };
+        while group.voters.len() < wanted {
+            let offers = self.offers(id, &group, None, &cell.nodes);
+            let Some(best) = offers
+                .filter(|offer| offer.room >= least_room)
+                .min_by(Offer::compare)
+            else {
+                break;
+            };
+            group.voters.push(best.node);
+        }
+        group
+    }
+
+    /// The nodes that a group may move to.
+    pub(crate) fn reach(&self, group: &Group) -> Vec<u32> {
+        if group.is_essential {
+            self.cells
+                .values()
+                .flat_map(|cell| &cell.nodes)
+                .copied()
+                .collect()
+        } else {
+            self.home(&group.voters)
+                .map_or_else(Vec::new, |cell| cell.nodes.clone())
+        }
+    }
+
+    /// The receivers among `nodes` that could take the place of `from`.
+    pub(crate) fn offers(
+        &self,
+        id: u32,
+        group: &Group,
+        from: Option<u32>,
+        nodes: &[u32],
+    ) -> impl Iterator<Item = Offer> {
+        let zones = self.zones_without(group, from);
+        let emptiest = std::cell::LazyCell::new(move || self.emptiest(group, nodes));
+        nodes.iter().filter_map(move |node| {
+            let host = &self.hosts[node];
+            (host.is_receiver() && self.may_join(group, from, *node)).then(|| {
+                let tie = tie(id, *node);
+                Offer {
+                    node: *node,
+                    room: host.room(group.bytes, || *emptiest),
+                    peers: zones.iter().filter(|zone| **zone == host.zone).count(),
+                    level: ((host.replicas + jitter(host.replicas, tie)) as f64 + 0.5)
+                        / host.weight,
+                    tie,
+                }
+            })
+        })
+    }
+
+    /// The best node for a search, or why there is none.
+    pub(crate) fn choose(
+        &self,
+        id: u32,
+        group: &Group,
+        search: &Search,
+        reserved: &[u32],
+    ) -> Choice {
+        let is_urgent = search.reason <= Reason::Resize;
+        let least_room = if is_urgent {
+            Room::Reserve
+        } else {
+            Room::Tight
+        };
+        let offers = self.offers(id, group, search.from, search.nodes);
+        let mut offers: Vec<_> = offers
+            .filter(|offer| offer.peers <= search.most_peers)
+            .collect();
+        let lack = if offers.is_empty() {
+            Choice::NoNode
+        } else {
+            Choice::NoRoom
+        };
+        offers.retain(|offer| offer.room >= least_room);
+        let Some(best) = offers.iter().copied().min_by(Offer::compare) else {
+            return lack;
+        };
+        if group.is_essential {
+            return Choice::Node(best.node);
+        }
+        if self.sending_slots(
+            id,
+            group,
+            search.from.filter(|_| search.reason == Reason::Heal),
+        ) == 0
+        {
+            return Choice::Busy(None);
+        }
+        // A busy node never makes a group settle for a worse zone. Only an urgent move settles for a fuller node.
+        let free = offers.into_iter().filter(|offer| {
+            offer.class() == best.class()
+                && (is_urgent || offer.level <= best.level * (1.0 + BALANCE_END))
+                && self.hosts[&offer.node].has_slot(group.bytes)
+                && !reserved.contains(&offer.node)
+        });
+        free.min_by(Offer::compare)
+            .map_or(Choice::Busy(Some(best.node)), |offer| {
+                Choice::Node(offer.node)
+            })
+    }
+
+    /// How many more moves the group's leader may run.
+    pub(crate) fn sending_slots(&self, id: u32, group: &Group, lost: Option<u32>) -> usize {
+        let leader = leader(id, group, lost).map(|leader| &self.hosts[&leader]);
+        SENDING_MOVES.saturating_sub(
+            leader
+                .filter(|host| host.is_live())
+                .map_or(0, |host| host.sending),
+        )
+    }
+
+    /// The voters other than `from` that are in the zone of `node`.
+    pub(crate) fn peers(&self, group: &Group, from: Option<u32>, node: u32) -> usize {
+        let zone = self.hosts[&node].zone;
+        let others = group.voters.iter().filter(|voter| Some(**voter) != from);
+        others
+            .filter(|voter| self.hosts[voter].zone == zone)
+            .count()
+    }
+
+    fn zones_without(&self, group: &Group, from: Option<u32>) -> Vec<usize> {
+        let others = group.voters.iter().filter(|voter| Some(**voter) != from);
+        others.map(|voter| self.hosts[voter].zone).collect()
+    }
+
+    /// A group has no node twice, and no two voters at one address.
+    pub(crate) fn may_join(&self, group: &Group, from: Option<u32>, node: u32) -> bool {
+        let predecessors = |node: u32| {
+            let predecessor = |node: &u32| self.hosts.get(node)?.node.predecessor;
+            std::iter::successors(predecessor(&node), predecessor).take(MAX_PREDECESSORS)
+        };
+        let mut others = group
+            .voters
+            .iter()
+            .copied()
+            .filter(|voter| Some(*voter) != from);
+        !group.voters.contains(&node)
+            && !others.any(|voter| {
+                predecessors(node).any(|old| old == voter)
+                    || predecessors(voter).any(|old| old == node)
+            })
+    }
+}
+
+impl Host {
+    /// The limits admit one more move of this size to the node.
+    pub fn has_slot(&self, bytes: u64) -> bool {
+        let fits = self.receiving_bytes + i128::from(bytes) <= i128::from(RECEIVING_BYTES);
+        self.receiving == 0 || (self.receiving < RECEIVING_MOVES && fits)
+    }
+}
+
+/// What a move asks of its new node.
+pub(crate) struct Search<'a> {
+    pub reason: Reason,
+    pub from: Option<u32>,
+    pub nodes: &'a [u32],
+    /// The most other voters in the node's zone.
+    pub most_peers: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Choice {
+    Node(u32),
+    /// The move waits for a slot at this receiver, or else at its leader.
+    Busy(Option<u32>),
+    NoRoom,
+    NoNode,
+}
+
+/// A node that could take a replica.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Offer {
+    pub node: u32,
+    pub room: Room,
+    /// The other voters in its zone.
+    pub peers: usize,
+    /// Its replicas for each byte of capacity.
+    level: f64,
+    tie: u64,
+}
+
+impl Offer {
+    fn class(&self) -> (bool, usize, bool) {
+        (
+            self.room == Room::Reserve,
+            self.peers,
+            self.room == Room::Tight,
+        )
+    }
+
+    /// The better offer is the lesser one.
+    pub fn compare(&self, other: &Self) -> Ordering {
+        let level = self.level.total_cmp(&other.level);
+        self.class()
+            .cmp(&other.class())
+            .then(level)
+            .then(self.tie.cmp(&other.tie))
+    }
+}
+
+/// A hash that breaks ties, by the finaliser of `SplitMix64`. Ties by node id would give a few nodes all leaders.
+pub(crate) fn tie(group: u32, node: u32) -> u64 {
+    let mut bits = (u64::from(group) << 32 | u64::from(node)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
+}
+
+/// An addition to a load, of at most 2 % and at most 7.
+///
+/// Unequal capacities cause few ties. Nodes would then take turns with a fixed period, and so would the group ids that they lead.
+fn jitter(load: usize, tie: u64) -> usize {
+    usize::from(tie.to_le_bytes()[0]) % (load / 50 + 1).min(8)
+}
+
+/// The pairs of voters that share a zone when a group is spread as well as possible.
+fn crowding(nodes_by_zone: &[usize], voters: usize) -> usize {
+    let (level, rest) = even_level(nodes_by_zone, voters);
+    let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
+    nodes_by_zone
+        .iter()
+        .map(|nodes| pairs(level.min(*nodes)))
+        .sum::<usize>()
+        .saturating_add(rest.saturating_mul(level))
+}

@@ -1,0 +1,132 @@
+//! Room on disks, and the relief of disks that are nearly full.
+//!
+//! Several nodes may share one disk that other programs have filled. Moves cannot relieve such a disk, and it must not stop them.
+
+use std::cmp::Reverse;
+
+use crate::choice::{Offer, tie};
+use crate::config::{
+    BALANCE_FILL, CLEARLY_EMPTIER, EQUALLY_FULL, MAX_FILL, NEGLIGIBLE_FILL, RELIEF_FILL,
+    RESERVE_BYTES,
+};
+use crate::index::Host;
+use crate::round::Round;
+use crate::{Group, Move, Planner, Reason};
+
+/// The state of a disk after it has taken a replica, from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Room {
+    None,
+    /// Enough for a new group or a missing voter, if no other node has more.
+    Reserve,
+    /// Enough for any move except balancing.
+    Tight,
+    Ample,
+}
+
+impl Host {
+    /// `emptiest` gives the fill of the emptiest disk in the cell.
+    pub fn room(&self, bytes: u64, emptiest: impl FnOnce() -> f64) -> Room {
+        let fill = self.fill(bytes.into());
+        if fill <= BALANCE_FILL {
+            return Room::Ample;
+        }
+        let capacity = self.node.capacity_bytes as f64;
+        let is_as_empty_as_any = fill <= emptiest() + EQUALLY_FULL;
+        let is_filled_by_others =
+            (self.bytes + i128::from(bytes)) as f64 <= capacity * NEGLIGIBLE_FILL;
+        if fill <= MAX_FILL {
+            if is_as_empty_as_any {
+                Room::Ample
+            } else {
+                Room::Tight
+            }
+        } else if (1.0 - fill) * capacity < RESERVE_BYTES {
+            Room::None
+        } else if is_as_empty_as_any && is_filled_by_others {
+            Room::Ample
+        } else {
+            Room::Reserve
+        }
+    }
+
+    /// The used part of the disk with the arriving replicas and `more_bytes`. A disk of unknown size is empty.
+    fn fill(&self, more_bytes: i128) -> f64 {
+        match self.node.capacity_bytes {
+            0 => 0.0,
+            capacity => {
+                (i128::from(self.node.used_bytes) + self.receiving_bytes + more_bytes) as f64
+                    / capacity as f64
+            }
+        }
+    }
+}
+
+impl Planner {
+    /// The fill of the emptiest disk that stays, among `nodes` and the group's cell.
+    pub(crate) fn emptiest(&self, group: &Group, nodes: &[u32]) -> f64 {
+        let cell = self
+            .home(&group.voters)
+            .into_iter()
+            .flat_map(|cell| &cell.nodes);
+        let hosts = nodes.iter().chain(cell).map(|node| &self.hosts[node]);
+        let known = hosts.filter(|host| host.is_staying() && host.node.capacity_bytes > 0);
+        known.map(|host| host.fill(0)).fold(1.0, f64::min)
+    }
+
+    /// Moves the largest groups off each disk that is nearly full.
+    pub(crate) fn relieve(&mut self, nodes: &[u32], round: &mut Round) {
+        for &from in nodes {
+            let host = &self.hosts[&from];
+            let fill = host.fill(-host.leaving_bytes);
+            let is_emptier = |node: &u32| {
+                let other = &self.hosts[node];
+                other.is_receiver() && other.fill(0) + CLEARLY_EMPTIER <= fill
+            };
+            if !host.is_receiver() || fill <= RELIEF_FILL || !nodes.iter().any(is_emptier) {
+                continue;
+            }
+            let mut groups = self.movable_groups(from);
+            groups.retain(|(_, bytes)| *bytes > 0);
+            groups.sort_unstable_by_key(|(id, bytes)| (Reverse(*bytes), tie(*id, from)));
+            for (id, bytes) in groups {
+                let Some(to) = self.refuge(id, from, nodes) else {
+                    continue;
+                };
+                if !self.hosts[&to].has_slot(bytes) || round.reserved.contains(&to) {
+                    round.reserve(to);
+                    break;
+                }
+                self.start(
+                    id,
+                    Move {
+                        from: Some(from),
+                        to: Some(to),
+                        reason: Reason::Disk,
+                    },
+                    round,
+                );
+            }
+        }
+    }
+
+    /// The node that should take this group, if `from` still needs relief.
+    fn refuge(&self, id: u32, from: u32, nodes: &[u32]) -> Option<u32> {
+        let (group, host) = (&self.groups[&id].group, &self.hosts[&from]);
+        let bytes = i128::from(group.bytes);
+        let before = host.fill(-host.leaving_bytes);
+        if before <= RELIEF_FILL || self.sending_slots(id, group, None) == 0 {
+            return None;
+        }
+        // The receiver must not end up fuller than the giver, unless it needs no relief itself.
+        let limit = host
+            .fill(-host.leaving_bytes - bytes)
+            .clamp(RELIEF_FILL, MAX_FILL)
+            .min(before - CLEARLY_EMPTIER);
+        let peers = self.peers(group, Some(from), from);
+        let offers = self.offers(id, group, Some(from), nodes);
+        let fitting = offers
+            .filter(|offer| offer.peers <= peers && self.hosts[&offer.node].fill(bytes) <= limit);
+        fitting.min_by(Offer::compare).map(|offer| offer.node)
+    }
+}

@@ -1,0 +1,347 @@
+//! The description of the cluster, and the load that the groups put on each node.
+
+use std::collections::BTreeSet;
+
+use rustc_hash::FxHashSet;
+
+use crate::config::{DISK_NOISE_BYTES, MAX_SHARED_VOTERS};
+use crate::{Group, Health, Hold, Node, Planner, Reason, Wish};
+
+/// The zone of a node that is not described.
+const NO_ZONE: usize = usize::MAX;
+
+impl Planner {
+    /// Adds a node, or replaces its description. A small change of `used_bytes` alone is ignored.
+    pub fn set_node(&mut self, id: u32, mut node: Node) {
+        let host = self.hosts.entry(id).or_insert_with(Host::unknown);
+        let used_bytes = std::mem::replace(&mut node.used_bytes, host.node.used_bytes);
+        if host.is_known() && host.node == node {
+            let noise = DISK_NOISE_BYTES.min(node.capacity_bytes / 1000);
+            if node.capacity_bytes > 0 && used_bytes.abs_diff(node.used_bytes) > noise {
+                host.node.used_bytes = used_bytes;
+                self.touch_cell(node.cell);
+            }
+            return;
+        }
+        let (old_cell, cell) = (host.cell(), node.cell);
+        let next_zone = self.zones.len();
+        host.zone = *self.zones.entry(node.zone.clone()).or_insert(next_zone);
+        host.node = Node { used_bytes, ..node };
+        if let Some(old_cell) = old_cell.filter(|old_cell| *old_cell != cell) {
+            self.cells
+                .entry(old_cell)
+                .or_default()
+                .nodes
+                .retain(|node| *node != id);
+            self.refresh_cell(old_cell);
+        }
+        let nodes = &mut self.cells.entry(cell).or_default().nodes;
+        if let Err(position) = nodes.binary_search(&id) {
+            nodes.insert(position, id);
+        }
+        self.refresh_cell(cell);
+        self.count_zones();
+    }
+
+    /// Adds a group, or replaces its description.
+    pub fn set_group(&mut self, id: u32, mut group: Group) {
+        group.voters.sort_unstable();
+        group.voters.dedup();
+        group.destination.sort_unstable();
+        group.destination.dedup();
+        if group.destination == group.voters {
+            group.destination.clear();
+        }
+        let Some(old) = self.groups.get(&id) else {
+            return self.replace(
+                id,
+                Some(Entry {
+                    group,
+                    is_undoing: false,
+                }),
+            );
+        };
+        let is_undoing = old.is_undoing && old.group.moving == group.moving;
+        let bytes = std::mem::replace(&mut group.bytes, old.group.bytes);
+        let is_same = old.group == group;
+        if is_same && bytes == group.bytes {
+            return;
+        }
+        let is_minor = is_same && size_class(bytes) == size_class(group.bytes);
+        let old_voters = old.group.voters.clone();
+        group.bytes = bytes;
+        self.anticipate_reports(&old_voters, &group);
+        let entry = Some(Entry { group, is_undoing });
+        if is_minor {
+            self.store(id, entry);
+        } else {
+            self.replace(id, entry);
+        }
+    }
+
+    /// Forgets a group.
+    pub fn remove_group(&mut self, id: u32) {
+        self.replace(id, None);
+    }
+
+    /// A paused planner starts no move. It still undoes moves.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        if std::mem::replace(&mut self.is_paused, is_paused) != is_paused {
+            self.rescan_all();
+        }
+    }
+
+    /// Stores a group, and has the next round examine it and its cells.
+    pub(crate) fn replace(&mut self, id: u32, entry: Option<Entry>) {
+        let mut nodes: Vec<u32> = entry.iter().flat_map(Entry::nodes).collect();
+        self.parked.remove(&id);
+        if entry
+            .as_ref()
+            .is_some_and(|entry| entry.group.hold != Some(Hold::Creating))
+        {
+            self.queued.insert(id);
+        } else {
+            self.queued.remove(&id);
+        }
+        nodes.extend(self.store(id, entry).iter().flat_map(Entry::nodes));
+        self.is_due = true;
+        for node in nodes {
+            let host = &self.hosts[&node];
+            let Some(cell) = host.cell() else { continue };
+            if !host.is_live() {
+                self.refresh_guard(cell);
+            }
+            self.touch_cell(cell);
+        }
+    }
+
+    /// Stores a group, and returns its former entry.
+    fn store(&mut self, id: u32, entry: Option<Entry>) -> Option<Entry> {
+        let old = self.groups.remove(&id);
+        if let Some(old) = &old {
+            self.account(id, old, -1);
+        }
+        if let Some(entry) = entry {
+            self.account(id, &entry, 1);
+            self.groups.insert(id, entry);
+        }
+        old
+    }
+
+    /// Adds a group's load to its nodes if `sign` is 1, and subtracts it if `sign` is -1.
+    fn account(&mut self, id: u32, entry: &Entry, sign: isize) {
+        let count = |value: &mut usize| {
+            *value = value
+                .checked_add_signed(sign)
+                .expect("a load is subtracted only after it was added")
+        };
+        let weigh = |value: &mut i128| *value += sign as i128 * i128::from(entry.group.bytes);
+        let group = &entry.group;
+        let voters = entry.planned().count();
+        let is_fixed =
+            group.is_essential || group.hold == Some(Hold::Pinned) || voters > MAX_SHARED_VOTERS;
+        let sender = sender(id, group);
+        for node in entry.nodes() {
+            let host = self.hosts.entry(node).or_insert_with(Host::unknown);
+            let is_first_mention = if sign > 0 {
+                host.groups.insert(id)
+            } else {
+                host.groups.remove(&id)
+            };
+            if !is_first_mention {
+                continue;
+            }
+            let is_voter = group.voters.contains(&node);
+            if is_voter {
+                count(&mut host.voters);
+            }
+            if entry.planned().any(|planned| planned == node) {
+                count(&mut host.replicas);
+                count(&mut host.replicas_by_size[if is_fixed { 0 } else { voters }]);
+                weigh(&mut host.bytes);
+                if let Some(cell) = host.cell().and_then(|cell| self.cells.get_mut(&cell)) {
+                    count(&mut cell.replicas);
+                }
+            } else if is_voter {
+                weigh(&mut host.leaving_bytes);
+            }
+            if group.moving.is_some_and(|moving| moving.to == Some(node)) {
+                count(&mut host.receiving);
+                weigh(&mut host.receiving_bytes);
+            }
+            if sender == Some(node) {
+                count(&mut host.sending);
+            }
+        }
+    }
+
+    /// Books a finished move on both disks. The nodes' next reports replace the estimate.
+    fn anticipate_reports(&mut self, old_voters: &[u32], group: &Group) {
+        for node in old_voters.iter().chain(&group.voters) {
+            let Some(host) = self.hosts.get_mut(node) else {
+                continue;
+            };
+            let used = &mut host.node.used_bytes;
+            if !old_voters.contains(node) {
+                *used = used.saturating_add(group.bytes);
+            } else if !group.voters.contains(node) {
+                *used = used.saturating_sub(group.bytes);
+            }
+        }
+    }
+
+    fn count_zones(&mut self) {
+        let hosts = self
+            .hosts
+            .values()
+            .filter(|host| host.is_known() && host.node.wish != Wish::Retired);
+        let count = hosts.map(|host| host.zone).collect::<BTreeSet<_>>().len();
+        if (std::mem::replace(&mut self.zone_count, count) > 1) != (count > 1) {
+            self.rescan_all();
+        }
+    }
+
+    fn rescan_all(&mut self) {
+        self.is_due = true;
+        self.cells
+            .values_mut()
+            .for_each(crate::cell::Cell::invalidate);
+    }
+}
+
+/// A node with its load.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Host {
+    pub node: Node,
+    pub zone: usize,
+    /// Its capacity, or the mean of its cell if that is unknown.
+    pub weight: f64,
+    /// The groups that name it in any way.
+    pub groups: FxHashSet<u32>,
+    /// Its replicas now.
+    pub voters: usize,
+    /// Its replicas after the moves under way.
+    pub replicas: usize,
+    /// The same replicas by their group's number of voters. Index 0 has those that balancing never moves.
+    pub replicas_by_size: [usize; MAX_SHARED_VOTERS + 1],
+    /// The size of the same replicas.
+    pub bytes: i128,
+    pub receiving: usize,
+    pub receiving_bytes: i128,
+    pub leaving_bytes: i128,
+    pub sending: usize,
+    /// The hysteresis of balancing, for each [`Measure`](crate::shares::Measure).
+    pub is_uneven: [bool; 2],
+}
+
+impl Host {
+    /// A node that a group names, and that is not described, is dead.
+    fn unknown() -> Self {
+        Self {
+            node: Node {
+                health: Health::Dead,
+                ..Node::default()
+            },
+            zone: NO_ZONE,
+            weight: 1.0,
+            ..Self::default()
+        }
+    }
+
+    pub fn is_known(&self) -> bool {
+        self.zone != NO_ZONE
+    }
+
+    pub fn cell(&self) -> Option<u32> {
+        self.is_known().then_some(self.node.cell)
+    }
+
+    /// It counts for a quorum.
+    pub fn is_live(&self) -> bool {
+        self.node.health == Health::Up && self.node.wish != Wish::Retired
+    }
+
+    /// It may take a replica.
+    pub fn is_receiver(&self) -> bool {
+        self.node.health == Health::Up && self.node.wish == Wish::Active
+    }
+
+    /// Its replicas need healing.
+    pub fn is_lost(&self) -> bool {
+        match self.node.wish {
+            Wish::Retired => true,
+            Wish::Maintenance => false,
+            Wish::Active | Wish::Leaving => self.node.health == Health::Dead,
+        }
+    }
+
+    /// The operator wants it to stay.
+    pub fn is_wanted(&self) -> bool {
+        matches!(self.node.wish, Wish::Active | Wish::Maintenance)
+    }
+
+    /// It keeps its replicas, although it may be down for now.
+    pub fn is_staying(&self) -> bool {
+        self.is_wanted() && !self.is_lost()
+    }
+}
+
+/// A group, with sorted voters and destination.
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    pub group: Group,
+    pub is_undoing: bool,
+}
+
+impl Entry {
+    /// The nodes that the group names, some of them twice.
+    fn nodes(&self) -> impl Iterator<Item = u32> {
+        let group = &self.group;
+        let moving = group
+            .moving
+            .iter()
+            .flat_map(|moving| [moving.from, moving.to])
+            .flatten();
+        group
+            .voters
+            .iter()
+            .chain(&group.destination)
+            .copied()
+            .chain(moving)
+    }
+
+    /// The voters after the move under way.
+    pub fn planned(&self) -> impl Iterator<Item = u32> {
+        let voters = &self.group.voters;
+        let moving = self.group.moving.filter(|_| !self.is_undoing);
+        let (from, to) = moving.map_or((None, None), |moving| (moving.from, moving.to));
+        let staying = voters
+            .iter()
+            .copied()
+            .filter(move |voter| Some(*voter) != from);
+        staying.chain(to.filter(|to| !voters.contains(to)))
+    }
+}
+
+/// The node that probably sends the snapshot for the group's move.
+fn sender(id: u32, group: &Group) -> Option<u32> {
+    let moving = group.moving.filter(|moving| moving.to.is_some())?;
+    leader(
+        id,
+        group,
+        moving.from.filter(|_| moving.reason == Reason::Heal),
+    )
+}
+
+/// The preferred leader, or the next voter if the preferred one is `lost`.
+pub(crate) fn leader(id: u32, group: &Group, lost: Option<u32>) -> Option<u32> {
+    let count = group.voters.len();
+    let mut voters = (0..count).map(|step| group.voters[(id as usize % count + step) % count]);
+    voters.find(|voter| Some(*voter) != lost)
+}
+
+/// Sizes of one class differ by less than a mebibyte or an eighth. A change within a class causes no round.
+fn size_class(bytes: u64) -> u64 {
+    let shift = bytes.checked_ilog2().unwrap_or(0).saturating_sub(3).max(20);
+    bytes >> shift << shift
+}

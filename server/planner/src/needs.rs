@@ -1,0 +1,423 @@
+//! What one group needs, and whether it can have that now. Disks and balance are needs of nodes, and are not decided here.
+
+use std::cmp::Reverse;
+
+use crate::cell::Guard;
+use crate::choice::{Choice, Search, tie};
+use crate::disk::Room;
+use crate::index::Host;
+use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish};
+
+/// What a round does with a group.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Verdict {
+    Rest,
+    Undo,
+    Start(Move),
+    /// The move waits for a slot at this receiver, or else at its leader.
+    Wait(Reason, Option<u32>),
+    /// The obstacle lasts until the group, a node or the pause changes.
+    Blocked(Blocked),
+    /// The obstacle may also end when a disk changes.
+    Cramped(Blocked),
+}
+
+impl Planner {
+    /// `reserved` has the receivers that more urgent moves wait for.
+    pub(crate) fn verdict(&self, id: u32, reserved: &[u32]) -> Verdict {
+        let Some(entry) = self
+            .groups
+            .get(&id)
+            .filter(|entry| entry.group.hold != Some(Hold::Creating))
+        else {
+            return Verdict::Rest;
+        };
+        let case = Case {
+            planner: self,
+            id,
+            group: &entry.group,
+            reserved,
+        };
+        if !entry.is_undoing
+            && entry
+                .group
+                .moving
+                .is_some_and(|moving| self.is_futile(moving))
+        {
+            return Verdict::Undo;
+        }
+        case.verdict()
+    }
+
+    /// The report for a group whose majority is silent or worse.
+    pub(crate) fn lack_of_quorum(&self, id: u32) -> Option<Blocked> {
+        let group = &self
+            .groups
+            .get(&id)
+            .filter(|entry| entry.group.hold != Some(Hold::Creating))?
+            .group;
+        let mut failed = group.voters.iter().copied().filter(|voter| {
+            let node = &self.hosts[voter].node;
+            node.health >= Health::Silent || node.wish == Wish::Retired
+        });
+        (failed.clone().count() * 2 >= group.voters.len()).then(|| Blocked {
+            group: id,
+            reason: Reason::Heal,
+            from: failed.next(),
+            obstacle: Obstacle::NoQuorum,
+        })
+    }
+
+    pub(crate) fn live_voters(&self, group: &Group) -> usize {
+        group
+            .voters
+            .iter()
+            .filter(|voter| self.hosts[voter].is_live())
+            .count()
+    }
+
+    fn is_futile(&self, moving: Move) -> bool {
+        let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
+        let has_failed =
+            host(moving.to).is_some_and(|to| to.node.health >= Health::Absent || !to.is_wanted());
+        let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
+        has_failed || (moving.reason == Reason::Heal && has_returned)
+    }
+}
+
+struct Case<'a> {
+    planner: &'a Planner,
+    id: u32,
+    group: &'a Group,
+    reserved: &'a [u32],
+}
+
+/// A move that a group needs.
+#[derive(Debug, Clone, Copy)]
+struct Need {
+    reason: Reason,
+    from: Option<u32>,
+    /// `None`: the group shrinks.
+    to: Option<Choice>,
+}
+
+impl Need {
+    fn has_node(&self) -> bool {
+        !matches!(self.to, Some(Choice::NoNode | Choice::NoRoom))
+    }
+}
+
+impl Case<'_> {
+    fn verdict(&self) -> Verdict {
+        if let Some(blocked) = self.planner.lack_of_quorum(self.id) {
+            return Verdict::Blocked(blocked);
+        }
+        if self.group.moving.is_some() {
+            return Verdict::Rest;
+        }
+        if self.group.hold == Some(Hold::Pinned) {
+            let lost = self
+                .voters(Host::is_lost)
+                .map(|voter| (Reason::Heal, voter));
+            let leaving = self
+                .voters(|host| !host.is_wanted())
+                .map(|voter| (Reason::Drain, voter));
+            let first = lost.chain(leaving).next();
+            return first.map_or(Verdict::Rest, |(reason, from)| {
+                Verdict::Blocked(self.blocked(reason, Some(from), Obstacle::Pinned))
+            });
+        }
+        // A need that cannot be met does not hold up a lesser one.
+        let mut first = Verdict::Rest;
+        for find in [
+            Self::heal,
+            Self::resize,
+            Self::request,
+            Self::spread,
+            Self::drain,
+        ] {
+            match (
+                find(self).map_or(Verdict::Rest, |need| self.judge(need)),
+                first,
+            ) {
+                (verdict @ (Verdict::Undo | Verdict::Start(_) | Verdict::Wait(..)), _) => {
+                    return verdict;
+                }
+                (verdict, Verdict::Rest) => first = verdict,
+                (Verdict::Cramped(_), Verdict::Blocked(blocked)) => {
+                    first = Verdict::Cramped(blocked)
+                }
+                (Verdict::Rest | Verdict::Blocked(_) | Verdict::Cramped(_), _) => {}
+            }
+        }
+        first
+    }
+
+    /// Applies the rules that bind every move.
+    fn judge(&self, need: Need) -> Verdict {
+        let Need { reason, from, to } = need;
+        let (planner, group) = (self.planner, self.group);
+        let blocked = |obstacle| self.blocked(reason, from, obstacle);
+        let guard = if group.is_essential {
+            Guard::Clear
+        } else {
+            planner.guard(&group.voters)
+        };
+        let lack = if reason == Reason::Zones {
+            Obstacle::NoZone
+        } else {
+            Obstacle::NoNode
+        };
+        // A repair of zones also waits for the voter that goes, so that a passing failure causes none.
+        let excused = from.filter(|_| reason != Reason::Zones);
+        let is_voter_down = self
+            .voters(|host| !host.is_live())
+            .any(|voter| Some(voter) != excused);
+        let live = planner.live_voters(group);
+        match to {
+            _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
+                Verdict::Blocked(blocked(Obstacle::MassFailure))
+            }
+            Some(Choice::NoNode) => Verdict::Blocked(blocked(lack)),
+            Some(Choice::NoRoom) => Verdict::Cramped(blocked(lack)),
+            // Late nodes soon become up or silent, and either change brings the group back here.
+            _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Rest,
+            _ if reason != Reason::Heal && is_voter_down => {
+                Verdict::Blocked(blocked(Obstacle::VoterDown))
+            }
+            _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
+            _ if planner.is_paused => Verdict::Blocked(blocked(Obstacle::Paused)),
+            Some(Choice::Busy(node)) => Verdict::Wait(reason, node),
+            Some(Choice::Node(to)) => Verdict::Start(Move {
+                from,
+                to: Some(to),
+                reason,
+            }),
+            None => Verdict::Start(Move {
+                from,
+                to: None,
+                reason,
+            }),
+        }
+    }
+
+    fn heal(&self) -> Option<Need> {
+        let reason = Reason::Heal;
+        best(self.voters(Host::is_lost).map(|from| {
+            let from = Some(from);
+            if self.group.voters.len() > self.size() {
+                return Need {
+                    reason,
+                    from,
+                    to: None,
+                };
+            }
+            let requested = self.need(reason, from, &self.group.destination, usize::MAX);
+            if requested.has_node() {
+                requested
+            } else {
+                self.need(reason, from, &self.reach(), usize::MAX)
+            }
+        }))
+    }
+
+    fn resize(&self) -> Option<Need> {
+        let (reason, group) = (Reason::Resize, self.group);
+        let (voters, size) = (group.voters.len(), self.size());
+        if !group.destination.is_empty() || voters == size {
+            return None;
+        }
+        if voters > size {
+            return Some(Need {
+                reason,
+                from: self.spare(group.voters.iter().copied()),
+                to: None,
+            });
+        }
+        let nodes = self.reach();
+        if group.is_essential {
+            // An even number of voters survives no more failures than one fewer, and has one more voter that can fail.
+            let next_odd = (voters + 1) | 1;
+            if next_odd > size {
+                return None;
+            }
+            let offers = self.planner.offers(self.id, group, None, &nodes);
+            if voters + offers.filter(|offer| offer.room > Room::None).count() < next_odd {
+                return Some(Need {
+                    reason,
+                    from: None,
+                    to: Some(Choice::NoRoom),
+                });
+            }
+        }
+        Some(self.need(reason, None, &nodes, usize::MAX))
+    }
+
+    fn request(&self) -> Option<Need> {
+        let (
+            reason,
+            Group {
+                voters,
+                destination,
+                ..
+            },
+        ) = (Reason::Requested, self.group);
+        if destination.is_empty() {
+            return None;
+        }
+        let mut missing = destination
+            .iter()
+            .filter(|node| !voters.contains(node))
+            .peekable();
+        let extra = || {
+            voters
+                .iter()
+                .copied()
+                .filter(|voter| !destination.contains(voter))
+        };
+        let spare = self.spare(extra());
+        if missing.peek().is_none() {
+            return Some(Need {
+                reason,
+                from: spare,
+                to: None,
+            });
+        }
+        if missing.any(|node| !self.planner.hosts[node].is_receiver()) {
+            return Some(Need {
+                reason,
+                from: spare,
+                to: Some(Choice::NoNode),
+            });
+        }
+        // A voter that is down goes first, since no other can.
+        let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
+        let froms = std::iter::once(down.or(spare)).chain(extra().map(Some));
+        best(froms.map(|from| self.need(reason, from, destination, usize::MAX)))
+    }
+
+    fn spread(&self) -> Option<Need> {
+        let (planner, group) = (self.planner, self.group);
+        let peers = |voter: u32| planner.peers(group, Some(voter), voter);
+        let crowded = || {
+            group
+                .voters
+                .iter()
+                .copied()
+                .filter(|voter| peers(*voter) > 0)
+        };
+        if planner.zone_count < 2 || !group.destination.is_empty() {
+            return None;
+        }
+        let most_peers = crowded().map(peers).max()?;
+        let from = self.spare(crowded().filter(|voter| peers(*voter) == most_peers))?;
+        let nodes = self.reach();
+        let is_majority = (most_peers + 1) * 2 > group.voters.len();
+        let can_improve = self
+            .fewest_peers(from, &nodes, Host::is_wanted)
+            .is_some_and(|peers| peers < most_peers);
+        let is_movable = planner.hosts[&from].node.wish != Wish::Maintenance;
+        (is_movable && (is_majority || can_improve))
+            .then(|| self.need(Reason::Zones, Some(from), &nodes, most_peers - 1))
+    }
+
+    fn drain(&self) -> Option<Need> {
+        let mut leaving: Vec<_> = self
+            .voters(|host| host.node.wish == Wish::Leaving)
+            .collect();
+        leaving.sort_by_key(|voter| self.planner.hosts[voter].is_live());
+        best(leaving.into_iter().map(|from| {
+            // The spread gets worse only if no node that stays could keep it.
+            let nodes = self.reach();
+            let fewest = self
+                .fewest_peers(from, &nodes, Host::is_staying)
+                .unwrap_or(0);
+            let most_peers = fewest.max(self.planner.peers(self.group, Some(from), from));
+            self.need(Reason::Drain, Some(from), &nodes, most_peers)
+        }))
+    }
+
+    fn need(&self, reason: Reason, from: Option<u32>, nodes: &[u32], most_peers: usize) -> Need {
+        let search = Search {
+            reason,
+            from,
+            nodes,
+            most_peers,
+        };
+        Need {
+            reason,
+            from,
+            to: Some(
+                self.planner
+                    .choose(self.id, self.group, &search, self.reserved),
+            ),
+        }
+    }
+
+    /// The fewest voters that an eligible replacement of `from` would find in its zone.
+    fn fewest_peers(
+        &self,
+        from: u32,
+        nodes: &[u32],
+        is_eligible: fn(&Host) -> bool,
+    ) -> Option<usize> {
+        let (planner, group) = (self.planner, self.group);
+        let eligible = nodes.iter().filter(|node| {
+            is_eligible(&planner.hosts[node]) && planner.may_join(group, Some(from), **node)
+        });
+        eligible
+            .map(|node| planner.peers(group, Some(from), *node))
+            .min()
+    }
+
+    /// The voter that the group misses least.
+    fn spare(&self, voters: impl Iterator<Item = u32>) -> Option<u32> {
+        voters.min_by_key(|voter| {
+            let host = &self.planner.hosts[voter];
+            let peers = self.planner.peers(self.group, Some(*voter), *voter);
+            let level = (host.replicas as f64 / host.weight).to_bits();
+            (
+                host.is_staying(),
+                Reverse(peers),
+                host.node.wish == Wish::Maintenance,
+                Reverse(level),
+                tie(self.id, *voter),
+            )
+        })
+    }
+
+    /// The number of voters that the group should have.
+    fn size(&self) -> usize {
+        let sizes = [self.group.destination.len(), self.group.wanted];
+        sizes
+            .into_iter()
+            .find(|size| *size > 0)
+            .unwrap_or(self.group.voters.len())
+    }
+
+    fn reach(&self) -> Vec<u32> {
+        self.planner.reach(self.group)
+    }
+
+    fn voters(&self, test: fn(&Host) -> bool) -> impl Iterator<Item = u32> {
+        self.group
+            .voters
+            .iter()
+            .copied()
+            .filter(move |voter| test(&self.planner.hosts[voter]))
+    }
+
+    fn blocked(&self, reason: Reason, from: Option<u32>, obstacle: Obstacle) -> Blocked {
+        Blocked {
+            group: self.id,
+            reason,
+            from,
+            obstacle,
+        }
+    }
+}
+
+/// The first need that has a node, or else one that lacks only room, or else the first.
+fn best(needs: impl Iterator<Item = Need>) -> Option<Need> {
+    needs.min_by_key(|need| (!need.has_node(), matches!(need.to, Some(Choice::NoNode))))
+}

@@ -1,0 +1,222 @@
+//! A round over what has changed, and the reports that are made of the same verdicts.
+
+use rustc_hash::FxHashSet;
+
+use crate::cell::Guard;
+use crate::choice::tie;
+use crate::config::{PLAN_ROUNDS, PLAN_ROUNDS_PER_GROUP};
+use crate::index::Entry;
+use crate::needs::Verdict;
+use crate::{Blocked, Group, Health, Move, Plan, Planner, Reason, Step, WhatIf, Wish};
+
+/// What a round has decided so far.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    steps: Vec<Step>,
+    /// The receivers that a move waits for. Less urgent moves leave them alone, or a large group would never get its turn.
+    pub reserved: Vec<u32>,
+    /// The voters of the groups that wait for a slot at their leader.
+    delayed: FxHashSet<u32>,
+}
+
+impl Round {
+    pub fn reserve(&mut self, node: u32) {
+        if !self.reserved.contains(&node) {
+            self.reserved.push(node);
+        }
+    }
+}
+
+impl Planner {
+    /// The steps that are due. The planner assumes that they are taken, until `set_group` says otherwise.
+    pub fn round(&mut self) -> Vec<Step> {
+        if !std::mem::take(&mut self.is_due) {
+            return Vec::new();
+        }
+        let mut round = Round::default();
+        let changed = self.changed_groups();
+        self.queued = FxHashSet::default();
+        self.cells
+            .values_mut()
+            .for_each(|cell| cell.is_stale = false);
+        let mut needy = Vec::new();
+        for id in changed {
+            match self.verdict(id, &[]) {
+                Verdict::Start(Move { reason, .. }) | Verdict::Wait(reason, _) => {
+                    needy.push(self.urgency(id, reason))
+                }
+                verdict @ (Verdict::Rest
+                | Verdict::Undo
+                | Verdict::Blocked(_)
+                | Verdict::Cramped(_)) => self.apply(id, verdict, &mut round),
+            }
+        }
+        needy.sort_unstable();
+        for (.., id) in needy {
+            let verdict = self.verdict(id, &round.reserved);
+            self.apply(id, verdict, &mut round);
+        }
+        let touched = self
+            .cells
+            .iter_mut()
+            .filter_map(|(id, cell)| std::mem::take(&mut cell.is_touched).then_some(*id));
+        for cell in touched.collect::<Vec<_>>() {
+            self.even_out(cell, &mut round);
+        }
+        round.steps
+    }
+
+    /// All steps until the cluster is at rest, if each move succeeds, and what is left blocked then.
+    pub fn plan(&self, what_if: &WhatIf) -> Plan {
+        let mut planner = self.clone();
+        for id in &what_if.without_nodes {
+            if let Some(host) = self.hosts.get(id).filter(|host| host.is_known()) {
+                let mut node = host.node.clone();
+                node.health = Health::Dead;
+                if node.wish == Wish::Maintenance {
+                    node.wish = Wish::Active;
+                }
+                planner.set_node(*id, node);
+            }
+        }
+        let under_way = self
+            .groups
+            .iter()
+            .filter(|(_, entry)| entry.group.moving.is_some());
+        let mut moving: Vec<u32> = under_way.map(|(id, _)| *id).collect();
+        let mut steps = Vec::new();
+        for _ in 0..PLAN_ROUNDS + PLAN_ROUNDS_PER_GROUP * self.groups.len() {
+            let round = planner.round();
+            moving.extend(
+                round
+                    .iter()
+                    .map(|(Step::Start(id, _) | Step::Undo(id))| *id),
+            );
+            steps.extend(round);
+            if moving.is_empty() {
+                break;
+            }
+            for id in moving.drain(..) {
+                planner.finish(id);
+            }
+        }
+        Plan {
+            steps,
+            blocked: planner.blocked(),
+        }
+    }
+
+    /// The groups that need a move now and cannot get one, by id.
+    pub fn blocked(&self) -> Vec<Blocked> {
+        let mut groups = self.changed_groups();
+        groups.extend(&self.parked);
+        groups.sort_unstable();
+        groups.dedup();
+        let report = |id| match self.verdict(id, &[]) {
+            Verdict::Blocked(blocked) | Verdict::Cramped(blocked) => Some(blocked),
+            Verdict::Undo => self.lack_of_quorum(id),
+            Verdict::Rest | Verdict::Start(_) | Verdict::Wait(..) => None,
+        };
+        groups.into_iter().filter_map(report).collect()
+    }
+
+    pub(crate) fn start(&mut self, id: u32, moving: Move, round: &mut Round) {
+        let group = Group {
+            moving: Some(moving),
+            ..self.groups[&id].group.clone()
+        };
+        self.replace(
+            id,
+            Some(Entry {
+                group,
+                is_undoing: false,
+            }),
+        );
+        round.steps.push(Step::Start(id, moving));
+    }
+
+    /// The queued groups and those of stale cells, by id.
+    fn changed_groups(&self) -> Vec<u32> {
+        let stale = self.cells.values().filter(|cell| cell.is_stale);
+        let groups = stale
+            .flat_map(|cell| self.hosts_of(cell))
+            .flat_map(|(_, host)| &host.groups);
+        let mut groups: Vec<u32> = groups.chain(&self.queued).copied().collect();
+        groups.sort_unstable();
+        groups.dedup();
+        groups
+    }
+
+    /// The most urgent group has the least key. The key ends with the id.
+    fn urgency(&self, id: u32, reason: Reason) -> (bool, Reason, usize, u64, u32) {
+        let group = &self.groups[&id].group;
+        (
+            !group.is_essential,
+            reason,
+            self.live_voters(group),
+            tie(id, 0),
+            id,
+        )
+    }
+
+    fn apply(&mut self, id: u32, verdict: Verdict, round: &mut Round) {
+        self.parked.remove(&id);
+        // An essential group depends on the nodes of all cells.
+        if self.groups[&id].group.is_essential
+            || matches!(verdict, Verdict::Wait(..) | Verdict::Cramped(_))
+        {
+            self.queued.insert(id);
+        }
+        match verdict {
+            Verdict::Rest | Verdict::Cramped(_) => {}
+            Verdict::Wait(_, None) => round.delayed.extend(&self.groups[&id].group.voters),
+            Verdict::Wait(_, Some(node)) => round.reserve(node),
+            Verdict::Blocked(_) => _ = self.parked.insert(id),
+            Verdict::Start(moving) => self.start(id, moving, round),
+            Verdict::Undo => {
+                let group = self.groups[&id].group.clone();
+                self.replace(
+                    id,
+                    Some(Entry {
+                        group,
+                        is_undoing: true,
+                    }),
+                );
+                round.steps.push(Step::Undo(id));
+            }
+        }
+    }
+
+    /// Relieves a cell's disks, and balances the cell unless a more urgent move waits there.
+    fn even_out(&mut self, id: u32, round: &mut Round) {
+        let cell = &self.cells[&id];
+        let nodes = cell.nodes.clone();
+        let is_awaited = |round: &Round| {
+            nodes
+                .iter()
+                .any(|node| round.reserved.contains(node) || round.delayed.contains(node))
+        };
+        if self.is_paused || cell.guard != Guard::Clear {
+            return;
+        }
+        // A node that is down for now will either return with its load or be healed. Either changes what is even.
+        let is_in_doubt = self
+            .hosts_of(cell)
+            .any(|(_, host)| host.node.wish == Wish::Active && !host.is_live() && !host.is_lost());
+        self.relieve(&nodes, round);
+        if !is_in_doubt && !is_awaited(round) {
+            self.balance(&nodes, round);
+        }
+    }
+
+    /// Ends a group's move as the caller would.
+    fn finish(&mut self, id: u32) {
+        let entry = &self.groups[&id];
+        let group = Group {
+            voters: entry.planned().collect(),
+            moving: None,
+            ..entry.group.clone()
+        };
+        self.set_group(id, group);
+    }
+}

@@ -1,0 +1,138 @@
+//! The part of a cell's replicas and bytes that each node should have.
+
+use std::collections::BTreeMap;
+
+use crate::Planner;
+use crate::config::{MAX_SHARED_VOTERS, UNEVEN_BYTES, UNEVEN_REPLICAS};
+use crate::index::Host;
+
+/// Steps of the search for the level of a cell. Each halves the error.
+const BISECTIONS: usize = 50;
+
+/// What balancing evens out.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Measure {
+    Replicas,
+    Bytes,
+}
+
+impl Measure {
+    pub fn of(self, host: &Host) -> f64 {
+        match self {
+            Self::Replicas => host.replicas as f64,
+            Self::Bytes => host.bytes as f64,
+        }
+    }
+
+    /// The least distance from a share that is worth a move.
+    pub fn grain(self) -> f64 {
+        match self {
+            Self::Replicas => UNEVEN_REPLICAS,
+            Self::Bytes => UNEVEN_BYTES,
+        }
+    }
+}
+
+/// The nodes of one zone that stay in a cell.
+#[derive(Debug, Default)]
+struct Zone {
+    nodes: usize,
+    weight: f64,
+    load: f64,
+    /// The fewest and the most replicas that it can have while every group is spread as well as possible.
+    least: f64,
+    most: f64,
+    share: f64,
+}
+
+/// The shares of a cell's zones. A zone's share is divided among its nodes by weight.
+#[derive(Debug)]
+pub(crate) struct Shares {
+    pub measure: Measure,
+    zones: BTreeMap<usize, Zone>,
+}
+
+impl Shares {
+    /// Bytes stay in their zone. Replicas are shared by weight, as far as the spread of groups allows.
+    pub fn new(planner: &Planner, nodes: &[u32], measure: Measure) -> Self {
+        let hosts = || nodes.iter().map(|node| &planner.hosts[node]);
+        let mut zones = BTreeMap::<usize, Zone>::new();
+        for host in hosts().filter(|host| host.is_staying()) {
+            let zone = zones.entry(host.zone).or_default();
+            zone.nodes += 1;
+            zone.weight += host.weight;
+            zone.load += measure.of(host);
+            zone.least += host.replicas_by_size[0] as f64;
+            (zone.most, zone.share) = (zone.least, zone.load);
+        }
+        let mut shares = Self { measure, zones };
+        if matches!(measure, Measure::Replicas) {
+            for voters in 1..=MAX_SHARED_VOTERS {
+                let replicas: usize = hosts().map(|host| host.replicas_by_size[voters]).sum();
+                shares.bound(voters, replicas as f64 / voters as f64);
+            }
+            shares.level();
+        }
+        shares
+    }
+
+    /// The share of a node that stays.
+    pub fn of(&self, host: &Host) -> f64 {
+        let zone = &self.zones[&host.zone];
+        zone.share * host.weight / zone.weight
+    }
+
+    /// A replica may go from one node's zone to the other's.
+    pub fn may_cross(&self, from: &Host, to: &Host) -> bool {
+        let (giver, taker) = (&self.zones[&from.zone], &self.zones[&to.zone]);
+        giver.least < giver.most
+            && taker.least < taker.most
+            && self.measure.of(from) > self.of(from)
+            && self.measure.of(to) < self.of(to)
+    }
+
+    /// Adds groups of one size to the bounds of each zone.
+    fn bound(&mut self, voters: usize, groups: f64) {
+        let nodes: Vec<usize> = self.zones.values().map(|zone| zone.nodes).collect();
+        let (level, rest) = even_level(&nodes, voters);
+        for zone in self.zones.values_mut() {
+            zone.least += groups * zone.nodes.min(level) as f64;
+            zone.most += groups * zone.nodes.min(level + usize::from(rest > 0)) as f64;
+        }
+    }
+
+    /// Gives all zones the same replicas for each unit of weight, within their bounds.
+    fn level(&mut self) {
+        let total: f64 = self.zones.values().map(|zone| zone.load).sum();
+        let (mut low, mut high) = (
+            0.0,
+            self.zones
+                .values()
+                .map(|zone| zone.most / zone.weight)
+                .fold(0.0, f64::max),
+        );
+        for _ in 0..BISECTIONS {
+            let level = f64::midpoint(low, high);
+            for zone in self.zones.values_mut() {
+                zone.share = (level * zone.weight).clamp(zone.least, zone.most);
+            }
+            if self.zones.values().map(|zone| zone.share).sum::<f64>() < total {
+                low = level;
+            } else {
+                high = level;
+            }
+        }
+    }
+}
+
+/// The best spread of a group: the voters of each zone that has enough nodes, and the voters that remain.
+pub(crate) fn even_level(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
+    let (mut level, mut rest) = (0, voters);
+    loop {
+        let zones = nodes_by_zone.iter().filter(|nodes| **nodes > level).count();
+        if zones == 0 || zones > rest {
+            return (level, rest);
+        }
+        (level, rest) = (level + 1, rest - zones);
+    }
+}
