@@ -8,7 +8,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::choice::tie;
 use crate::config::{BALANCE_END, BALANCE_START};
 use crate::disk::Room;
-use crate::index::Host;
+use crate::host::Host;
 use crate::round::Round;
 use crate::shares::{Measure, Shares};
 use crate::{Move, Planner, Reason};

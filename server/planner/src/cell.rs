@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::index::Host;
+use crate::host::Host;
 use crate::{CELL_NODES, Health, Planner, Wish};
 
 /// A cell leaves room for at least this many zones.

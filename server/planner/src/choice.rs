@@ -7,7 +7,8 @@ use crate::config::{
     BALANCE_END, MAX_PREDECESSORS, RECEIVING_BYTES, RECEIVING_MOVES, SENDING_MOVES,
 };
 use crate::disk::Room;
-use crate::index::{Host, leader};
+use crate::host::Host;
+use crate::index::leader;
 use crate::shares::even_level;
 use crate::{Group, Hold, PlaceError, Planner, Reason};
 

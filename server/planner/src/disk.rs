@@ -9,7 +9,7 @@ use crate::config::{
     BALANCE_FILL, CLEARLY_EMPTIER, EQUALLY_FULL, MAX_FILL, NEGLIGIBLE_FILL, RELIEF_FILL,
     RESERVE_BYTES,
 };
-use crate::index::Host;
+use crate::host::Host;
 use crate::round::Round;
 use crate::{Group, Move, Planner, Reason};
 

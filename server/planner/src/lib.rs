@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! set_node, set_group ─▶ index: loads of nodes, and the groups and cells that have changed
-//! round ─▶ needs:   each changed group, the most urgent first; choice finds its new node
+//! round ─▶ verdict: each changed group, the most urgent first; needs says what it lacks, and choice finds the node
 //!       ─▶ disk:    each changed cell
 //!       ─▶ balance: each changed cell in which no other move waits, towards its shares
 //! ```
@@ -23,11 +23,13 @@ mod cell;
 mod choice;
 mod config;
 mod disk;
+mod host;
 mod index;
 mod model;
 mod needs;
 mod round;
 mod shares;
+mod verdict;
 
 use std::collections::BTreeMap;
 
@@ -43,7 +45,7 @@ pub use model::{
 #[derive(Debug, Clone, Default)]
 pub struct Planner {
     /// Every node that is described, or that a group names.
-    hosts: FxHashMap<u32, index::Host>,
+    hosts: FxHashMap<u32, host::Host>,
     groups: FxHashMap<u32, index::Entry>,
     cells: BTreeMap<u32, cell::Cell>,
     /// A number for each zone name.

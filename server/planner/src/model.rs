@@ -110,7 +110,7 @@ pub enum Reason {
     Drain,
     /// A voter's disk is nearly full.
     Disk,
-    /// Replicas or bytes are uneven within a zone.
+    /// Replicas or bytes are uneven.
     Balance,
 }
 

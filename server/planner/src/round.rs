@@ -6,7 +6,7 @@ use crate::cell::Guard;
 use crate::choice::tie;
 use crate::config::{PLAN_ROUNDS, PLAN_ROUNDS_PER_GROUP};
 use crate::index::Entry;
-use crate::needs::Verdict;
+use crate::verdict::Verdict;
 use crate::{Blocked, Group, Health, Move, Plan, Planner, Reason, Step, WhatIf, Wish};
 
 /// What a round has decided so far.
@@ -43,7 +43,7 @@ impl Planner {
         for id in changed {
             match self.verdict(id, &[]) {
                 Verdict::Start(Move { reason, .. }) | Verdict::Wait(reason, _) => {
-                    needy.push(self.urgency(id, reason))
+                    needy.push(self.urgency(id, reason));
                 }
                 verdict @ (Verdict::Rest
                 | Verdict::Undo

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::Planner;
 use crate::config::{MAX_SHARED_VOTERS, UNEVEN_BYTES, UNEVEN_REPLICAS};
-use crate::index::Host;
+use crate::host::Host;
 
 /// Steps of the search for the level of a cell. Each halves the error.
 const BISECTIONS: usize = 50;

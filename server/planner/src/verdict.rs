@@ -1,0 +1,179 @@
+//! Whether a group's need can be met now: the rules that bind every needed move, and the undoing of moves.
+
+use crate::cell::Guard;
+use crate::choice::Choice;
+use crate::host::Host;
+use crate::needs::{Case, Need};
+use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish};
+
+/// What a round does with a group.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Verdict {
+    Rest,
+    Undo,
+    Start(Move),
+    /// The move waits for a slot at this receiver, or else at its leader.
+    Wait(Reason, Option<u32>),
+    /// The obstacle lasts until the group, a node or the pause changes.
+    Blocked(Blocked),
+    /// The obstacle may also end when a disk changes.
+    Cramped(Blocked),
+}
+
+impl Planner {
+    /// `reserved` has the receivers that more urgent moves wait for.
+    pub(crate) fn verdict(&self, id: u32, reserved: &[u32]) -> Verdict {
+        let Some(entry) = self
+            .groups
+            .get(&id)
+            .filter(|entry| entry.group.hold != Some(Hold::Creating))
+        else {
+            return Verdict::Rest;
+        };
+        let case = Case {
+            planner: self,
+            id,
+            group: &entry.group,
+            reserved,
+        };
+        if !entry.is_undoing
+            && entry
+                .group
+                .moving
+                .is_some_and(|moving| self.is_futile(moving))
+        {
+            return Verdict::Undo;
+        }
+        case.verdict()
+    }
+
+    /// The report for a group whose majority is silent or worse.
+    pub(crate) fn lack_of_quorum(&self, id: u32) -> Option<Blocked> {
+        let group = &self
+            .groups
+            .get(&id)
+            .filter(|entry| entry.group.hold != Some(Hold::Creating))?
+            .group;
+        let mut failed = group.voters.iter().copied().filter(|voter| {
+            let node = &self.hosts[voter].node;
+            node.health >= Health::Silent || node.wish == Wish::Retired
+        });
+        (failed.clone().count() * 2 >= group.voters.len()).then(|| Blocked {
+            group: id,
+            reason: Reason::Heal,
+            from: failed.next(),
+            obstacle: Obstacle::NoQuorum,
+        })
+    }
+
+    pub(crate) fn live_voters(&self, group: &Group) -> usize {
+        group
+            .voters
+            .iter()
+            .filter(|voter| self.hosts[voter].is_live())
+            .count()
+    }
+
+    fn is_futile(&self, moving: Move) -> bool {
+        let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
+        let has_failed =
+            host(moving.to).is_some_and(|to| to.node.health >= Health::Absent || !to.is_wanted());
+        let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
+        has_failed || (moving.reason == Reason::Heal && has_returned)
+    }
+}
+
+impl Case<'_> {
+    fn verdict(&self) -> Verdict {
+        if let Some(blocked) = self.planner.lack_of_quorum(self.id) {
+            return Verdict::Blocked(blocked);
+        }
+        if self.group.moving.is_some() {
+            return Verdict::Rest;
+        }
+        if self.group.hold == Some(Hold::Pinned) {
+            let lost = self
+                .voters(Host::is_lost)
+                .map(|voter| (Reason::Heal, voter));
+            let leaving = self
+                .voters(|host| !host.is_wanted())
+                .map(|voter| (Reason::Drain, voter));
+            let first = lost.chain(leaving).next();
+            return first.map_or(Verdict::Rest, |(reason, from)| {
+                Verdict::Blocked(self.blocked(reason, Some(from), Obstacle::Pinned))
+            });
+        }
+        // A need that cannot be met does not hold up a lesser one.
+        let mut first = Verdict::Rest;
+        for need in self.needs() {
+            match (self.judge(need), first) {
+                (verdict @ (Verdict::Undo | Verdict::Start(_) | Verdict::Wait(..)), _) => {
+                    return verdict;
+                }
+                (verdict, Verdict::Rest) => first = verdict,
+                (Verdict::Cramped(_), Verdict::Blocked(blocked)) => {
+                    first = Verdict::Cramped(blocked);
+                }
+                (Verdict::Rest | Verdict::Blocked(_) | Verdict::Cramped(_), _) => {}
+            }
+        }
+        first
+    }
+
+    /// Applies the rules that bind every move.
+    fn judge(&self, need: Need) -> Verdict {
+        let Need { reason, from, to } = need;
+        let (planner, group) = (self.planner, self.group);
+        let blocked = |obstacle| self.blocked(reason, from, obstacle);
+        let guard = if group.is_essential {
+            Guard::Clear
+        } else {
+            planner.guard(&group.voters)
+        };
+        let lack = if reason == Reason::Zones {
+            Obstacle::NoZone
+        } else {
+            Obstacle::NoNode
+        };
+        // A repair of zones also waits for the voter that goes, so that a passing failure causes none.
+        let excused = from.filter(|_| reason != Reason::Zones);
+        let is_voter_down = self
+            .voters(|host| !host.is_live())
+            .any(|voter| Some(voter) != excused);
+        let live = planner.live_voters(group);
+        match to {
+            _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
+                Verdict::Blocked(blocked(Obstacle::MassFailure))
+            }
+            Some(Choice::NoNode) => Verdict::Blocked(blocked(lack)),
+            Some(Choice::NoRoom) => Verdict::Cramped(blocked(lack)),
+            // Late nodes soon become up or silent, and either change brings the group back here.
+            _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Rest,
+            _ if reason != Reason::Heal && is_voter_down => {
+                Verdict::Blocked(blocked(Obstacle::VoterDown))
+            }
+            _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
+            _ if planner.is_paused => Verdict::Blocked(blocked(Obstacle::Paused)),
+            Some(Choice::Busy(node)) => Verdict::Wait(reason, node),
+            Some(Choice::Node(to)) => Verdict::Start(Move {
+                from,
+                to: Some(to),
+                reason,
+            }),
+            None => Verdict::Start(Move {
+                from,
+                to: None,
+                reason,
+            }),
+        }
+    }
+
+    fn blocked(&self, reason: Reason, from: Option<u32>, obstacle: Obstacle) -> Blocked {
+        Blocked {
+            group: self.id,
+            reason,
+            from,
+            obstacle,
+        }
+    }
+}
