@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{StatusRequest, StatusResponse};
+use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::console::console_client::ConsoleClient;
 use multiraft_proto::etcdserverpb::AuthenticateRequest;
 use multiraft_proto::etcdserverpb::auth_client::AuthClient;
@@ -17,6 +18,7 @@ use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::cluster::replica_behind;
 use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};
@@ -42,16 +44,22 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// A channel that sends the token with each call.
 pub type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
 
-/// Sends `--token` with each call.
+/// Sends `--token` with each call, and the node of [`Client::via`].
 #[derive(Clone)]
-pub struct Bearer(Option<MetadataValue<Ascii>>);
+pub struct Bearer {
+    token: Option<MetadataValue<Ascii>>,
+    node: Option<u32>,
+}
 
 impl Interceptor for Bearer {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
+        if let Some(token) = &self.token {
             request
                 .metadata_mut()
                 .insert("authorization", token.clone());
+        }
+        if let Some(node) = self.node {
+            request.metadata_mut().insert(NODE_METADATA, node.into());
         }
         Ok(request)
     }
@@ -60,7 +68,8 @@ impl Interceptor for Bearer {
 /// A connection to one node.
 #[derive(Clone)]
 pub struct Client {
-    channel: Channel,
+    channel: tonic::transport::Channel,
+    bearer: Bearer,
     endpoint: String,
     /// What `--timeout` says, if it was given.
     chosen_timeout: Option<Duration>,
@@ -116,7 +125,11 @@ impl Client {
         })?;
         match dial(&target).await {
             Ok(channel) => Ok(Self {
-                channel: InterceptedService::new(channel, Bearer(bearer)),
+                channel,
+                bearer: Bearer {
+                    token: bearer,
+                    node: None,
+                },
                 endpoint,
                 chosen_timeout: options.timeout,
                 timeout,
@@ -164,7 +177,7 @@ impl Client {
         Failover::new(options).connect_to_replica(group).await
     }
 
-    /// Connects to the node with this id among the endpoints, or without an id to the only endpoint, to have it work.
+    /// Connects to the node with this id, among the endpoints or behind an enrolled one, or without an id to the only endpoint, to have it work.
     ///
     /// Never to the first endpoint that answers: where that node is down, the operator who repeats
     /// `leave` would take a second replica out of the group.
@@ -187,11 +200,23 @@ impl Client {
             let client = Self::connect(endpoint, options).await?;
             return Ok(client.for_work());
         };
+        let mut others = Vec::new();
         for endpoint in endpoints {
-            match Self::connect_if(endpoint, options, id).await {
-                Ok(Some(client)) => return Ok(client.for_work()),
-                Ok(None) => {}
+            match Self::identify(endpoint, options).await {
+                Ok((client, node)) if node == id => return Ok(client.for_work()),
+                Ok((other, _)) => others.push(other),
                 Err(failure) => options.warn(Warning::Failed(failure)),
+            }
+        }
+        for client in others.iter().map(|other| other.via(id)) {
+            match client.status(&[]).await {
+                Ok(status) if status.node_id == id => return Ok(client.for_work()),
+                Err(failure) if !failure.is_without_directory() => {
+                    options.warn(Warning::Skipped(failure));
+                    break;
+                }
+                // A node that is not enrolled responds for itself.
+                Ok(_) | Err(_) => {}
             }
         }
         Err(Error::Refused {
@@ -203,11 +228,49 @@ impl Client {
         })
     }
 
-    /// The node at this endpoint, if it has this id.
-    async fn connect_if(endpoint: &str, options: &Options, id: u32) -> Result<Option<Self>, Error> {
+    /// The node at this endpoint, and its id.
+    async fn identify(endpoint: &str, options: &Options) -> Result<(Self, u32), Error> {
         let client = Self::connect(endpoint, options).await?;
         let status = client.status(&[]).await?;
-        Ok((status.node_id == id).then_some(client))
+        Ok((client, status.node_id))
+    }
+
+    /// A client for another node of the cluster, over the same connection.
+    ///
+    /// An enrolled node passes the calls of the Node, Admin and Console services on. Any other node serves them itself.
+    #[must_use]
+    pub fn via(&self, node: u32) -> Self {
+        let mut client = self.clone();
+        client.bearer.node = Some(node);
+        client
+    }
+
+    /// The node of [`Self::via`].
+    pub fn routed_to(&self) -> Option<u32> {
+        self.bearer.node
+    }
+
+    /// A client for a replica of the group, and the group's id: this node, or one that its directory names.
+    pub async fn find_replica(&self, group: &GroupRef) -> Result<(Self, u32), Error> {
+        match self.replica_id(group).await {
+            Ok(group_id) => Ok((self.clone(), group_id)),
+            Err(failure) if matches!(failure.code(), Some(Code::NotFound | Code::Unavailable)) => {
+                replica_behind(self, group).await.unwrap_or(Err(failure))
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn channel(&self) -> Channel {
+        InterceptedService::new(self.channel.clone(), self.bearer.clone())
+    }
+
+    /// The endpoint, and the node behind it, for messages.
+    fn place(&self) -> String {
+        match self.bearer.node {
+            Some(node) => format!("node {node} behind {}", self.endpoint),
+            None => self.endpoint.clone(),
+        }
     }
 
     /// From now on it waits for answers as long as a node may work on them.
@@ -224,37 +287,42 @@ impl Client {
 
     /// A stub of the Node service.
     pub fn node(&self) -> NodeClient<Channel> {
-        NodeClient::new(self.channel.clone())
+        NodeClient::new(self.channel())
     }
 
     /// A stub of the Admin service.
     pub fn admin(&self) -> AdminClient<Channel> {
-        AdminClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
+        AdminClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
+    }
+
+    /// A stub of the Directory service.
+    pub fn directory(&self) -> DirectoryClient<Channel> {
+        DirectoryClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
     /// A stub of the Console service.
     pub fn console(&self) -> ConsoleClient<Channel> {
-        ConsoleClient::new(self.channel.clone())
+        ConsoleClient::new(self.channel())
     }
 
     /// A stub of etcd's Watch service.
     pub fn watch(&self) -> WatchClient<Channel> {
-        WatchClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
+        WatchClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
     /// A stub of etcd's KV service.
     pub fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
+        KvClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
     /// A stub of etcd's Auth service.
     pub fn auth(&self) -> AuthClient<Channel> {
-        AuthClient::new(self.channel.clone())
+        AuthClient::new(self.channel())
     }
 
     /// A stub of etcd's Lease service.
     pub fn lease(&self) -> LeaseClient<Channel> {
-        LeaseClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES)
+        LeaseClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
     }
 
     /// A request that also tells the node how long we wait.
@@ -360,7 +428,7 @@ impl Client {
     }
 
     fn timed_out(&self, what: &'static str) -> Error {
-        let (endpoint, timeout) = (self.endpoint.clone(), self.timeout);
+        let (endpoint, timeout) = (self.place(), self.timeout);
         Error::Timeout {
             what,
             endpoint,
@@ -372,7 +440,7 @@ impl Client {
     pub fn failure(&self, what: &'static str, status: Status) -> Error {
         Error::Status {
             what,
-            endpoint: self.endpoint.clone(),
+            endpoint: self.place(),
             status: Box::new(status),
         }
     }

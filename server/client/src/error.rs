@@ -5,7 +5,7 @@ use std::time::Duration;
 use tonic::codegen::StdError;
 use tonic::{Code, Status};
 
-use crate::text;
+use crate::{NOT_ENROLLED, text};
 
 /// Why a call or a procedure has failed. `what` names the operation.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +54,12 @@ impl Error {
         }
     }
 
+    /// Whether a node has refused a call of the Directory service because it is not enrolled, or too old to be.
+    pub fn is_without_directory(&self) -> bool {
+        matches!(self, Self::Status { status, .. }
+            if status.code() == Code::Unimplemented || status.metadata().contains_key(NOT_ENROLLED))
+    }
+
     /// Whether the failure may be due to the node rather than to the request or the credentials.
     pub fn is_node_specific(&self) -> bool {
         match self {
@@ -91,4 +97,10 @@ pub enum Warning {
         "{cause}; it keeps trying, and nodes that share an address need `serve --group-port-offset`"
     )]
     PortNotServed { cause: String },
+    #[error("node {node} is silent: its replicas are not shown")]
+    NodeSilent { node: u32 },
+    #[error(
+        "node {node} is not enrolled, and is adopted first: its disk cannot go back to an earlier release then"
+    )]
+    Adopting { node: u32 },
 }

@@ -51,20 +51,19 @@ impl Failover {
         Err(last)
     }
 
-    /// Connects to the next node that has a replica of the group, and returns the group's id with it.
+    /// Connects to the next node that has a replica of the group or a route to one, and returns the group's id with it.
     ///
     /// The client waits for responses as long as a node may work on a request.
     pub async fn connect_to_replica(&mut self, group: &GroupRef) -> Result<(Client, u32), Error> {
         loop {
             let client = self.connect().await?;
-            let found = if self.has_more() {
-                client.replica_id(group).await
-            } else {
-                client.group_id(group).await
-            };
-            match found {
-                Ok(group_id) => return Ok((client.for_work(), group_id)),
-                Err(failure) => self.skip(failure)?,
+            match (client.find_replica(group).await, group) {
+                (Ok((client, group_id)), _) => return Ok((client.for_work(), group_id)),
+                // The operation itself says best why the last node cannot serve it.
+                (Err(_), GroupRef::Id(id)) if !self.has_more() => {
+                    return Ok((client.for_work(), id.0));
+                }
+                (Err(failure), _) => self.skip(failure)?,
             }
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! [`Client`] is a connection to one node, and [`Failover`] tries several. [`groups`] has the procedures that take more than
 //! one call. They return their results, and pass each failure that they survive to [`Options::on_warning`].
+//! [`cluster`] has the same for a cluster with a directory.
 //!
 //! Error messages name the flags of the `multiraft` program, which correspond to the fields of [`Options`].
 
@@ -9,6 +10,7 @@
 
 pub mod address;
 mod client;
+pub mod cluster;
 mod dial;
 mod error;
 pub mod event;

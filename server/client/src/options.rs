@@ -25,6 +25,14 @@ pub struct Options {
 }
 
 impl Options {
+    /// The same without warnings.
+    pub(crate) fn quiet(&self) -> Self {
+        Self {
+            on_warning: None,
+            ..self.clone()
+        }
+    }
+
     pub(crate) fn warn(&self, warning: Warning) {
         if let Some(on_warning) = &self.on_warning {
             on_warning(warning);

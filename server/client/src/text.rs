@@ -32,6 +32,21 @@ pub fn members_text(members: &[MemberConfig]) -> String {
     members.join(" ")
 }
 
+/// Node ids, as in `1 2 3`.
+pub fn ids_text(nodes: &[u32]) -> String {
+    let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+    nodes.join(" ")
+}
+
+/// A group's name, or its id if it has none.
+pub fn group_label(group_id: u32, name: &str) -> String {
+    if name.is_empty() {
+        group_id.to_string()
+    } else {
+        escape(name.as_bytes())
+    }
+}
+
 /// A node id, with the role if it is not the usual one.
 fn member_text(member: &MemberConfig) -> String {
     match MemberRole::try_from(member.role) {

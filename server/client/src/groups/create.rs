@@ -11,6 +11,7 @@ use super::delete::take_back;
 use super::members::own_member;
 use super::names::{draw, find_called, name_group, taken};
 use super::target::{Target, target};
+use crate::cluster::{Directory, enrol_together, reach};
 use crate::{Error, GroupRef, Options, Warning};
 
 /// More members make each write slower and lose no less. Who wants them says so.
@@ -51,6 +52,7 @@ pub async fn create(
     if is_held_nearby || is_held(&targets, group_id) {
         check_not_founding(&targets, &group)?;
     }
+    enrol(&targets, &group, options).await?;
     match named {
         GroupRef::Name(name) if is_new => begin_new(&mut targets, &group, name, options).await?,
         // Whoever repeats the call means the same id.
@@ -83,11 +85,17 @@ pub async fn bootstrap_each<E: From<Error>>(
     if is_held(&targets, group.group_id) {
         check_not_founding(&targets, group)?;
     }
+    enrol(&targets, group, options).await?;
     for (target, endpoint) in targets.iter().zip(&options.endpoints) {
         begin(target, group).await?;
         started(endpoint)?;
     }
     outcome
+}
+
+async fn enrol(targets: &[Target], group: &GroupConfig, options: &Options) -> Result<(), Error> {
+    let nodes: Vec<_> = targets.iter().map(|target| &target.client).collect();
+    enrol_together("create", &nodes, &group.members, options).await
 }
 
 fn is_held(targets: &[Target], group_id: u32) -> bool {
@@ -206,13 +214,18 @@ async fn choose(
     };
     let mut known: BTreeSet<u32> = targets.iter().map(|t| t.status.node_id).collect();
     let wanted = |node: u32| nodes.is_empty() || nodes.contains(&node);
-    let peers = targets.iter().flat_map(|target| &target.status.peers);
-    let peers: Vec<_> = peers
-        .map(|peer| (peer.node_id, peer.api_address.clone()))
-        .collect();
-    for (node, address) in peers {
-        if wanted(node) && !address.is_empty() && known.insert(node) {
-            targets.push(target(&address, options).await?);
+    let directory = Directory::if_any("create", options).await;
+    let peers = targets
+        .iter()
+        .flat_map(|target| target.status.peers.clone());
+    for peer in directory
+        .as_ref()
+        .map_or_else(|| peers.collect(), Directory::peers)
+    {
+        let is_meant =
+            wanted(peer.node_id) && (peer.connected || directory.is_none() || !nodes.is_empty());
+        if is_meant && !peer.api_address.is_empty() && known.insert(peer.node_id) {
+            targets.push(Target::of(reach(directory.as_ref(), &peer, options).await?).await?);
         }
     }
     targets.retain(|target| wanted(target.status.node_id));

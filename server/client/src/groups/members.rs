@@ -7,6 +7,7 @@ use tonic::Code;
 
 use super::Invitation;
 use crate::address::parse_member;
+use crate::cluster::enrol_together;
 use crate::{Client, Error, Options};
 
 /// A running node that is to become a member of a group.
@@ -96,6 +97,8 @@ pub async fn add(
             && other.node_id != new.member.node_id
             && (&other.host, other.port) == (&new.member.host, new.member.port)
     });
+    let all = [members.as_slice(), std::slice::from_ref(&new.member)].concat();
+    enrol_together("add", &[member, &new.client], &all, options).await?;
     for MemberConfig { node_id, .. } in invited {
         let request = member.request(RemoveMemberRequest { group_id, node_id });
         member

@@ -16,5 +16,5 @@ pub use delete::delete;
 pub use invitation::Invitation;
 pub use members::{NewMember, add, check_not_last, own_member};
 pub use names::{name_group, new_id, rename};
-pub use ports::{check_port, set_port};
+pub use ports::{check_port, port_addresses, set_port};
 pub use recover::{Plan, Recovery};

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use multiraft_proto::admin::{GroupStatus, NameGroupRequest, StatusResponse};
 use multiraft_proto::node::MemberConfig;
 
+use crate::cluster::{Directory, reach};
 use crate::text::members_text;
 use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 
@@ -25,7 +26,7 @@ pub(super) async fn find_called(
     find_group(|group| group.name == name, known, options, unchecked).await
 }
 
-/// A group on these nodes or on their peers. `unchecked` is the warning for a peer that does not answer.
+/// A group on these nodes, on their peers, or on any node of their directory. `unchecked` is the warning for a peer that does not answer.
 pub(super) async fn find_group(
     is_wanted: impl Fn(&GroupStatus) -> bool,
     known: &[&StatusResponse],
@@ -37,12 +38,17 @@ pub(super) async fn find_group(
         return Ok(Some(group.clone()));
     }
     let mut asked: BTreeSet<u32> = known.iter().map(|status| status.node_id).collect();
-    for peer in known.iter().flat_map(|status| &status.peers) {
+    let directory = Directory::if_any("status", options).await;
+    let peers = known.iter().flat_map(|status| status.peers.clone());
+    for peer in directory
+        .as_ref()
+        .map_or_else(|| peers.collect(), Directory::peers)
+    {
         if !asked.insert(peer.node_id) {
             continue;
         }
         let answer = async {
-            let client = Client::connect_named(&peer.api_address, options).await?;
+            let client = reach(directory.as_ref(), &peer, options).await?;
             client.status(&[]).await
         };
         let answer = answer.await;

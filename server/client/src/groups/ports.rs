@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use multiraft_proto::admin::{GroupStatus, SetGroupPortRequest, StatusResponse};
 
 use super::names::find_group;
+use crate::cluster::{Directory, reach};
 use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 
 /// How long a member may take to open the port.
@@ -53,15 +54,28 @@ pub async fn set_port(
     client
         .answer("set", client.admin().set_group_port(request))
         .await?;
+    port_addresses(&client, group_id, port, options).await
+}
+
+/// The addresses at which the members of a group serve its port, as soon as they have opened it. `client` has a replica.
+///
+/// A member that cannot open the port causes a warning.
+pub async fn port_addresses(
+    client: &Client,
+    group_id: u32,
+    port: u16,
+    options: &Options,
+) -> Result<Vec<String>, Error> {
     if port == 0 {
         return Ok(Vec::new());
     }
-    let own = opened(&client, group_id, port).await?;
+    let directory = Directory::at("set", client, options).await.ok();
+    let own = opened(client, group_id, port).await?;
     let mut members = vec![Ok(own.clone())];
     for peer in own.peers.iter().filter(|peer| peer.connected) {
         let asked = async {
             opened(
-                &Client::connect_named(&peer.api_address, options).await?,
+                &reach(directory.as_ref(), peer, options).await?,
                 group_id,
                 port,
             )

@@ -11,6 +11,12 @@ pub(super) struct Target {
 }
 
 impl Target {
+    pub async fn of(client: Client) -> Result<Self, Error> {
+        let client = client.for_work();
+        let status = client.status(&[]).await?;
+        Ok(Self { client, status })
+    }
+
     pub fn replica(&self, group_id: u32) -> Option<&GroupStatus> {
         self.status
             .groups
@@ -20,7 +26,5 @@ impl Target {
 }
 
 pub(super) async fn target(endpoint: &str, options: &Options) -> Result<Target, Error> {
-    let client = Client::connect_named(endpoint, options).await?.for_work();
-    let status = client.status(&[]).await?;
-    Ok(Target { client, status })
+    Target::of(Client::connect_named(endpoint, options).await?).await
 }

@@ -1,0 +1,207 @@
+//! The calls of the Directory service.
+
+use multiraft_proto::cluster::directory_client::DirectoryClient;
+use multiraft_proto::cluster::{
+    AdoptRequest, AdoptResponse, Changed, CreateGroupsRequest, DeleteGroupRequest, GroupRecord,
+    ListGroupsRequest, ListGroupsResponse, PlanRequest, PlanResponse, SurveyRequest,
+    SurveyResponse, UndeleteGroupRequest, UpdateClusterRequest, UpdateGroupRequest,
+    UpdateNodeRequest,
+};
+use tonic::{Code, Request, Response, Status};
+
+use crate::{Channel, Client, Error, Failover, GroupRef, Options};
+
+/// A connection to an enrolled node.
+pub struct Directory {
+    /// The state of the cluster at the time of the connection.
+    pub survey: SurveyResponse,
+    pub(super) client: Client,
+    pub(super) options: Options,
+    /// The operation, for error messages.
+    pub(super) what: &'static str,
+}
+
+impl Directory {
+    /// Connects to the first endpoint that responds. That node has to be enrolled.
+    pub async fn connect(what: &'static str, options: &Options) -> Result<Self, Error> {
+        Self::first(what, options).await.map_err(|failure| match failure {
+            Error::Status { ref endpoint, .. } if failure.is_without_directory() => Error::Refused {
+                what,
+                message: format!(
+                    "this needs a directory, and the node at {endpoint} has none: found one with `multiraft cluster init`, or \
+                     name an enrolled node in --endpoint"
+                ),
+            },
+            other => other,
+        })
+    }
+
+    /// The same for an operation that also works without a directory.
+    ///
+    /// `None`: the node is not enrolled, or refuses this client the directory. Any other failure is an error, because the
+    /// operation would have a different effect without the directory.
+    pub async fn find(what: &'static str, options: &Options) -> Result<Option<Self>, Error> {
+        let is_forbidden = |failure: &Error| {
+            matches!(
+                failure.code(),
+                Some(Code::PermissionDenied | Code::Unauthenticated)
+            )
+        };
+        match Self::first(what, options).await {
+            Ok(directory) => Ok(Some(directory)),
+            Err(failure) if failure.is_without_directory() || is_forbidden(&failure) => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// The same for an operation that takes only routes from the directory. No failure is reported.
+    pub async fn if_any(what: &'static str, options: &Options) -> Option<Self> {
+        let mut directory = Self::first(what, &options.quiet()).await.ok()?;
+        directory.options = options.clone();
+        Some(directory)
+    }
+
+    async fn first(what: &'static str, options: &Options) -> Result<Self, Error> {
+        let mut failover = Failover::new(options);
+        loop {
+            match Self::at(what, &failover.connect().await?, options).await {
+                Err(failure) if !failure.is_without_directory() => failover.skip(failure)?,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// The directory of this node.
+    pub(crate) async fn at(
+        what: &'static str,
+        client: &Client,
+        options: &Options,
+    ) -> Result<Self, Error> {
+        let request = client.request(SurveyRequest {});
+        Ok(Self {
+            survey: client
+                .answer(what, client.directory().survey(request))
+                .await?,
+            client: client.clone(),
+            options: options.clone(),
+            what,
+        })
+    }
+
+    /// The connection to the enrolled node.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The records of these groups, or of all groups. Without a leader they come from the node's copy.
+    pub async fn list(&self, request: ListGroupsRequest) -> Result<ListGroupsResponse, Error> {
+        list(self.what, &self.client, request).await
+    }
+
+    /// The record of one group, and the id of its cluster.
+    pub async fn group(&self, group: &GroupRef) -> Result<(GroupRecord, u64), Error> {
+        record(self.what, &self.client, group).await
+    }
+
+    /// Enrols running nodes.
+    pub async fn adopt(&self, request: AdoptRequest) -> Result<AdoptResponse, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.adopt(request).await
+        })
+        .await
+    }
+
+    /// What the planner will do.
+    pub async fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.plan(request).await
+        })
+        .await
+    }
+
+    /// Creates groups, and returns when they serve.
+    pub async fn create_groups(&self, request: CreateGroupsRequest) -> Result<Changed, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.create_groups(request).await
+        })
+        .await
+    }
+
+    /// Changes a group's record.
+    pub async fn update_group(&self, request: UpdateGroupRequest) -> Result<Changed, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.update_group(request).await
+        })
+        .await
+    }
+
+    /// Seals a group and frees its name.
+    pub async fn delete_group(&self, request: DeleteGroupRequest) -> Result<Changed, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.delete_group(request).await
+        })
+        .await
+    }
+
+    /// Brings back a deleted group.
+    pub async fn undelete_group(&self, request: UndeleteGroupRequest) -> Result<Changed, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.undelete_group(request).await
+        })
+        .await
+    }
+
+    /// Changes the operator's wish for a node.
+    pub async fn update_node(&self, request: UpdateNodeRequest) -> Result<Changed, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.update_node(request).await
+        })
+        .await
+    }
+
+    /// Changes the cluster's settings.
+    pub async fn update_cluster(&self, request: UpdateClusterRequest) -> Result<Changed, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.update_cluster(request).await
+        })
+        .await
+    }
+
+    pub(super) async fn work<M, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        message: M,
+        call: impl FnOnce(DirectoryClient<Channel>, Request<M>) -> F,
+    ) -> Result<T, Error> {
+        let client = self.client.clone().for_work();
+        let sent = call(client.directory(), client.request(message));
+        client.answer(self.what, sent).await
+    }
+}
+
+async fn list(
+    what: &'static str,
+    client: &Client,
+    request: ListGroupsRequest,
+) -> Result<ListGroupsResponse, Error> {
+    let request = client.request(request);
+    client
+        .answer(what, client.directory().list_groups(request))
+        .await
+}
+
+pub(super) async fn record(
+    what: &'static str,
+    client: &Client,
+    group: &GroupRef,
+) -> Result<(GroupRecord, u64), Error> {
+    let request = ListGroupsRequest {
+        groups: vec![group.to_string()],
+        with_deleted: false,
+    };
+    let mut listed = list(what, client, request).await?;
+    let record = listed.groups.pop().ok_or_else(|| Error::Refused {
+        what,
+        message: format!("{} does not say which group {group} is", client.endpoint()),
+    })?;
+    Ok((record, listed.cluster_id))
+}

@@ -1,0 +1,184 @@
+//! The foundation of a directory, and the enrolment of running nodes.
+
+use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest};
+use multiraft_proto::node::MemberConfig;
+use tonic::Code;
+use tonic::transport::Uri;
+
+use super::Directory;
+use crate::address::parse_host;
+use crate::groups::Invitation;
+use crate::{Client, Error, Options, Warning};
+
+/// Founds a directory at the first endpoint, and enrols the nodes at the other endpoints. All endpoints have to respond.
+///
+/// The endpoints fill in the request's `host` and add to its `raft_addresses`.
+pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptResponse, Error> {
+    let what = "cluster init";
+    let [first, others @ ..] = options.endpoints.as_slice() else {
+        return Err(Error::Usage {
+            message: "--endpoint is empty".to_owned(),
+        });
+    };
+    let founder = Client::connect(first, options).await?;
+    let founder_id = founder.status(&[]).await?.node_id;
+    request.host = host_of(first);
+    let mut directories = Vec::new();
+    for endpoint in others {
+        let other = Client::connect(endpoint, options).await?;
+        let status = other.status(&[]).await?;
+        if status.node_id != founder_id {
+            request
+                .raft_addresses
+                .push(reachable(&status.raft_address, endpoint));
+        }
+        directories.extend(Directory::at(what, &other, options).await);
+    }
+    // A repetition with the endpoints in another order must not found a second directory.
+    let is_enrolled = Directory::at(what, &founder, options).await.is_ok();
+    if let Some(directory) = directories.first().filter(|_| !is_enrolled) {
+        let enrolled = directory.client.endpoint();
+        return Err(Error::Refused {
+            what,
+            message: format!(
+                "the node at {enrolled} has a directory already: enrol the others with `multiraft cluster adopt RAFT_ADDRESS... \
+                 --endpoint {enrolled}`"
+            ),
+        });
+    }
+    let founder = founder.for_work();
+    let request = founder.request(request);
+    founder
+        .answer(what, founder.directory().init(request))
+        .await
+}
+
+fn host_of(endpoint: &str) -> String {
+    let uri = endpoint.parse::<Uri>().unwrap_or_default();
+    uri.host()
+        .unwrap_or_default()
+        .trim_matches(['[', ']'])
+        .to_owned()
+}
+
+/// The endpoint's host stands in for a Raft address that listens on all addresses.
+fn reachable(address: &str, endpoint: &str) -> String {
+    match parse_host(address) {
+        Ok((host, Some(port))) if ["0.0.0.0", "::"].contains(&host.as_str()) => {
+            joined(&host_of(endpoint), port.into())
+        }
+        _ => address.to_owned(),
+    }
+}
+
+/// A member's address as `HOST:PORT`.
+fn raft_address(member: &MemberConfig) -> String {
+    joined(&member.host, member.port)
+}
+
+fn joined(host: &str, port: i32) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
+}
+
+/// Prepares nodes to share a group. If one of `nodes` is enrolled, its directory adopts the `members` that it lacks.
+///
+/// An enrolled node refuses peers that are not, so the group would otherwise wait for them for ever.
+pub(crate) async fn enrol_together(
+    what: &'static str,
+    nodes: &[&Client],
+    members: &[MemberConfig],
+    options: &Options,
+) -> Result<(), Error> {
+    let (mut directories, mut too_old) = (Vec::new(), None);
+    for node in nodes {
+        match Directory::at(what, node, options).await {
+            Ok(directory) => directories.push(directory),
+            Err(failure) if failure.code() == Some(Code::Unimplemented) => {
+                too_old = Some(node.endpoint());
+            }
+            // The operation itself reports a node that is down, or that refuses this client.
+            Err(_) => {}
+        }
+    }
+    let Some(directory) = directories.first() else {
+        return Ok(());
+    };
+    let refused = |message| Err(Error::Refused { what, message });
+    let enrolled = directory.client.endpoint();
+    if let Some(old) = too_old {
+        return refused(format!(
+            "the node at {enrolled} is enrolled, and the node at {old} is too old for that: upgrade it"
+        ));
+    }
+    let id = |directory: &Directory| directory.survey.cluster.map(|cluster| cluster.directory_id);
+    if let Some(other) = directories.iter().find(|other| id(other) != id(directory)) {
+        let other = other.client.endpoint();
+        return refused(format!(
+            "the nodes at {enrolled} and {other} belong to different directories, and cannot share a group"
+        ));
+    }
+    directory.adopt_missing(members).await
+}
+
+/// Prepares `group join`: the first enrolled endpoint adopts the joining node, or else the other members.
+pub async fn adopt_for_join(
+    joining: &Client,
+    members: &[MemberConfig],
+    options: &Options,
+) -> Result<(), Error> {
+    let mut others = Vec::new();
+    for endpoint in options
+        .endpoints
+        .iter()
+        .filter(|endpoint| *endpoint != joining.endpoint())
+    {
+        others.extend(Client::connect(endpoint, options).await);
+    }
+    let nodes: Vec<&Client> = std::iter::once(joining).chain(&others).collect();
+    enrol_together("join", &nodes, members, options).await
+}
+
+impl Directory {
+    async fn adopt_missing(&self, members: &[MemberConfig]) -> Result<(), Error> {
+        let records = self
+            .survey
+            .nodes
+            .iter()
+            .filter_map(|node| node.record.as_ref());
+        let known: Vec<u32> = records.map(|record| record.node_id).collect();
+        let is_missing = |member: &&MemberConfig| {
+            !known.contains(&member.node_id) && Invitation::of(member.node_id).is_none()
+        };
+        let mut request = AdoptRequest::default();
+        for member in members.iter().filter(is_missing) {
+            self.options.warn(Warning::Adopting {
+                node: member.node_id,
+            });
+            request.raft_addresses.push(raft_address(member));
+        }
+        if !request.raft_addresses.is_empty() {
+            self.adopt(request).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_endpoint_stands_in_for_a_wildcard_address() {
+        for (address, endpoint, want) in [
+            ("0.0.0.0:5000", "two:8080", "two:5000"),
+            ("[::]:5000", "https://[::1]:8080", "[::1]:5000"),
+            ("10.0.0.2:5000", "two:8080", "10.0.0.2:5000"),
+        ] {
+            assert_eq!(reachable(address, endpoint), want);
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The directory of a cluster: its calls, its routes to nodes, and the procedures that take several calls.
+//!
+//! Each call and each procedure can be repeated after a failure.
+
+mod directory;
+mod enrol;
+mod recover;
+mod routes;
+mod wait;
+
+pub use directory::Directory;
+pub(crate) use enrol::enrol_together;
+pub use enrol::{adopt_for_join, init};
+pub use recover::RecoveryPlan;
+pub use routes::reach;
+pub(crate) use routes::replica_behind;
+pub use wait::Progress;

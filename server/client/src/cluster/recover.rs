@@ -1,0 +1,77 @@
+//! The recovery of a directory that has lost its quorum for good: first a plan, then its execution.
+
+use std::collections::BTreeSet;
+
+use multiraft_proto::cluster::{Changed, RecoverRequest};
+
+use super::Directory;
+use crate::Error;
+
+/// The effect of a recovery.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct RecoveryPlan {
+    /// The nodes that have to respond.
+    pub survivors: Vec<u32>,
+    /// The nodes that will be retired.
+    pub lost: Vec<u32>,
+    /// A checksum of the plan, and of the directory's identity.
+    pub code: String,
+}
+
+impl Directory {
+    /// Makes a plan. Nothing changes.
+    pub fn plan_recovery(&self, lost: &BTreeSet<u32>) -> Result<RecoveryPlan, Error> {
+        if self.survey.leader != 0 {
+            return Err(self.refused(format!(
+                "node {} leads the directory, so nothing is to be recovered: use `multiraft node retire` for nodes that are lost",
+                self.survey.leader
+            )));
+        }
+        let nodes = self
+            .survey
+            .nodes
+            .iter()
+            .filter_map(|node| node.record.as_ref());
+        let known: BTreeSet<u32> = nodes.map(|node| node.node_id).collect();
+        if let Some(unknown) = lost.difference(&known).next() {
+            return Err(self.refused(format!(
+                "the cluster has no node {unknown}: `multiraft node list` shows its nodes"
+            )));
+        }
+        let present = self.peers().into_iter().map(|peer| peer.node_id);
+        let survivors: Vec<u32> = present.filter(|node| !lost.contains(node)).collect();
+        let cluster = self.survey.cluster.unwrap_or_default();
+        let facts = format!(
+            "{} {} {survivors:?} {lost:?}",
+            cluster.directory_id, cluster.generation
+        );
+        Ok(RecoveryPlan {
+            survivors,
+            lost: lost.iter().copied().collect(),
+            code: format!("{:08x}", crc32fast::hash(facts.as_bytes())),
+        })
+    }
+
+    /// Founds the directory anew on the connected node, if `confirm` is the plan's code.
+    pub async fn recover(&self, plan: &RecoveryPlan, confirm: &str) -> Result<Changed, Error> {
+        if confirm != plan.code {
+            return Err(self.refused(format!(
+                "--confirm {confirm} is not the code of the present plan: look at the plan again, without --confirm"
+            )));
+        }
+        let lost_nodes = plan.lost.clone();
+        self.work(
+            RecoverRequest { lost_nodes },
+            |mut stub, request| async move { stub.recover(request).await },
+        )
+        .await
+    }
+
+    fn refused(&self, message: String) -> Error {
+        Error::Refused {
+            what: self.what,
+            message,
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Any node of a cluster through one address.
+
+use std::collections::BTreeMap;
+
+use multiraft_proto::admin::{PeerStatus, StatusResponse};
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::node_state::Health;
+use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest};
+use tokio::task::JoinSet;
+use tonic::Code;
+
+use super::Directory;
+use super::directory::record;
+use crate::{Client, Error, GroupRef, Options, Warning};
+
+/// Connects to a node that another one has named: through the directory's node, or else at the named address.
+pub async fn reach(
+    directory: Option<&Directory>,
+    peer: &PeerStatus,
+    options: &Options,
+) -> Result<Client, Error> {
+    match directory {
+        Some(directory) => Ok(directory.client.via(peer.node_id)),
+        None => Client::connect_named(&peer.api_address, options).await,
+    }
+}
+
+/// The first replica of a group that responds through an enrolled node, and the group's id.
+///
+/// `None`: the node has no directory, the client may not read it, or it has no such group.
+pub(crate) async fn replica_behind(
+    client: &Client,
+    group: &GroupRef,
+) -> Option<Result<(Client, u32), Error>> {
+    let (record, _) = record("status", client, group).await.ok()?;
+    let mut last = None;
+    for &node in &record.nodes {
+        let member = client.via(node);
+        match member.replica_id(&record.group_id.into()).await {
+            Ok(group_id) => return Some(Ok((member, group_id))),
+            Err(failure) => last = Some(Err(failure)),
+        }
+    }
+    last
+}
+
+/// The nodes that have a replica of a group, or are getting one.
+fn hosts(group: &GroupRecord) -> impl Iterator<Item = u32> {
+    let coming = group.r#move.map(|step| step.to).filter(|node| *node != 0);
+    group
+        .nodes
+        .iter()
+        .chain(&group.other_members)
+        .copied()
+        .chain(coming)
+}
+
+impl Directory {
+    /// All nodes that are not retired. `connected` is false for a node that is known to be down.
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        let peers = self.survey.nodes.iter().filter_map(|node| {
+            let record = node
+                .record
+                .as_ref()
+                .filter(|record| record.wish() != Wish::Retired)?;
+            Some(PeerStatus {
+                node_id: record.node_id,
+                address: record.raft_address.clone(),
+                connected: matches!(node.health(), Health::Up | Health::Unknown),
+                api_address: record.api_address.clone(),
+            })
+        });
+        peers.collect()
+    }
+
+    /// The status of the nodes that host these groups, or of all nodes if none is given. Each silent node causes a warning.
+    pub async fn statuses(&self, groups: &[GroupRef]) -> Result<Vec<StatusResponse>, Error> {
+        let mut wanted: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+        if !groups.is_empty() {
+            let request = ListGroupsRequest {
+                groups: groups.iter().map(ToString::to_string).collect(),
+                with_deleted: false,
+            };
+            for group in self.list(request).await?.groups {
+                hosts(&group).for_each(|node| wanted.entry(node).or_default().push(group.group_id));
+            }
+        }
+        let mut calls = JoinSet::new();
+        for PeerStatus {
+            node_id: node,
+            connected,
+            ..
+        } in self.peers()
+        {
+            let ids = wanted.remove(&node);
+            if ids.is_none() && !groups.is_empty() {
+                continue;
+            }
+            if connected {
+                calls.spawn(status_of(self.client.via(node), ids.unwrap_or_default()));
+            } else {
+                self.options.warn(Warning::NodeSilent { node });
+            }
+        }
+        let mut statuses = Vec::new();
+        for answer in calls.join_all().await {
+            match answer {
+                Ok(status) => statuses.push(status),
+                Err(failure) => self.options.warn(Warning::Skipped(failure)),
+            }
+        }
+        statuses.sort_by_key(|status| status.node_id);
+        Ok(statuses)
+    }
+}
+
+/// A record may name a node whose replica has just gone, or has not come yet.
+async fn status_of(node: Client, ids: Vec<u32>) -> Result<StatusResponse, Error> {
+    let groups: Vec<GroupRef> = ids.iter().map(|id| (*id).into()).collect();
+    match node.status(&groups).await {
+        Err(failure) if failure.code() == Some(Code::NotFound) => {
+            let mut status = node.status(&[]).await?;
+            status.groups.retain(|group| ids.contains(&group.group_id));
+            Ok(status)
+        }
+        outcome => outcome,
+    }
+}

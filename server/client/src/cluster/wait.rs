@@ -1,0 +1,234 @@
+//! Waiting for the directory and its planner. The planner continues if the client stops waiting.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{Blocked, GroupRecord, Move, MoveState, NodeRecord};
+use tonic::Code;
+
+use super::Directory;
+use crate::text::{group_label, groups, ids_text};
+use crate::{Error, GroupRef};
+
+const LOOK_PERIOD: Duration = Duration::from_millis(200);
+/// How long all remaining work may be blocked. Some obstacles end by themselves, such as a node that has not reported yet.
+const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
+/// How long the directory may be out of reach, or the planner idle without a reason.
+const IDLE_PATIENCE: Duration = Duration::from_secs(60);
+/// How long the directory may take to learn of a group that was started by hand.
+const REPORT_PATIENCE: Duration = Duration::from_secs(10);
+/// The blocked groups that an error names for each obstacle.
+const NAMED_GROUPS: usize = 20;
+
+/// The work that remains.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The number of replicas that still have to move.
+    pub left: usize,
+    /// Their moves that are under way.
+    pub moves: Vec<MoveState>,
+    /// Their groups that get no move.
+    pub blocked: Vec<Blocked>,
+}
+
+enum Look<T> {
+    Done(T),
+    Pending(Progress),
+}
+
+impl Directory {
+    /// Waits until a leaving node is retired.
+    pub async fn wait_until_retired(
+        &mut self,
+        node: u32,
+        on_progress: impl FnMut(&Progress),
+    ) -> Result<NodeRecord, Error> {
+        let look = async |directory: &Self| {
+            let mut nodes = directory.survey.nodes.iter();
+            let state = nodes.find(|state| {
+                state
+                    .record
+                    .as_ref()
+                    .is_some_and(|record| record.node_id == node)
+            });
+            let state = state.cloned().unwrap_or_default();
+            let record = state.record.unwrap_or_default();
+            let is_off_node = |_, step: Option<Move>| step.is_some_and(|step| step.from == node);
+            match record.wish() {
+                Wish::Retired => Ok(Look::Done(record)),
+                // A copy without a leader may be behind.
+                Wish::Active | Wish::Maintenance if directory.survey.leader != 0 => Err(directory
+                    .incomplete(format!(
+                        "node {node} is not leaving any more: another command has changed that"
+                    ))),
+                _ => Ok(Look::Pending(
+                    directory.progress(state.replicas as usize, is_off_node),
+                )),
+            }
+        };
+        self.wait(look, on_progress).await
+    }
+
+    /// Waits until a group has the voters that were requested for it.
+    pub async fn wait_until_moved(
+        &mut self,
+        group_id: u32,
+        destination: &BTreeSet<u32>,
+        on_progress: impl FnMut(&Progress),
+    ) -> Result<GroupRecord, Error> {
+        let look = async |directory: &Self| {
+            let (record, _) = directory.group(&group_id.into()).await?;
+            let voters: BTreeSet<u32> = record.nodes.iter().copied().collect();
+            let left = destination
+                .difference(&voters)
+                .count()
+                .max(voters.difference(destination).count());
+            match (record.destination.is_empty(), left) {
+                (true, 0) => Ok(Look::Done(record)),
+                (true, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
+                    "the move was given up, and group {group_id} runs on the nodes {}",
+                    ids_text(&record.nodes)
+                ))),
+                _ => Ok(Look::Pending(
+                    directory.progress(left, |id, _| id == group_id),
+                )),
+            }
+        };
+        self.wait(look, on_progress).await
+    }
+
+    /// Waits until a group that was started by hand has a record. Returns whether it has one.
+    pub async fn wait_until_listed(&self, group: &GroupRef) -> bool {
+        let began = Instant::now();
+        loop {
+            let Err(failure) = self.group(group).await else {
+                return true;
+            };
+            if failure.code() != Some(Code::NotFound) || began.elapsed() > REPORT_PATIENCE {
+                return false;
+            }
+            tokio::time::sleep(LOOK_PERIOD).await;
+        }
+    }
+
+    fn progress(&self, left: usize, is_concerned: impl Fn(u32, Option<Move>) -> bool) -> Progress {
+        let (mut moves, mut blocked) = (self.survey.moves.clone(), self.survey.blocked.clone());
+        moves.retain(|step| is_concerned(step.group_id, step.r#move));
+        blocked.retain(|group| is_concerned(group.group_id, group.r#move));
+        Progress {
+            left,
+            moves,
+            blocked,
+        }
+    }
+
+    async fn wait<T>(
+        &mut self,
+        look: impl AsyncFn(&Self) -> Result<Look<T>, Error>,
+        mut on_progress: impl FnMut(&Progress),
+    ) -> Result<T, Error> {
+        let (mut active_at, mut left) = (Instant::now(), None);
+        loop {
+            let seen = match self.refresh().await {
+                Ok(()) => look(self).await,
+                Err(failure) => Err(failure),
+            };
+            match seen {
+                Ok(Look::Done(outcome)) => return Ok(outcome),
+                Ok(Look::Pending(progress)) => {
+                    on_progress(&progress);
+                    // Other moves may occupy the places for which these wait.
+                    let is_queued =
+                        self.survey.move_count > 0 && progress.blocked.len() < progress.left;
+                    if left.replace(progress.left) != Some(progress.left)
+                        || !progress.moves.is_empty()
+                        || is_queued
+                    {
+                        active_at = Instant::now();
+                    }
+                    self.check_alive(&progress, active_at.elapsed())?;
+                }
+                Err(failure) if is_transient(&failure) && active_at.elapsed() < IDLE_PATIENCE => {}
+                Err(failure) => return Err(failure),
+            }
+            tokio::time::sleep(LOOK_PERIOD).await;
+        }
+    }
+
+    /// Takes a new survey, at another endpoint if the node has gone or sees no leader.
+    async fn refresh(&mut self) -> Result<(), Error> {
+        let same = Self::at(self.what, &self.client, &self.options).await.ok();
+        if let Some(same) = same.filter(|same| same.survey.leader != 0) {
+            *self = same;
+            return Ok(());
+        }
+        let mut options = self.options.quiet();
+        let at = options
+            .endpoints
+            .iter()
+            .position(|endpoint| endpoint == self.client.endpoint());
+        options.endpoints.rotate_left(at.map_or(0, |at| at + 1));
+        let next = Self::connect(self.what, &options).await?;
+        (self.client, self.survey) = (next.client, next.survey);
+        Ok(())
+    }
+
+    fn check_alive(&self, progress: &Progress, idle: Duration) -> Result<(), Error> {
+        if !progress.blocked.is_empty() && idle > BLOCKED_PATIENCE {
+            let (count, obstacles) = (groups(progress.blocked.len()), obstacles(&progress.blocked));
+            return Err(self.incomplete(format!(
+                "{count} cannot move, and the request stays in force:{obstacles}"
+            )));
+        }
+        if idle < IDLE_PATIENCE {
+            return Ok(());
+        }
+        let cause = if self.survey.leader == 0 {
+            "the directory has no leader: see `multiraft node list`"
+        } else {
+            "see `multiraft cluster plan` and `multiraft group list`"
+        };
+        Err(self.incomplete(format!(
+            "nothing has moved for {IDLE_PATIENCE:?}, and the request stays in force; {cause}"
+        )))
+    }
+
+    fn incomplete(&self, left: String) -> Error {
+        Error::Incomplete {
+            what: self.what,
+            left,
+        }
+    }
+}
+
+fn is_transient(failure: &Error) -> bool {
+    matches!(failure, Error::Connect { .. }) || failure.is_node_specific()
+}
+
+/// One line for each obstacle, with its groups.
+fn obstacles(blocked: &[Blocked]) -> String {
+    let causes: BTreeSet<&str> = blocked
+        .iter()
+        .map(|group| group.obstacle.as_str())
+        .collect();
+    let line = |cause: &str| {
+        let mut all = blocked.iter().filter(|group| group.obstacle == cause);
+        let first = all.by_ref().take(NAMED_GROUPS);
+        let mut names: Vec<String> = first
+            .map(|group| group_label(group.group_id, &group.name))
+            .collect();
+        names.extend(
+            Some(all.count())
+                .filter(|more| *more > 0)
+                .map(|more| format!("{more} more")),
+        );
+        format!(
+            "\n  {}: {}",
+            names.join(", "),
+            crate::text::escape(cause.as_bytes())
+        )
+    };
+    causes.into_iter().map(line).collect()
+}
