@@ -2,70 +2,15 @@
 
 use std::cmp::Ordering;
 
-use crate::cell::Cell;
 use crate::config::{
     BALANCE_END, MAX_PREDECESSORS, RECEIVING_BYTES, RECEIVING_MOVES, SENDING_MOVES,
 };
 use crate::disk::Room;
 use crate::host::Host;
 use crate::index::leader;
-use crate::shares::even_level;
-use crate::{Group, Hold, PlaceError, Planner, Reason};
+use crate::{Group, Planner, Reason};
 
 impl Planner {
-    /// Chooses the voters of a new group, and adds the group with [`Hold::Creating`].
-    ///
-    /// The cell with the best spread over zones wins, and among equal ones the emptiest.
-    pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
-        let rank = |(number, cell): (&u32, &'_ Cell)| {
-            let tie = tie(id, !*number);
-            let replicas = cell.replicas + jitter(cell.replicas / voters.max(1), tie) * voters;
-            (
-                crowding(&cell.receivers_by_zone, voters),
-                (replicas as f64 / cell.weight).to_bits(),
-                tie,
-                *number,
-            )
-        };
-        let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
-        cells.sort_unstable();
-        let mut usable = 0;
-        for least_room in [Room::Tight, Room::Reserve] {
-            for (.., cell) in &cells {
-                let group = self.found(id, voters, &self.cells[cell], least_room);
-                usable = usable.max(group.voters.len());
-                if usable == voters {
-                    self.set_group(id, group);
-                    return Ok(self.groups[&id].group.voters.clone());
-                }
-            }
-        }
-        Err(PlaceError::TooFewNodes {
-            wanted: voters,
-            usable,
-        })
-    }
-
-    /// A new group with as many of the wanted voters as the cell offers.
-    fn found(&self, id: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
-        let mut group = Group {
-            wanted,
-            hold: Some(Hold::Creating),
-            ..Group::default()
-        };
-        while group.voters.len() < wanted {
-            let offers = self.offers(id, &group, None, &cell.nodes);
-            let Some(best) = offers
-                .filter(|offer| offer.room >= least_room)
-                .min_by(Offer::compare)
-            else {
-                break;
-            };
-            group.voters.push(best.node);
-        }
-        group
-    }
-
     /// The nodes that a group may move to.
     pub(crate) fn reach(&self, group: &Group) -> Vec<u32> {
         if group.is_essential {
@@ -268,17 +213,6 @@ pub(crate) fn tie(group: u32, node: u32) -> u64 {
 /// An addition to a load, of at most 2 % and at most 7.
 ///
 /// Unequal capacities cause few ties. Nodes would then take turns with a fixed period, and so would the group ids that they lead.
-fn jitter(load: usize, tie: u64) -> usize {
+pub(crate) fn jitter(load: usize, tie: u64) -> usize {
     usize::from(tie.to_le_bytes()[0]) % (load / 50 + 1).min(8)
-}
-
-/// The pairs of voters that share a zone when a group is spread as well as possible.
-fn crowding(nodes_by_zone: &[usize], voters: usize) -> usize {
-    let (level, rest) = even_level(nodes_by_zone, voters);
-    let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
-    nodes_by_zone
-        .iter()
-        .map(|nodes| pairs(level.min(*nodes)))
-        .sum::<usize>()
-        .saturating_add(rest.saturating_mul(level))
 }

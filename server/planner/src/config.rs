@@ -32,6 +32,10 @@ pub(crate) const BALANCE_END: f64 = 0.05;
 pub(crate) const UNEVEN_REPLICAS: f64 = 0.999;
 /// A node that is fewer bytes from its share is even.
 pub(crate) const UNEVEN_BYTES: f64 = (64u64 << 20) as f64;
+/// The most sets of voters that are tried for a new group, in search of a leader that leads few groups.
+pub(crate) const LEADER_DRAWS: u32 = 4;
+/// A node that leads this much more than its share is still accepted as the leader of a new group.
+pub(crate) const LEADER_SLACK: f64 = 0.02;
 /// Groups with more voters do not count when the shares of zones are computed.
 pub(crate) const MAX_SHARED_VOTERS: usize = 9;
 /// The most predecessors of a node that are followed.

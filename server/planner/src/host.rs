@@ -29,6 +29,8 @@ pub(crate) struct Host {
     pub receiving_bytes: i128,
     pub leaving_bytes: i128,
     pub sending: usize,
+    /// The groups whose preferred leader it is.
+    pub leads: usize,
     /// The hysteresis of balancing, for each [`Measure`](crate::shares::Measure).
     pub is_uneven: [bool; 2],
 }

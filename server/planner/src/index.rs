@@ -136,7 +136,7 @@ impl Planner {
         let voters = entry.planned().count();
         let is_fixed =
             group.is_essential || group.hold == Some(Hold::Pinned) || voters > MAX_SHARED_VOTERS;
-        let sender = sender(id, group);
+        let (preferred, sender) = (leader(id, group, None), sender(id, group));
         for node in entry.nodes() {
             let host = self.hosts.entry(node).or_insert_with(Host::unknown);
             let is_first_mention = if sign > 0 {
@@ -164,6 +164,9 @@ impl Planner {
             if group.moving.is_some_and(|moving| moving.to == Some(node)) {
                 count(&mut host.receiving);
                 weigh(&mut host.receiving_bytes);
+            }
+            if preferred == Some(node) {
+                count(&mut host.leads);
             }
             if sender == Some(node) {
                 count(&mut host.sending);

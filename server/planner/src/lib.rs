@@ -27,6 +27,7 @@ mod host;
 mod index;
 mod model;
 mod needs;
+mod place;
 mod round;
 mod shares;
 mod verdict;

@@ -51,15 +51,17 @@ fn cells_mix_zones_that_are_enrolled_one_after_the_other() {
 }
 
 #[test]
-fn leaders_are_even_also_in_cells_of_unequal_size() {
-    let mut cluster = Cluster::new(&"abc".repeat(15));
-    cluster.create(30_000, 3, 0);
-    assert!(
-        deviation(&cluster.leaders()) < 0.15,
-        "{:?}",
-        cluster.leaders()
-    );
-    assert_eq!(cluster.planner.round(), []);
+fn leaders_are_even_also_in_cells_and_zones_of_unequal_size() {
+    for (nodes, groups) in [(9, 300), (10, 3000), (45, 10_000)] {
+        let mut cluster = Cluster::new(&"abc".repeat(15)[..nodes]);
+        cluster.create(groups, 3, 0);
+        assert!(
+            deviation(&cluster.leaders()) < 0.15,
+            "{:?}",
+            cluster.leaders()
+        );
+        assert_eq!(cluster.planner.round(), []);
+    }
 }
 
 #[test]

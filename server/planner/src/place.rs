@@ -1,0 +1,92 @@
+//! The first voters of a new group.
+
+use crate::cell::Cell;
+use crate::choice::{Offer, jitter, tie};
+use crate::config::{LEADER_DRAWS, LEADER_SLACK};
+use crate::disk::Room;
+use crate::index::leader;
+use crate::shares::even_level;
+use crate::{Group, Hold, PlaceError, Planner};
+
+impl Planner {
+    /// Chooses the voters of a new group, and adds the group with [`Hold::Creating`].
+    ///
+    /// The cell with the best spread over zones wins, and among equal ones the emptiest.
+    pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
+        let rank = |(number, cell): (&u32, &'_ Cell)| {
+            let tie = tie(id, !*number);
+            let replicas = cell.replicas + jitter(cell.replicas / voters.max(1), tie) * voters;
+            (
+                crowding(&cell.receivers_by_zone, voters),
+                (replicas as f64 / cell.weight).to_bits(),
+                tie,
+                *number,
+            )
+        };
+        let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
+        cells.sort_unstable();
+        let mut usable = 0;
+        for least_room in [Room::Tight, Room::Reserve] {
+            for (.., cell) in &cells {
+                let group = self.draw(id, voters, &self.cells[cell], least_room);
+                usable = usable.max(group.voters.len());
+                if usable == voters {
+                    self.set_group(id, group);
+                    return Ok(self.groups[&id].group.voters.clone());
+                }
+            }
+        }
+        Err(PlaceError::TooFewNodes {
+            wanted: voters,
+            usable,
+        })
+    }
+
+    /// Breaks ties anew, a few times at most, until the group's leader does not lead more than its share.
+    fn draw(&self, id: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
+        let leads: usize = self.hosts_of(cell).map(|(_, host)| host.leads).sum();
+        let is_fair = |group: &Group| {
+            let host = leader(id, group, None).map(|node| &self.hosts[&node]);
+            host.is_none_or(|host| {
+                host.leads as f64 <= leads as f64 * host.weight / cell.weight * (1.0 + LEADER_SLACK)
+            })
+        };
+        let found = |draw: u32| self.found(id ^ draw.reverse_bits(), wanted, cell, least_room);
+        (1..LEADER_DRAWS)
+            .map(found)
+            .find(is_fair)
+            .unwrap_or_else(|| found(0))
+    }
+
+    /// A new group with as many of the wanted voters as the cell offers. `salt` breaks ties.
+    fn found(&self, salt: u32, wanted: usize, cell: &Cell, least_room: Room) -> Group {
+        let mut group = Group {
+            wanted,
+            hold: Some(Hold::Creating),
+            ..Group::default()
+        };
+        while group.voters.len() < wanted {
+            let offers = self.offers(salt, &group, None, &cell.nodes);
+            let Some(best) = offers
+                .filter(|offer| offer.room >= least_room)
+                .min_by(Offer::compare)
+            else {
+                break;
+            };
+            group.voters.push(best.node);
+        }
+        group.voters.sort_unstable();
+        group
+    }
+}
+
+/// The pairs of voters that share a zone when a group is spread as well as possible.
+fn crowding(nodes_by_zone: &[usize], voters: usize) -> usize {
+    let (level, rest) = even_level(nodes_by_zone, voters);
+    let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
+    nodes_by_zone
+        .iter()
+        .map(|nodes| pairs(level.min(*nodes)))
+        .sum::<usize>()
+        .saturating_add(rest.saturating_mul(level))
+}
