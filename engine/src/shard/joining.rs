@@ -112,6 +112,17 @@ impl<P, R> Replica<P, R> {
         let Some(changing) = &mut self.changing else {
             return;
         };
+        // The last caller's wish is the one that is pursued. Once it holds, nothing leads to another role.
+        let last = changing.joiners.last().map(|(place, _)| place);
+        let reached = last
+            .filter(|place| raft.has_place(place))
+            .map(|place| place.role);
+        let is_overruled = |place: &Member| reached.is_some_and(|role| role != place.role);
+        let overruled = (changing.joiners).extract_if(.., |(place, _)| is_overruled(place));
+        let refusal = || Err(JoinRefusal::OtherRole.into());
+        turn.out
+            .answers
+            .extend(overruled.map(|(_, reply)| Answer::Join(reply, refusal())));
         let joined = (changing.joiners).extract_if(.., |(place, _)| raft.has_place(place));
         let joined = joined.map(|(_, reply)| Answer::Join(reply, Ok(())));
         turn.out.answers.extend(joined);

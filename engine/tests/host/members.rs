@@ -1,7 +1,9 @@
 //! A host whose node joins groups and leaves them: what it answers, and what it keeps.
 
+use std::time::Duration;
+
 use super::support::{Machine, World, failed, id};
-use super::{GROUP, leave_behind};
+use super::{GROUP, arrived, leave_behind};
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::error::{BootstrapError, JoinError, LeaveError, ProposeError, ReadError};
 use multiraft_engine::events::GroupEvent;
@@ -250,6 +252,33 @@ async fn a_witness_that_has_joined_says_that_it_is_ready() {
         membership: membership.into(),
     };
     assert_eq!(world.event(is_ready).await, ready);
+}
+
+#[tokio::test]
+async fn a_join_is_refused_when_a_later_one_has_reached_another_role() {
+    let world = World::new();
+    let host = world.start().unwrap();
+    let admitting = async {
+        while host.status(&[GROUP]).await.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        arrived(&world, GROUP);
+    };
+    let join = |role| host.join(GROUP, with(role));
+    let joins = async {
+        tokio::join!(
+            join(MemberRole::Learner),
+            join(MemberRole::Voter),
+            admitting
+        )
+    };
+    let answered = tokio::time::timeout(Duration::from_secs(60), joins).await;
+    let (learner, voter, ()) = answered.expect("both are answered");
+    voter.unwrap();
+    assert!(
+        matches!(learner, Err(JoinError::Refused(JoinRefusal::OtherRole))),
+        "{learner:?}"
+    );
 }
 
 #[test]
