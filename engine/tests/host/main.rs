@@ -8,6 +8,7 @@
 
 mod answers;
 mod deaths;
+mod discard;
 mod driven;
 mod imports;
 mod inline;

@@ -141,7 +141,11 @@ impl Log for MemoryLog {
         }
         let mut groups = self.groups.lock();
         for write in batch.writes {
-            groups.entry(write.group).or_default().write(write);
+            if write.remove && write.meta.is_none() {
+                groups.remove(&write.group);
+            } else {
+                groups.entry(write.group).or_default().write(write);
+            }
         }
         if !matches!(disk, Disk::Hangs) {
             self.observer().on_durable(batch.shard, batch.ticket);
