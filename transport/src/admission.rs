@@ -39,7 +39,8 @@ impl Admission {
         }
     }
 
-    pub(crate) fn set_roster(&self, roster: Roster) {
+    /// Enrols this node, or replaces its roster.
+    pub fn set_roster(&self, roster: Roster) {
         self.roster.send_replace(Some(roster));
     }
 

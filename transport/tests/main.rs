@@ -7,9 +7,11 @@
 
 mod admission;
 mod certificates;
+mod enrolment;
 mod exchange;
 mod golden;
 mod hostile;
+mod inquiries;
 mod introductions;
 mod introductions_hostile;
 mod lanes;

@@ -8,6 +8,7 @@
 use std::num::NonZeroU64;
 use std::sync::LazyLock;
 
+use multiraft_engine::enrolment::Roster;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use multiraft_transport::credentials::Credentials;
@@ -29,6 +30,11 @@ const PROCESS: u64 = 9;
 const DIALS: u8 = 1;
 /// A flag: the node has a secret, which no input can know.
 const HAS_SECRET: u8 = 2;
+/// A flag: the node is enrolled in [`DIRECTORY`]. Its roster lists [`CONNECTED`] with [`INCARNATION`].
+const IS_ENROLLED: u8 = 4;
+const DIRECTORY: u64 = 11;
+const INCARNATION: u64 = 77;
+const INQUIRY: u32 = 4;
 /// A socket takes so many bytes without a reader.
 const MOST_BYTES: usize = 4096;
 
@@ -44,7 +50,7 @@ pub fn handshake(data: &[u8]) {
     }
 }
 
-/// Honest peers of each kind and version, at a node without a secret and at one with a secret.
+/// Honest peers of each kind and version, at a node without a secret, at one with a secret, and at an enrolled one.
 pub fn handshake_seeds() -> Vec<Vec<u8>> {
     let piece = |bytes: &[u8], is_sealed: bool| {
         let head = [u8::try_from(bytes.len()).unwrap(), is_sealed.into()];
@@ -58,13 +64,22 @@ pub fn handshake_seeds() -> Vec<Vec<u8>> {
             &CLUSTER.to_le_bytes(),
             &from.to_le_bytes(),
             &OWN.to_le_bytes(),
-            &77_u64.to_le_bytes(),
+            &INCARNATION.to_le_bytes(),
             &kind.to_le_bytes(),
         ];
         let process = PROCESS.to_le_bytes();
         let process = piece(if minor >= 6 { &process } else { &[] }, false);
+        let directory = DIRECTORY.to_le_bytes();
+        let directory = piece(if minor >= 7 { &directory } else { &[] }, false);
         let hello = piece(&hello.concat(), true);
-        [&[flags][..], &hello, &process, &address.repeat(4)].concat()
+        [
+            &[flags][..],
+            &hello,
+            &process,
+            &directory,
+            &address.repeat(4),
+        ]
+        .concat()
     };
     let peers = [
         (0, 0, CONNECTED, 1),
@@ -74,6 +89,13 @@ pub fn handshake_seeds() -> Vec<Vec<u8>> {
         (0, 6, DIALLED, 4),
         (DIALS, 2, DIALLED, 1),
         (DIALS, 6, DIALLED, 1),
+        (0, 7, CONNECTED, 1),
+        (DIALS, 7, DIALLED, 1),
+        (IS_ENROLLED, 6, CONNECTED, 1),
+        (IS_ENROLLED, 7, CONNECTED, 1),
+        (IS_ENROLLED, 7, DIALLED, 2),
+        (IS_ENROLLED, 6, DIALLED, INQUIRY),
+        (IS_ENROLLED | DIALS, 7, DIALLED, 1),
         (HAS_SECRET, 6, CONNECTED, 1 | 1 << 31),
         (HAS_SECRET | DIALS, 6, DIALLED, 1 | 1 << 31),
     ];
@@ -117,6 +139,9 @@ async fn is_let_in(listener: &TcpListener, flags: u8, said: &[u8]) -> bool {
     };
     assert_eq!(flags & HAS_SECRET, 0, "a peer is in without the secret");
     check_peer(said, node, &peer);
+    if flags & IS_ENROLLED != 0 && !is_inquiry(said) {
+        check_enrolment(said, node, &peer);
+    }
     true
 }
 
@@ -130,7 +155,13 @@ fn node(flags: u8, own: PeerAddress) -> Common {
     } else {
         Credentials::Secret(Secret::new(&[7; 32]).unwrap())
     };
-    Common::new(config, credentials, own)
+    let common = Common::new(config, credentials, own);
+    if flags & IS_ENROLLED != 0 {
+        let listed = [(NodeId::new(CONNECTED).unwrap(), INCARNATION)];
+        let roster = Roster::new(NonZeroU64::new(DIRECTORY).unwrap(), listed.into());
+        common.admission.set_roster(roster);
+    }
+    common
 }
 
 /// The peer says all at once and then falls silent. Its connection is reset in the end: a closed one would keep its port for a minute.
@@ -164,12 +195,14 @@ async fn accept(listener: &TcpListener, common: &Common) -> Option<(NodeId, Peer
 fn check_peer(said: &[u8], node: NodeId, peer: &Peer) {
     let (hello, checksum) = said[..HELLO_BYTES].split_at(HELLO_BYTES - 4);
     assert_eq!(checksum, crc32fast::hash(hello).to_le_bytes());
+    let is_for_anybody = is_inquiry(said) && hello[20..24] == [0; 4];
+    let to = if is_for_anybody { 0 } else { OWN };
     let expected = [
         &b"MRFT\x02\x00"[..],
         &peer.minor.to_le_bytes(),
         &CLUSTER.to_le_bytes(),
         &node.get().to_le_bytes(),
-        &OWN.to_le_bytes(),
+        &to.to_le_bytes(),
         &peer.incarnation.to_le_bytes(),
     ];
     assert!(hello.starts_with(&expected.concat()), "{node}: {peer:?}");
@@ -179,6 +212,26 @@ fn check_peer(said: &[u8], node: NodeId, peer: &Peer) {
         assert_eq!(process.get(), PROCESS, "a second process of a node is in");
     }
     peer.client_address.iter().for_each(check_address);
+}
+
+fn is_inquiry(said: &[u8]) -> bool {
+    said[32..36] == INQUIRY.to_le_bytes()
+}
+
+/// An enrolled node lets in a peer that it lists with this incarnation, or an unlisted one that names its directory.
+fn check_enrolment(said: &[u8], node: NodeId, peer: &Peer) {
+    let named = said.get(HELLO_BYTES + 8..).and_then(<[u8]>::first_chunk);
+    let named = named.filter(|_| peer.minor >= 7);
+    let directory = named.map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    if node.get() == CONNECTED {
+        assert_eq!(peer.incarnation, INCARNATION, "another disk is in");
+        assert!([0, DIRECTORY].contains(&directory), "directory {directory}");
+    } else {
+        assert_eq!(
+            directory, DIRECTORY,
+            "node {node} is in without its enrolment"
+        );
+    }
 }
 
 /// An address is dialled later, and stands in logs.

@@ -34,6 +34,7 @@ pub async fn serve(
         result = take_frames(shared, reader, &writer, incoming, ends) => result,
         result = show_life(shared, &writer) => result,
         error = common.admission.revoked(&common.credentials, ends.from, &chain) => Err(error),
+        error = common.admission.contradicted(ends.from, ends.incarnation) => Err(error),
     };
     result.err().unwrap_or(Error::Closed)
 }
