@@ -20,7 +20,7 @@ use arbitrary::Unstructured;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-use multiraft_judges::sim::{self, Fault, FaultSet, Plan};
+use multiraft_judges::sim::{self, Enrolment, Fault, FaultSet, Plan};
 
 pub use self::bytes::{message_decode, wire_frame};
 pub use self::config::config_file;
@@ -60,6 +60,9 @@ pub fn random_input(seed: u64, max_bytes: usize) -> Vec<u8> {
 /// Bytes that steer a cluster for one tick, about.
 const BYTES_PER_TICK: usize = 24;
 
+/// In the first word of an input, above the faults: no directory has enrolled the nodes.
+const UNENROLLED: u32 = 1 << 31;
+
 /// A small cluster whose every chance the bytes decide: what is lost, who crashes, who asks what.
 /// All rules of the simulator are checked.
 pub fn raft_step(data: &[u8]) {
@@ -68,6 +71,10 @@ pub fn raft_step(data: &[u8]) {
     let nodes = input.int_in_range(3..=5).unwrap_or(3);
     let groups = input.int_in_range(1..=2).unwrap_or(1);
     let bytes = input.take_rest();
+    let enrolment = match faults & UNENROLLED {
+        0 => Enrolment::On,
+        _ => Enrolment::Off,
+    };
     let is_in = |fault: &Fault| faults & (1 << *fault as u32) != 0;
     let faults: Vec<Fault> = FaultSet::all().iter().filter(is_in).collect();
     let plan = Plan {
@@ -76,6 +83,7 @@ pub fn raft_step(data: &[u8]) {
         groups,
         ticks: 60 + (bytes.len() / BYTES_PER_TICK) as u64,
         faults: FaultSet::of(&faults),
+        enrolment,
     };
     sim::run_on_bytes(&plan, bytes);
 }

@@ -5,6 +5,7 @@
 pub mod caught;
 pub mod corruptions;
 pub mod crash_states;
+mod handshake;
 pub mod linearize;
 pub mod log_model;
 pub mod scenario;

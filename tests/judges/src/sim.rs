@@ -32,7 +32,26 @@ pub use self::client::Judged;
 use self::dice::Dice;
 pub use self::faults::{Counters, Fault, FaultSet};
 pub use self::trace::Trace;
+pub use self::world::Cases;
 use self::world::World;
+
+/// Whether a directory has enrolled the nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Enrolment {
+    /// No directory: a node is wiped only once its groups know its incarnation.
+    Off,
+    /// A minority is wiped at any time, and comes back under new ids.
+    On,
+    /// The same wipes, but no node checks its peers. Some seeds must fail.
+    Unchecked,
+}
+
+impl std::fmt::Display for Enrolment {
+    /// As in `--enrolment`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
 
 /// What a run is drawn from, besides its seed.
 #[derive(Debug, Clone)]
@@ -45,6 +64,8 @@ pub struct Options {
     pub ticks: u64,
     /// The faults to draw from.
     pub faults: FaultSet,
+    /// Whether the nodes are enrolled.
+    pub enrolment: Enrolment,
     /// Whether to keep a trace.
     pub traces: bool,
 }
@@ -56,6 +77,7 @@ impl Default for Options {
             groups: None,
             ticks: 20_000,
             faults: FaultSet::all(),
+            enrolment: Enrolment::Off,
             traces: false,
         }
     }
@@ -74,6 +96,8 @@ pub struct Plan {
     pub ticks: u64,
     /// The faults of this run: a random part of those allowed (swarm testing).
     pub faults: FaultSet,
+    /// Whether the nodes are enrolled.
+    pub enrolment: Enrolment,
 }
 
 impl Plan {
@@ -86,12 +110,17 @@ impl Plan {
         let groups = *[1, 1, 1, 2, 2, 3, 5, 8, 16, 64]
             .get(rng.random_range(0..10))
             .expect("in range");
+        let mut faults = options.faults.draw(&mut rng);
+        if options.enrolment != Enrolment::Off && options.faults.has(Fault::Wipe) {
+            faults = faults.with(Fault::Wipe);
+        }
         Self {
             seed,
             nodes: options.nodes.unwrap_or(nodes),
             groups: options.groups.unwrap_or(groups),
             ticks: options.ticks,
-            faults: options.faults.draw(&mut rng),
+            faults,
+            enrolment: options.enrolment,
         }
     }
 }
@@ -103,6 +132,8 @@ pub struct Outcome {
     pub hash: u64,
     /// How often each fault happened.
     pub counters: Counters,
+    /// How often the cases of an enrolled cluster happened.
+    pub cases: Cases,
     /// Entries committed, over all groups.
     pub committed: u64,
     /// Operations of clients that were acknowledged.

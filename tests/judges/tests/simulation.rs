@@ -10,47 +10,55 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use multiraft_judges::sim::{self, Counters, Fault, FaultSet, Judged, Options, Plan};
+use multiraft_judges::sim::{
+    self, Cases, Counters, Enrolment, Fault, FaultSet, Judged, Options, Plan,
+};
 
 fn run(seed: u64, options: &Options) -> sim::Outcome {
     let plan = Plan::draw(seed, options);
     sim::run(&plan, false).unwrap_or_else(|failure| {
         panic!(
             "{}\nreplay: cargo run --release -p multiraft-judges --bin simulate -- --seed {seed} \
-             --ticks {}",
-            failure.what, options.ticks
+             --ticks {} --enrolment {}",
+            failure.what, options.ticks, options.enrolment
         )
     })
 }
 
-#[test]
-fn every_rule_holds_under_every_fault() {
-    const SEEDS: u64 = 300;
-    let options = Options {
-        ticks: 1_000,
-        ..Options::default()
-    };
+/// Runs so many seeds, on all cores.
+fn run_all(seeds: u64, options: &Options) -> Vec<sim::Outcome> {
     let next = AtomicU64::new(0);
-    let sum = Mutex::new((Counters::default(), 0, Judged::default()));
+    let outcomes = Mutex::new(Vec::new());
     let threads = std::thread::available_parallelism().unwrap().get();
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= SEEDS {
+                    if seed >= seeds {
                         return;
                     }
-                    let outcome = run(seed, &options);
-                    let mut sum = sum.lock().unwrap();
-                    sum.0.add(&outcome.counters);
-                    sum.1 += outcome.committed;
-                    sum.2.add(outcome.judged);
+                    let outcome = run(seed, options);
+                    outcomes.lock().unwrap().push(outcome);
                 }
             });
         }
     });
-    let (counters, committed, judged) = sum.into_inner().unwrap();
+    outcomes.into_inner().unwrap()
+}
+
+#[test]
+fn every_rule_holds_under_every_fault() {
+    let options = Options {
+        ticks: 1_000,
+        ..Options::default()
+    };
+    let (mut counters, mut committed, mut judged) = (Counters::default(), 0, Judged::default());
+    for outcome in run_all(300, &options) {
+        counters.add(&outcome.counters);
+        committed += outcome.committed;
+        judged.add(outcome.judged);
+    }
     assert!(committed > 25_000, "little happened: {committed} entries");
     assert!(
         judged.histories > 1_000 && judged.proves_enough(),
@@ -59,6 +67,62 @@ fn every_rule_holds_under_every_fault() {
     for fault in FaultSet::all().iter() {
         assert!(counters.of(fault) > 0, "{fault} never happened");
     }
+}
+
+#[test]
+fn enrolled_nodes_lose_nothing_when_a_minority_is_wiped_at_any_time() {
+    let options = Options {
+        ticks: 700,
+        enrolment: Enrolment::On,
+        ..Options::default()
+    };
+    let (mut cases, mut judged) = (Cases::default(), Judged::default());
+    for outcome in run_all(40, &options) {
+        cases.add(outcome.cases);
+        judged.add(outcome.judged);
+    }
+    assert!(
+        judged.histories > 150 && judged.proves_enough(),
+        "{judged:?}"
+    );
+    let wipes = [
+        cases.early_wipes,
+        cases.unsafe_wipes,
+        cases.second_bootstraps,
+    ];
+    assert!(wipes.iter().all(|&count| count > 30), "{cases:?}");
+    assert!(
+        cases.refused_frames > 0 && cases.swaps > 30 && cases.moves > 0,
+        "{cases:?}"
+    );
+}
+
+/// A wiped founder and an absent one elect a leader that lacks committed entries, unless rosters keep them apart.
+#[test]
+fn the_same_wipes_lose_entries_when_no_node_checks_its_peers() {
+    let plan = |seed, enrolment| Plan {
+        seed,
+        nodes: 3,
+        groups: 2,
+        ticks: 400,
+        faults: FaultSet::of(&[Fault::Wipe, Fault::Partition]),
+        enrolment,
+    };
+    let is_loss = |failure: Box<sim::Failure>| {
+        // As a rule the second founding is noticed first by its leader, whose term has had one already.
+        let signs = [
+            "lead group",
+            "again after a restart",
+            "without committed entry",
+            "writes another entry",
+        ];
+        signs.iter().any(|sign| failure.what.contains(sign))
+    };
+    let loses =
+        |&seed: &u64| sim::run(&plan(seed, Enrolment::Unchecked), false).is_err_and(is_loss);
+    let seed = (0..1_000).find(loses).expect("no seed lost an entry");
+    let enrolled = sim::run(&plan(seed, Enrolment::On), false);
+    enrolled.unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.what));
 }
 
 /// The disks of one node, of two or of all are full under load, again and again; nobody restarts anything.
@@ -112,8 +176,15 @@ fn a_seed_is_a_run() {
         ticks: 600,
         ..Options::default()
     };
-    for seed in 0..20 {
-        let (one, two) = (run(seed, &options), run(seed, &options));
+    let enrolled = Options {
+        enrolment: Enrolment::On,
+        ..options.clone()
+    };
+    for (seed, options) in (0..20)
+        .map(|seed| (seed, &options))
+        .chain([(2, &enrolled), (3, &enrolled)])
+    {
+        let (one, two) = (run(seed, options), run(seed, options));
         assert_eq!(one.hash, two.hash, "seed {seed}");
     }
 }

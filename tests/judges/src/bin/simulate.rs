@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
-use multiraft_judges::sim::{self, Counters, Failure, Fault, FaultSet, Judged, Options, Plan};
+use multiraft_judges::sim::{
+    self, Cases, Counters, Enrolment, Failure, Fault, FaultSet, Judged, Options, Plan,
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -35,6 +37,9 @@ struct Arguments {
     /// Kinds of faults to draw from, separated by commas; `all` or `none`.
     #[arg(long, default_value = "all", value_parser = FaultSet::parse)]
     faults: FaultSet,
+    /// Whether a directory has enrolled the nodes.
+    #[arg(long, default_value = "off")]
+    enrolment: Enrolment,
     /// Threads; the number of cores if it is not given.
     #[arg(long)]
     jobs: Option<usize>,
@@ -61,6 +66,7 @@ struct Sum {
     longest_heal: u64,
     judged: Judged,
     counters: Counters,
+    cases: Cases,
     hashes: Vec<(u64, u64)>,
     failed: Option<(Plan, Box<Failure>)>,
 }
@@ -73,6 +79,7 @@ fn main() -> ExitCode {
         groups: arguments.groups,
         ticks: arguments.ticks,
         faults: arguments.faults,
+        enrolment: arguments.enrolment,
         traces: false,
     };
     let first = arguments.seed.unwrap_or(0);
@@ -116,6 +123,7 @@ fn run_all(arguments: &Arguments, options: &Options, first: u64, count: u64) -> 
                     sum.longest_heal = sum.longest_heal.max(outcome.healed_ticks);
                     sum.judged.add(outcome.judged);
                     sum.counters.add(&outcome.counters);
+                    sum.cases.add(outcome.cases);
                     sum.hashes.push((seed, outcome.hash));
                 }
                 Err(failure) => {
@@ -155,6 +163,9 @@ fn report(arguments: &Arguments, options: &Options, sum: &Sum) -> ExitCode {
     );
     for fault in options.faults.iter() {
         println!("  {:>16} {}", fault.to_string(), sum.counters.of(fault));
+    }
+    if options.enrolment != Enrolment::Off {
+        println!("{:#?}", sum.cases);
     }
     if let Some((plan, failure)) = &sum.failed {
         return fail(arguments, options, plan, failure);
@@ -205,11 +216,12 @@ fn replay(options: &Options, plan: &Plan) -> String {
         value.map_or(String::new(), |value| format!(" --{name} {value}"))
     };
     format!(
-        "cargo run --release -p multiraft-judges --bin simulate -- --seed {} --ticks {}{}{} --faults {}",
+        "cargo run --release -p multiraft-judges --bin simulate -- --seed {} --ticks {}{}{} --enrolment {} --faults {}",
         plan.seed,
         plan.ticks,
         given("nodes", options.nodes),
         given("groups", options.groups),
+        options.enrolment,
         faults.join(",")
     )
 }

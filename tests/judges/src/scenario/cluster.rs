@@ -221,6 +221,12 @@ impl Cluster {
         count
     }
 
+    /// Whether two nodes admit each other.
+    fn connect(&self, one: NodeId, other: NodeId) -> bool {
+        let ends = self.nodes.get(&one).zip(self.nodes.get(&other));
+        ends.is_none_or(|(one, other)| crate::handshake::connect(one.end(), other.end()))
+    }
+
     fn deliver_one(&mut self, to: NodeId, message: Message, fate: Fate) {
         let input = match message {
             Message::Appended(_, number) => Input::Durable(number),
@@ -228,10 +234,14 @@ impl Cluster {
             Message::Peer(envelope) => {
                 let cut = self.partition.cut.contains(&(envelope.from, to));
                 let is_lost = cut || fate == Fate::Drop;
-                let mark = if is_lost { " lost" } else { "" };
+                let mark = match (is_lost, self.connect(envelope.from, to)) {
+                    (true, _) => " lost",
+                    (false, false) => " not admitted",
+                    (false, true) => "",
+                };
                 self.text
                     .push(format!("{}{mark}", show::message(&envelope)));
-                if is_lost {
+                if !mark.is_empty() {
                     return;
                 }
                 Input::Message(envelope)

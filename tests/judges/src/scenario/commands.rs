@@ -1,8 +1,10 @@
 //! The commands of scenarios that work on nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
+use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::formats::FIRST_FORMAT;
@@ -82,6 +84,7 @@ impl Cluster {
             "crash" => self.crash(command),
             "restart" => self.restart(command),
             "wipe" => self.wipe(command),
+            "enrol" => self.enrol(command),
             "join" => self.join(command),
             "leave" => self.step_first(command, Input::Wish(Some(Wish::Leave))),
             "recover" => self.recover(command),
@@ -310,6 +313,18 @@ impl Cluster {
         let id = first_id(command)?;
         self.node(id)?.wipe();
         self.drop_own_answers(id);
+        Ok(())
+    }
+
+    /// `enrol 1 2`: one directory enrols these nodes. Their rosters list only each other.
+    fn enrol(&mut self, command: &Command) -> Done {
+        let mut known = BTreeMap::new();
+        for id in ids(command)? {
+            known.insert(id, self.node(id)?.end().1);
+        }
+        for &id in known.keys() {
+            self.node(id)?.roster = Some(Roster::new(NonZeroU64::MIN, known.clone()));
+        }
         Ok(())
     }
 

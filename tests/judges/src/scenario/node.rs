@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use multiraft_engine::block::{Block, Entry, EntryKind};
 use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::effects::{Effects, Input, ProposalOutcome, Snapshot, Source};
 use multiraft_engine::raft::formats::FIRST_FORMAT;
@@ -147,6 +148,8 @@ pub struct Node {
     pub fails_sync: bool,
     /// What its clock shows.
     ticks: u64,
+    /// `None`: it is not enrolled.
+    pub roster: Option<Roster>,
     /// The incarnation of its data.
     life: u64,
     /// The newest form of commands that its version knows.
@@ -179,6 +182,7 @@ impl Node {
         Self {
             id,
             ticks: 0,
+            roster: None,
             life,
             format: FIRST_FORMAT,
             raft,
@@ -235,6 +239,11 @@ impl Node {
             self.life = life + 1;
             self.raft = Self::boot(self.id, (self.life, self.format), &self.disk, &self.setup);
         }
+    }
+
+    /// What it says and checks in a handshake.
+    pub fn end(&self) -> crate::handshake::End<'_> {
+        (self.id, self.life, self.roster.as_ref())
     }
 
     /// The group goes on without this node. What it was last can still be shown.

@@ -174,6 +174,12 @@ impl FaultSet {
         self.0 & (1 << fault as u8) != 0
     }
 
+    /// With one more kind.
+    #[must_use]
+    pub fn with(self, fault: Fault) -> Self {
+        Self(self.0 | 1 << fault as u8)
+    }
+
     /// Without one kind.
     #[must_use]
     pub fn without(self, fault: Fault) -> Self {

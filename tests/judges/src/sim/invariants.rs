@@ -111,13 +111,15 @@ pub struct Invariants {
     wipes: BTreeMap<NodeId, u32>,
     /// How often a group was given up in a node's log.
     losses: BTreeMap<(NodeId, GroupId), u32>,
+    /// Whether the nodes are enrolled: more losses can be borne then.
+    is_enrolled: bool,
     /// Entries committed, over all groups.
     pub committed: u64,
 }
 
 impl Invariants {
     /// Nothing has happened yet.
-    pub fn new(groups: &BTreeMap<GroupId, Membership>) -> Self {
+    pub fn new(groups: &BTreeMap<GroupId, Membership>, is_enrolled: bool) -> Self {
         let in_force =
             |(&group, membership): (_, &Membership)| (group, InForce::new(membership.clone()));
         Self {
@@ -128,6 +130,7 @@ impl Invariants {
             starts: BTreeMap::new(),
             wipes: BTreeMap::new(),
             losses: BTreeMap::new(),
+            is_enrolled,
             committed: 0,
         }
     }
@@ -216,6 +219,12 @@ impl Invariants {
     pub fn has_log(&self, id: NodeId, group: GroupId) -> bool {
         let disk = self.disks.get(&id);
         disk.is_some_and(|disk| disk.durable.contains_key(&group))
+    }
+
+    /// Whether a group has committed anything.
+    pub fn has_committed(&self, group: GroupId) -> bool {
+        let history = self.groups.get(&group);
+        history.is_some_and(|history| !history.committed.is_empty())
     }
 
     /// A group's quorum is gone for good: what `heir` has is committed, until only survivors are members.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use multiraft_engine::apply::Applier;
 use multiraft_engine::config::Config;
 use multiraft_engine::description::{Description, Standing};
+use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::raft::{CommitNotice, Limits};
@@ -122,6 +123,10 @@ pub struct Node {
     pub id: NodeId,
     /// Which life of its data: it changes when the disk is wiped.
     pub incarnation: u64,
+    /// `None`: it is not enrolled, and admits every peer.
+    pub roster: Option<Roster>,
+    /// It never starts again.
+    pub is_retired: bool,
     /// What survives.
     pub disk: Arc<SimDisk>,
     /// The same, of snapshots.
@@ -166,6 +171,8 @@ impl Node {
         Self {
             id,
             incarnation: u64::from(id.get()),
+            roster: None,
+            is_retired: false,
             disk: SimDisk::new(),
             snapshot_disk: SimDisk::new(),
             machine: Arc::new(Machine::new(rng.random())),
@@ -203,11 +210,29 @@ impl Node {
             "a disk is replaced while nothing runs"
         );
         self.incarnation += LIFE;
+        self.roster = None;
         self.disk = SimDisk::new();
         self.snapshot_disk = SimDisk::new();
         self.machine = Arc::new(Machine::new(self.machine.keeps_state()));
         self.relied_on.clear();
         self.full_until = 0;
+    }
+
+    /// Whether two of these nodes admit each other.
+    pub fn connect(nodes: &[Self], one: NodeId, other: NodeId) -> bool {
+        let end = |id: NodeId| {
+            let node = &nodes[id.get() as usize - 1];
+            (id, node.incarnation, node.roster.as_ref())
+        };
+        crate::handshake::connect(end(one), end(other))
+    }
+
+    /// Deletes its replica of a group, as the host does it.
+    pub fn discard(&mut self, group: GroupId) {
+        if let Some(process) = &mut self.process {
+            let shard = process.shard_of(group);
+            process.shards[shard].discard(group);
+        }
     }
 
     fn open_log(&self) -> Option<(Arc<LogDb>, Writer)> {

@@ -88,6 +88,8 @@ impl Trace {
 
     /// One self-contained page: time goes down, a column for each node.
     pub fn html(&self, title: &str, nodes: u32) -> String {
+        let named = self.events.iter().filter_map(|event| event.node);
+        let nodes = named.map(NodeId::get).fold(nodes, u32::max); // some are added on the way
         let mut out = format!(
             "<!doctype html><meta charset=utf-8><title>{0}</title><style>{STYLE}</style>\
              <h1>{0}</h1><table><thead><tr><th>tick",

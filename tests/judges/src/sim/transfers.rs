@@ -135,7 +135,9 @@ impl Transfers {
         }
         for transfer in &mut self.transfers {
             let to = transfer.sender.travelling().to;
-            let is_linked = is_open(transfer.from, to) && is_open(to, transfer.from);
+            let is_linked = is_open(transfer.from, to)
+                && is_open(to, transfer.from)
+                && Node::connect(nodes, transfer.from, to);
             transfer.sender.tick(now(tick));
             transfer.turn(nodes, tick, is_linked, &mut news);
             for sending in transfer.sender.take_events() {

@@ -3,9 +3,11 @@
 mod asking;
 mod bootstrap;
 mod chaos;
+mod enrolment;
 mod import;
 mod joining;
 mod recovery;
+mod replacing;
 mod replies;
 mod rests;
 mod settle;
@@ -27,6 +29,8 @@ use multiraft_transport::codec::Item;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
+pub use self::enrolment::Cases;
+use self::enrolment::Directory;
 use self::import::Import;
 use self::joining::Request;
 use self::recovery::Recovery;
@@ -40,7 +44,7 @@ use super::network::Network;
 use super::node::{Node, Task, rates, read_mode};
 use super::trace::{Kind, Trace};
 use super::transfers::Transfers;
-use super::{Outcome, Plan};
+use super::{Enrolment, Outcome, Plan};
 
 /// A shard that wants more turns in a row than this would keep its node from all else.
 const MOST_TURNS: usize = 10_000;
@@ -51,7 +55,11 @@ pub struct World {
     rng: Dice,
     tick: u64,
     nodes: Vec<Node>,
+    /// The memberships that the operators want.
     groups: BTreeMap<GroupId, Membership>,
+    /// The memberships with which groups are bootstrapped.
+    founders: BTreeMap<GroupId, Membership>,
+    directory: Directory,
     network: Network,
     transfers: Transfers,
     /// Replicas that have forgotten everything, and are not back yet.
@@ -110,12 +118,14 @@ impl World {
         let draw = |group| (GroupId(group), membership(&ids, &mut rng));
         let groups: BTreeMap<GroupId, Membership> = (1..=plan.groups).map(draw).collect();
         Self {
-            invariants: Invariants::new(&groups),
+            invariants: Invariants::new(&groups, plan.enrolment != Enrolment::Off),
             plan: plan.clone(),
             rng,
             tick: 0,
             nodes,
+            founders: groups.clone(),
             groups,
+            directory: Directory::default(),
             network: Network::default(),
             transfers: Transfers::default(),
             missing: BTreeSet::new(),
@@ -151,12 +161,14 @@ impl World {
 
     /// The whole run; panics when a rule is broken.
     pub fn run(&mut self) -> Outcome {
+        self.found_directory();
         for at in 0..self.nodes.len() {
             self.start(at);
         }
         for _ in 0..self.plan.ticks {
             self.advance();
             self.break_something();
+            self.tend_enrolled();
             self.repair_sometimes();
             self.recover_sometimes();
             self.ask_something();
@@ -168,6 +180,7 @@ impl World {
         Outcome {
             hash: self.hash,
             counters: self.counters.clone(),
+            cases: self.directory.cases,
             committed: self.invariants.committed,
             acknowledged: self.clients.acknowledged,
             judged,
@@ -193,9 +206,13 @@ impl World {
     fn advance(&mut self) {
         self.tick += 1;
         for envelopes in self.network.arrivals(self.tick) {
-            let Some(to) = envelopes.first().map(|e| e.to) else {
+            let Some((from, to)) = envelopes.first().map(|e| (e.from, e.to)) else {
                 continue;
             };
+            if !Node::connect(&self.nodes, from, to) {
+                self.directory.cases.refused_frames += 1;
+                continue;
+            }
             self.mix(u64::from(to.get()) << 32 | envelopes.len() as u64);
             self.node(to).receive(envelopes);
         }
@@ -219,7 +236,17 @@ impl World {
         &mut self.nodes[id.get() as usize - 1]
     }
 
+    /// The place of a node that may still run.
+    fn any_node(&mut self) -> usize {
+        let places = (0..self.nodes.len()).filter(|&at| !self.nodes[at].is_retired);
+        let places: Vec<usize> = places.collect();
+        places[self.rng.random_range(0..places.len())]
+    }
+
     fn start(&mut self, at: usize) {
+        if self.nodes[at].is_retired {
+            return;
+        }
         let seed = self.rng.random();
         let node = &mut self.nodes[at];
         let Some(stored) = node.start(seed) else {

@@ -50,7 +50,10 @@ impl Invariants {
         };
         let has_data = |id: NodeId, membership: &Membership| {
             let losses = [Loss::Everything(id), Loss::State(id)];
-            !losses.contains(&loss) && self.is_whole(id, group, membership) && has_state(id)
+            // An enrolled member that has not taken part yet has lost nothing.
+            let is_absent = self.is_enrolled && self.is_blank(id, group);
+            let is_whole = is_absent || self.is_whole(id, group, membership);
+            !losses.contains(&loss) && is_whole && has_state(id)
         };
         let bears = |(membership, configuration): &(Membership, Configuration)| {
             let is_data = |id: &&NodeId| configuration.may_lead(**id) && has_data(**id, membership);
@@ -153,6 +156,38 @@ impl Invariants {
         latest.is_some_and(|latest| latest.members.contains_key(&id))
     }
 
+    /// The membership with every change that was committed.
+    pub fn latest(&self, group: GroupId) -> &Membership {
+        let latest = self.in_force[&group].all().last();
+        latest.expect("one is in force")
+    }
+
+    /// Whether a node is in a configuration that may come to decide, by the changes that are logged.
+    pub fn may_count(&self, id: NodeId, group: GroupId) -> bool {
+        let possible = self.possible(group, &[]);
+        possible.iter().any(|(_, known)| known.contains(id))
+    }
+
+    /// Whether a node has its first disk, and never had a log of the group on it.
+    pub fn is_blank(&self, id: NodeId, group: GroupId) -> bool {
+        let has_had = self.has_log(id, group) || self.past.contains_key(&(id, group));
+        !has_had && !self.wipes.contains_key(&id)
+    }
+
+    /// Whether each voter that has kept its disk has applied the newest membership, so that none counts by an earlier one.
+    fn is_latest_known(&self, group: GroupId) -> bool {
+        let latest = self.latest(group);
+        let knows = |id: &NodeId| {
+            let description = self
+                .log(*id, group)
+                .and_then(|log| log.description.as_ref());
+            let known = description.map(|description| description.membership.index);
+            self.wipes.contains_key(id) || known == Some(latest.index)
+        };
+        let configuration = latest.configuration();
+        configuration.halves().into_iter().flatten().all(knows)
+    }
+
     /// Whether a node knows more of a group than how it began.
     pub fn knows_changes(&self, id: NodeId, group: GroupId) -> bool {
         let log = self.log(id, group);
@@ -226,7 +261,12 @@ impl Invariants {
             let configuration = membership.configuration();
             (membership, configuration)
         };
-        let in_force = self.in_force[&group].all().cloned();
+        let is_settled = self.is_enrolled && self.is_latest_known(group);
+        let latest = self.latest(group).index;
+        let in_force = self.in_force[&group].all();
+        let in_force = in_force
+            .filter(|m| !is_settled || m.index == latest)
+            .cloned();
         let mut all: Vec<_> = in_force.map(with_configuration).collect();
         let mut from = 0;
         while from < all.len() && all.len() <= MAX_CONFIGURATIONS {

@@ -31,7 +31,7 @@ impl World {
             return;
         };
         if self.clients.open_in(group) < OPEN_OPERATIONS {
-            let at = self.rng.random_range(0..self.nodes.len());
+            let at = self.any_node();
             let is_burst = self.rng.random_bool(0.1);
             let count = if is_burst {
                 self.rng.random_range(2..=BURST)

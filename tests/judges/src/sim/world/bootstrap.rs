@@ -37,11 +37,21 @@ impl World {
         }
     }
 
-    fn bootstrap_group(&mut self, group: GroupId, id: NodeId) {
-        let may_begin = !self.node(id).has_new_disk() || self.begins_again.contains(&(group, id));
-        let membership = self.groups[&group].clone();
-        if !may_begin || !membership.members.contains_key(&id) || self.imports.contains_key(&group)
-        {
+    fn may_begin(&mut self, group: GroupId, id: NodeId) -> bool {
+        if !self.is_enrolled() {
+            !self.node(id).has_new_disk() || self.begins_again.contains(&(group, id))
+        } else if self.is_lost(id) {
+            self.node(id).process.is_some() && self.begins_unenrolled(group, id)
+        } else {
+            !self.is_late(group, id) && self.is_founding(group, id)
+        }
+    }
+
+    pub(super) fn bootstrap_group(&mut self, group: GroupId, id: NodeId) {
+        let Some(membership) = self.founders.get(&group).cloned() else {
+            return; // it was imported
+        };
+        if !membership.members.contains_key(&id) || !self.may_begin(group, id) {
             return;
         }
         let (answered, refused) = (self.replies.wait(), Arc::clone(&self.refused));

@@ -69,8 +69,8 @@ impl World {
     }
 
     fn inject(&mut self, fault: Fault) {
-        let at = self.rng.random_range(0..self.nodes.len());
-        let other = self.rng.random_range(0..self.nodes.len());
+        let at = self.any_node();
+        let other = self.any_node();
         let (id, peer) = (self.nodes[at].id, self.nodes[other].id);
         let tick = self.tick;
         match fault {

@@ -32,9 +32,10 @@ impl World {
     /// The newest snapshot of a group on some node becomes a group of its own on another one.
     pub(super) fn import(&mut self, at: usize) {
         let source = self.any_group();
-        let from = self.rng.random_range(0..self.nodes.len());
+        let from = self.any_node();
         let group = GroupId(FIRST_GROUP + u32::try_from(self.imports.len()).expect("few"));
-        if self.imports.len() == MAX_IMPORTS || self.nodes[at].process.is_none() {
+        let is_up = self.nodes[at].process.is_some() && !self.is_lost(self.nodes[at].id);
+        if self.imports.len() == MAX_IMPORTS || !is_up {
             return;
         }
         let Some((snapshot, state)) = self.export(from, source) else {
@@ -55,7 +56,7 @@ impl World {
             .nodes
             .iter()
             .map(|node| node.id)
-            .filter(|&id| id != node);
+            .filter(|&id| id != node && !self.directory.lost.contains(&id));
         let others = others.take(self.rng.random_range(0..3));
         let wanted: BTreeMap<_, _> = others.chain([node]).map(voter).collect();
         let alone = Membership {

@@ -45,7 +45,12 @@ impl World {
             .any(|request| request.until > self.tick)
     }
 
-    fn can_bear_with(&self, group: GroupId, loss: Loss, change: Option<&ConfChange>) -> bool {
+    pub(super) fn can_bear_with(
+        &self,
+        group: GroupId,
+        loss: Loss,
+        change: Option<&ConfChange>,
+    ) -> bool {
         if self.recoveries.contains_key(&group) {
             return false;
         }
@@ -83,6 +88,16 @@ impl World {
         requests.retain(|known| known.change != *change || known.leaver.is_some());
         requests.push(request);
         true
+    }
+
+    /// Notes that a node's last request to join may still arrive, although it will ask no more.
+    pub(super) fn note_pending_join(&mut self, group: GroupId, id: NodeId) {
+        let request = self.pending_join(group, id).map(|change| Request {
+            change,
+            leaver: None,
+            until: self.tick + CALM_TICKS,
+        });
+        self.requests.entry(group).or_default().extend(request);
     }
 
     /// Somebody asks a node for another membership.
@@ -137,7 +152,10 @@ impl World {
             self.join_absent();
             self.repeat_imports();
         }
-        if !self.missing.is_empty() && self.rng.random_range(0..REPAIR_TICKS) == 0 {
+        let is_replacing = || self.groups.keys().any(|&group| self.has_formers(group));
+        if (!self.missing.is_empty() || is_replacing())
+            && self.rng.random_range(0..REPAIR_TICKS) == 0
+        {
             self.restore_memberships();
             let invariants = &self.invariants;
             self.missing
@@ -180,8 +198,12 @@ impl World {
             if self.is_importing(group) {
                 continue;
             }
-            let wanted = self.groups[&group].clone();
+            let wanted = self.joiners(group);
             for (&id, member) in &wanted.members {
+                if self.is_founding(group, id) || self.is_late(group, id) {
+                    self.bootstrap_group(group, id);
+                    continue;
+                }
                 let own = replicas.iter().find(|(at, _)| self.nodes[*at].id == id);
                 let is_there = own.is_some_and(|(_, status)| {
                     !status.is_joining && status.member_role == Some(member.role)

@@ -132,7 +132,7 @@ impl World {
             self.expect_soon("a settled group does not rest", |_, replicas| {
                 replicas.iter().all(|(_, status)| status.is_resting)
             });
-            let at = self.rng.random_range(0..self.nodes.len());
+            let at = self.any_node();
             let id = self.nodes[at].id;
             let fault =
                 [Fault::Crash, Fault::Partition, Fault::Partial][self.rng.random_range(0..3)];

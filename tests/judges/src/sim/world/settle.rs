@@ -50,6 +50,7 @@ impl World {
         self.faults = FaultSet::of(&[]);
         self.network.heal();
         self.end_requests();
+        self.heal_enrolled();
         for at in 0..self.nodes.len() {
             if self.nodes[at].process.as_ref().is_some_and(|p| p.is_fenced) {
                 self.crash(at);
@@ -206,11 +207,15 @@ impl World {
 
     /// Asks the leaders for the memberships of the start, one step at a time.
     pub(super) fn restore_memberships(&mut self) {
-        for status in self.statuses() {
-            let Some(leader) = status.iter().find(|(_, s)| s.role == RoleName::Leader) else {
+        for replicas in self.statuses() {
+            self.discard_formers(&replicas);
+            let Some(leader) = replicas.iter().find(|(_, s)| s.role == RoleName::Leader) else {
                 continue;
             };
             let (at, status) = (leader.0, leader.1.clone());
+            if self.replace_former((at, &status), &replicas) {
+                continue;
+            }
             let wanted = &self.groups[&status.group].members;
             let present = &status.membership;
             // Voters first: the last one with data cannot become anything else before.
@@ -243,6 +248,9 @@ impl World {
     pub(super) fn statuses(&mut self) -> Vec<Vec<(usize, GroupStatus)>> {
         let mut by_group: BTreeMap<GroupId, Vec<(usize, GroupStatus)>> = BTreeMap::new();
         for at in 0..self.nodes.len() {
+            if self.is_lost(self.nodes[at].id) {
+                continue; // it is no part of the cluster
+            }
             let found = Arc::new(Mutex::new(Vec::new()));
             let count = self.nodes[at]
                 .process

@@ -12,6 +12,9 @@ impl World {
     /// Loses a node's disk, if each of its groups can bear it. What the node was a member of is bootstrapped there
     /// again, by a hand that does not know better.
     pub(super) fn wipe(&mut self, at: usize) {
+        if self.is_enrolled() {
+            return self.wipe_enrolled(at);
+        }
         let id = self.nodes[at].id;
         let groups = self.groups.iter();
         let groups = groups.filter(|(_, wanted)| wanted.members.contains_key(&id));
@@ -34,9 +37,9 @@ impl World {
         self.fault(Fault::Wipe, Some(id), String::new);
     }
 
-    /// Whether a group can bear that a node forgets it and begins it again. Everybody has to know the life of the
-    /// node's data that ends; and those who began again must not be so many that they could found a second group.
-    fn can_begin_again(&self, group: GroupId, id: NodeId) -> bool {
+    /// Whether a group can bear that an unenrolled node forgets it and begins it again. Everybody has to know the life of
+    /// the node's data that ends; and those who began again must not be so many that they could found a second group.
+    pub(super) fn can_begin_again(&self, group: GroupId, id: NodeId) -> bool {
         let wanted = &self.groups[&group].members;
         let is_newborn = |other: &&NodeId| {
             let has_begun = self.begins_again.contains(&(group, **other));
@@ -52,7 +55,8 @@ impl World {
     /// A group is given up in a node's log, if the group can bear it.
     pub(super) fn lose(&mut self, at: usize) {
         let (id, group) = (self.nodes[at].id, self.any_group());
-        if !self.can_bear(group, Loss::Everything(id)) || !self.invariants.is_known(id, group) {
+        let is_known = self.invariants.is_known(id, group) && !self.is_lost(id);
+        if !self.can_bear(group, Loss::Everything(id)) || !is_known {
             return;
         }
         self.crash(at);
