@@ -87,9 +87,10 @@ impl World {
         }
         let present = &self.invariants.latest(group).members;
         for (id, member) in &mut joiners.members {
-            let votes = present.get(id).is_some_and(|member| member.role.votes());
-            if member.role == MemberRole::Voter && !votes {
-                member.role = MemberRole::Learner;
+            match present.get(id) {
+                Some(present) => member.role = present.role,
+                None if member.role == MemberRole::Voter => member.role = MemberRole::Learner,
+                None => {}
             }
         }
         for (&id, member) in present.iter().filter(|(id, _)| !self.is_lost(**id)) {
