@@ -9,6 +9,7 @@
 //! certificate is ever written over, and only its owner can read it.
 
 mod revoke;
+pub(crate) mod tenant;
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -20,7 +21,7 @@ use multiraft_engine::types::NodeId;
 use multiraft_server_service::access::certificate::TENANT_URI;
 use multiraft_server_service::config::OPERATOR;
 use multiraft_transport::CertificateFiles;
-use multiraft_transport::credentials::node_uri;
+use multiraft_transport::credentials::{node_uri, seat_uri};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SanType,
@@ -43,7 +44,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub fn run(command: &CertsCommand) -> Result<(), Failure> {
     match command {
         CertsCommand::Init(args) => init(args),
-        CertsCommand::Node(args) => node(args),
+        CertsCommand::Node(args) => node(args, None),
         CertsCommand::Client(args) => client(args),
         CertsCommand::Revoke(args) => revoke::run(args),
     }
@@ -82,14 +83,53 @@ pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     save(dir, &files)
 }
 
-fn node(args: &NodeCertArgs) -> Result<(), Failure> {
-    let (dir, node) = (&args.dir, args.node);
-    let cluster = make_node(dir, node, &args.host, args.days)?;
+/// Whom the certificates of a node identify.
+#[derive(Clone, Copy)]
+enum Holder {
+    Node(u32),
+    /// All node ids of a seat.
+    Seat(u32),
+}
+
+impl Holder {
+    /// As in `node 1`.
+    fn title(self) -> String {
+        match self {
+            Self::Node(node) => format!("node {node}"),
+            Self::Seat(seat) => format!("seat {seat}"),
+        }
+    }
+
+    /// The names of its files for clients and for peers.
+    fn file_names(self) -> [String; 2] {
+        let own = self.title().replace(' ', "-");
+        [own.clone(), format!("{own}-peer")]
+    }
+
+    fn uri(self, cluster: u64) -> Result<String, Failure> {
+        match self {
+            Self::Node(node) => NodeId::new(node)
+                .map(|id| node_uri(cluster, id))
+                .ok_or_else(|| refused("nodes are counted from 1".to_owned())),
+            Self::Seat(seat) => Ok(seat_uri(cluster, seat)),
+        }
+    }
+}
+
+/// `certs node`. A seat takes the place of the node's id.
+pub(crate) fn node(args: &NodeCertArgs, seat: Option<u32>) -> Result<(), Failure> {
+    let (dir, holder) = (
+        &args.dir,
+        seat.map_or(Holder::Node(args.node), Holder::Seat),
+    );
+    let cluster = make_for(holder, dir, &args.host, args.days)?;
+    let title = holder.title();
+    let join = seat.map_or("", |_| " --join RAFT_ADDRESS");
     let file = |name: &str, end| path(dir, name, end).display().to_string();
-    let (own, peer) = (node_name(node), peer_name(node));
+    let [own, peer] = holder.file_names();
     print_line(&format!(
-        "node {node} needs its four files, {ca} and {peer_ca}, and is started with:\n\
-         multiraft serve --node {node} --cluster-id {cluster} \\\n  \
+        "{title} needs its four files, {ca} and {peer_ca}, and is started with:\n\
+         multiraft serve --{title}{join} --cluster-id {cluster} \\\n  \
          --peer-cert-file {} --peer-key-file {} --peer-trusted-ca-file {peer_ca} \\\n  \
          --cert-file {} --key-file {} --trusted-ca-file {ca}",
         file(&peer, "pem"),
@@ -103,38 +143,36 @@ fn node(args: &NodeCertArgs) -> Result<(), Failure> {
 
 /// Makes a node's certificates for its clients and for the other nodes; returns its cluster.
 pub fn make_node(dir: &Path, node: u32, hosts: &[String], days: u16) -> Result<u64, Failure> {
+    make_for(Holder::Node(node), dir, hosts, days)
+}
+
+fn make_for(holder: Holder, dir: &Path, hosts: &[String], days: u16) -> Result<u64, Failure> {
     let (clients, peers) = (Authority::open(dir, CLIENTS)?, Authority::open(dir, PEERS)?);
-    let id = NodeId::new(node).ok_or_else(|| refused("nodes are counted from 1".to_owned()))?;
-    let mut for_clients = params(&format!("multiraft node {node}"), days)?;
+    let name = format!("multiraft {}", holder.title());
+    let mut for_clients = params(&name, days)?;
     let always = ["localhost", "*.localhost", "127.0.0.1"].map(str::to_owned);
     for_clients.subject_alt_names = names(&[&always, hosts].concat())?;
     for_clients.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
-    let mut for_peers = params(&format!("multiraft node {node}"), days)?;
-    let uri = node_uri(peers.cluster, id).try_into().map_err(failure)?;
+    let mut for_peers = params(&name, days)?;
+    let uri = holder.uri(peers.cluster)?.try_into().map_err(failure)?;
     for_peers.subject_alt_names = vec![SanType::URI(uri)];
     for_peers.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let for_clients = clients.sign(node_name(node), &for_clients)?;
-    let for_peers = peers.sign(peer_name(node), &for_peers)?;
+    let [own, peer] = holder.file_names();
+    let for_clients = clients.sign(own, &for_clients)?;
+    let for_peers = peers.sign(peer, &for_peers)?;
     save(dir, &[for_clients, for_peers])?;
     Ok(peers.cluster)
 }
 
 /// What a node of [`make_node`] shows the other nodes.
 pub fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
-    let file = |end| path(dir, &peer_name(node), end);
+    let [_, peer] = Holder::Node(node).file_names();
+    let file = |end| path(dir, &peer, end);
     CertificateFiles::new(file("pem"), file("key"), path(dir, PEERS, "pem"))
-}
-
-fn node_name(node: u32) -> String {
-    format!("node-{node}")
-}
-
-fn peer_name(node: u32) -> String {
-    format!("node-{node}-peer")
 }
 
 fn client(args: &ClientCertArgs) -> Result<(), Failure> {

@@ -9,10 +9,14 @@ mod aliases;
 mod backup_verbs;
 mod certs_args;
 mod client_args;
+mod cluster_verbs;
 mod create_verb;
+mod credentials_verb;
+mod delete_verb;
 mod dev_args;
 mod documentation;
 mod event_line;
+mod extended;
 mod failure;
 mod follow;
 mod group_args;
@@ -20,15 +24,21 @@ mod invocation;
 mod key_client;
 mod kv_args;
 mod kv_verbs;
+mod list_verb;
 mod log_args;
 mod logging;
 mod member_verbs;
 mod new_member;
+mod node_verbs;
 mod operator_args;
 mod output;
 mod parsers;
-mod port_verb;
+mod placement_verbs;
+mod plan_verb;
+mod policy_args;
+mod record_text;
 mod recover_verb;
+mod set_verb;
 mod source;
 mod status_table;
 mod status_verbs;
@@ -81,6 +91,9 @@ pub use source::SourceArgs;
 pub use status_table::{node_table, summary_table};
 pub use top_verb::TopArgs;
 pub use watch_verb::WatchArgs;
+
+use self::create_verb::CreateFlags;
+use self::placement_verbs::WaitArgs;
 
 /// A storage node for thousands of Raft groups over one shared log.
 #[derive(Debug, Parser)]
@@ -138,10 +151,10 @@ pub enum ClientCommand {
     /// Create and show groups, and change their members.
     #[command(subcommand)]
     Group(GroupCommand),
-    /// Show, watch, drain and decommission nodes.
+    /// List, show, drain and decommission nodes.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Show the versions of the cluster's nodes.
+    /// Found and steer the cluster's directory, and show the versions of its nodes.
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Show the cluster's health until Ctrl-C.
@@ -184,11 +197,11 @@ pub async fn run_client(command: ClientCommand) -> Result<(), Failure> {
             KvCommand::Compact(args) => kv_verbs::compact(args).await,
         },
         ClientCommand::Group(command) => match command {
-            GroupCommand::Create(args) => create_verb::create(args).await,
-            GroupCommand::List(args) => status_verbs::list(args).await,
+            GroupCommand::Create(args) => create_verb::create(args, CreateFlags::default()).await,
+            GroupCommand::List(args) => list_verb::list(args).await,
             GroupCommand::Status(args) => status_verbs::groups(args).await,
-            GroupCommand::Rename(args) => create_verb::rename(args).await,
-            GroupCommand::Delete(args) => create_verb::delete(args).await,
+            GroupCommand::Rename(args) => set_verb::rename(args).await,
+            GroupCommand::Delete(args) => delete_verb::delete(args).await,
             GroupCommand::Add(args) => member_verbs::add(args).await,
             GroupCommand::Join(args) => member_verbs::join(args).await,
             GroupCommand::Leave(args) => member_verbs::leave(args).await,
@@ -205,10 +218,12 @@ pub async fn run_client(command: ClientCommand) -> Result<(), Failure> {
         ClientCommand::Cluster(ClusterCommand::Version(args)) => version_verb::version(&args).await,
         ClientCommand::Top(args) => top_verb::top(&args).await,
         ClientCommand::Node(command) => match command {
-            NodeCommand::Status(args) => status_verbs::nodes(args).await,
+            NodeCommand::Status(args) => status_verbs::nodes(args, &[]).await,
             NodeCommand::Watch(args) => watch_verb::watch(args).await,
             NodeCommand::Drain(args) => upkeep_verbs::drain(args).await,
-            NodeCommand::Decommission(args) => member_verbs::decommission(args).await,
+            NodeCommand::Decommission(args) => {
+                node_verbs::decommission(args, WaitArgs::default()).await
+            }
         },
     }
 }

@@ -12,9 +12,11 @@ use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{
     BootstrapGroupsRequest, SetGroupPortRequest, StatusRequest, StatusResponse,
 };
+use multiraft_proto::cluster::InitRequest;
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, MemberConfig, WatchRequest};
+use multiraft_server_client::{Options, cluster};
 use multiraft_server_service::config::{Config, Tuning};
 use multiraft_server_service::node::{Node, NodeError};
 use tokio::sync::mpsc;
@@ -34,6 +36,8 @@ const LISTED_GROUPS: u32 = 16;
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Node i serves group 1 alone on the base port + this + i.
 const GROUP_PORT_OFFSET: u16 = 50;
+/// The zones of the nodes, in turn.
+const ZONES: [&str; 3] = ["a", "b", "c"];
 /// Groups that one call bootstraps.
 const GROUPS_A_CALL: usize = 5_000;
 
@@ -63,6 +67,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     for id in 1..=args.nodes {
         let mut tuning = Tuning::default();
         tuning.group_port_offset = id - 1;
+        ZONES[usize::from(id - 1) % ZONES.len()].clone_into(&mut tuning.zone);
         match Node::start_tuned(&config(&args, id)?, tuning).await {
             Ok(node) => nodes.push(node),
             Err(error) => {
@@ -80,6 +85,10 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     let clients = connect(&nodes).await?;
     let formed = form(&args, &clients, &bar).await?;
     let port = first_group_port(&args, &formed, &clients).await;
+    if stored == 0 {
+        bar.set_message("founding the directory");
+        found_directory(&nodes).await?;
+    }
     bar.finish_and_clear();
     // Before it is said how to stop: else one that comes while an event is printed is lost.
     let mut signals = StopSignals::new()?;
@@ -239,6 +248,21 @@ async fn form(
     }
 }
 
+/// Enrols all nodes. The groups that they have become pinned.
+async fn found_directory(nodes: &[Node]) -> Result<(), Failure> {
+    let mut options = Options::default();
+    options.endpoints = nodes
+        .iter()
+        .map(|node| node.about().api_address.clone())
+        .collect();
+    let request = InitRequest {
+        default_voters: if nodes.len() < 3 { 1 } else { 3 },
+        ..InitRequest::default()
+    };
+    cluster::init(request, &options).await?;
+    Ok(())
+}
+
 /// The port of group 1 on node 1. The group gets one if it has none, and if the ports of all nodes fit below the Raft ports.
 async fn first_group_port(
     args: &DevArgs,
@@ -343,7 +367,7 @@ fn led(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
     (count(ready), count(has_leader.len()))
 }
 
-/// Begins groups on one node. One that it has left since an earlier run stays left.
+/// Begins groups on one node. One that it has left, or that was deleted, since an earlier run stays so.
 async fn bootstrap(
     channel: Channel,
     groups: Vec<u32>,
@@ -359,9 +383,12 @@ async fn bootstrap(
         };
         let answer = admin(&channel).bootstrap_groups(request).await;
         let answer = answer.map_err(|status| refused("bootstrap", status))?;
-        let has_left = i32::from(Code::FailedPrecondition);
+        let is_gone = [Code::FailedPrecondition, Code::AlreadyExists].map(i32::from);
         let others = answer.into_inner().refused.into_iter();
-        if let Some(other) = others.into_iter().find(|group| group.code != has_left) {
+        if let Some(other) = others
+            .into_iter()
+            .find(|group| !is_gone.contains(&group.code))
+        {
             let status = tonic::Status::new(other.code.into(), other.message);
             return Err(refused("bootstrap", status));
         }

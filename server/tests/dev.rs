@@ -109,6 +109,10 @@ fn what_it_prints_works_as_printed_and_the_data_is_found_again() {
     out(&shell(create));
     out(&shell(put_far));
     assert!(out(&shell(list)).contains("orders"));
+    let nodes = out(&shell(&list.replace("group list", "node list --json")));
+    for zone in ["a", "b", "c"] {
+        assert!(nodes.contains(&format!(r#""zone":"{zone}""#)), "{nodes}");
+    }
     let first = first_line(watch);
     assert!(first.contains("MemberReady"), "{first}");
     let rest = dev.interrupt();

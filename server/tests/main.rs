@@ -13,6 +13,7 @@ mod control_plane;
 mod corruption;
 mod damaged_snapshot;
 mod dev;
+mod directory_verbs;
 mod etcd_clients;
 mod etcd_members;
 mod events;

@@ -19,13 +19,14 @@ use multiraft_server_service::config::DEFAULT_GROUP;
 use super::backup_verbs::{BumpArgs, hex};
 use super::key_client::may_name_group;
 use super::output::print_answer;
+use super::placement_verbs::WaitArgs;
 use super::status_table::{node_rows, replica_rows};
 use super::{
     AddArgs, ConnectionArgs, DecommissionArgs, DelArgs, DrainArgs, ExportArgs, Failure, GetArgs,
     ImportArgs, JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs,
     ReplicaArgs, RoleName, SourceArgs, TransferArgs, WatchArgs, backup_verbs, escape, json_line,
-    kv_verbs, member_verbs, print_line, printable, recover_verb, status_verbs, upkeep_verbs,
-    watch_verb,
+    kv_verbs, member_verbs, node_verbs, print_line, printable, recover_verb, status_verbs,
+    upkeep_verbs, watch_verb,
 };
 
 /// The aliases. [`Invocation`](super::Invocation) hides them.
@@ -201,7 +202,7 @@ impl Alias {
                 let node = first_reachable(connection).await?;
                 upkeep_verbs::drain(DrainArgs { node }).await
             }
-            Self::Decommission(args) => member_verbs::decommission(args).await,
+            Self::Decommission(args) => node_verbs::decommission(args, WaitArgs::default()).await,
             Self::RecoverQuorum(args) => recover_verb::recover_quorum(args).await,
             Self::Export(args) => export(args).await,
             Self::Import(args) => import(args).await,

@@ -16,6 +16,7 @@ use multiraft_proto::admin::import_request::Part;
 use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportRequest, ImportResponse};
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, MemberConfig};
+use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::groups::{add, name_group, new_id, own_member};
 use multiraft_server_client::{Client, Error, Failover, GroupRef, Options};
 use multiraft_server_service::api::admin::CORRUPT_EXPORT;
@@ -305,6 +306,10 @@ async fn import_and_follow(
                 () = joining => {}
             }
         }
+    }
+    // The next command finds the group through any node.
+    if let Ok(Some(directory)) = Directory::find("import", &args.connection.options()).await {
+        directory.wait_until_listed(&args.group).await;
     }
     check_members(&args.group, first, others, &missing)?;
     told

@@ -20,7 +20,8 @@ pub struct ConnectionArgs {
     ///
     /// `group create`, `group import`, `group list`, `group recover-quorum`, `group rename`, `group status`, `node
     /// status`, `node decommission` and `cluster version` use all endpoints. Subcommands for one node need --node
-    /// to choose among several. Other subcommands use the first endpoint that can serve them.
+    /// to choose among several. Other subcommands use the first endpoint that can serve them. In a cluster with a directory,
+    /// one endpoint reaches all groups and nodes.
     #[arg(
         long,
         env = "MULTIRAFT_ENDPOINT",
@@ -104,7 +105,8 @@ impl ConnectionArgs {
 pub struct NodeArgs {
     /// The id of the target node.
     ///
-    /// The flag is required if --endpoint lists several nodes. Each endpoint is then asked for its id.
+    /// The flag is required if --endpoint lists several nodes. Each endpoint is then asked for its id. An enrolled
+    /// endpoint also reaches the other nodes of its cluster.
     #[arg(long = "node", value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub id: Option<u32>,
     /// How to reach the node.

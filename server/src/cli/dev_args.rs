@@ -15,6 +15,8 @@ pub const RAFT_PORT_OFFSET: u16 = 100;
     after_long_help = "All nodes listen on 127.0.0.1. Node i serves its API on port BASE + i and Raft on port BASE + 100 \
     + i. By default, node 1 uses 7401 for the API and 7501 for Raft. Group 1 has the port BASE + 50 + i for itself. Node i adds i - 1 to the \
     port of any group.\n\n\
+    In a new data directory, the nodes form a cluster with a directory, in the zones a, b and c. The numbered groups are \
+    pinned to all nodes. The planner places named groups.\n\n\
     Examples:\n  \
     multiraft dev\n  \
     multiraft dev --nodes 5 --groups 1000 --fresh\n  \

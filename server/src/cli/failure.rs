@@ -191,6 +191,13 @@ impl Failure {
             {
                 Some("a write may have taken effect, or may do so later: read before you repeat it")
             }
+            // These calls concern the directory, and no group.
+            Self::Status { what, status, .. }
+                if what.starts_with("cluster ") || what.starts_with("node ") =>
+            {
+                matches!(status.code(), Code::Unavailable | Code::NotFound)
+                    .then_some("look at `multiraft node list`")
+            }
             // The node's message has the advice already.
             Self::Status { status, .. }
                 if status.code() == Code::NotFound && status.message().contains("`multiraft ") =>

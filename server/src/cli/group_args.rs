@@ -53,12 +53,16 @@ pub enum GroupCommand {
 /// The arguments of `multiraft group create`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_long_help = "Without --member, the group is placed on the endpoints and on their connected peers. --nodes \
+    after_long_help = "In a cluster with a directory, the planner places named groups across zones. A group with an id, \
+    --nodes or --member is pinned to its nodes instead. --voters, --zones, --quota, --rate, --retention and \
+    --label need a directory.\n\n\
+    Otherwise, a group without --member is placed on the endpoints and on their connected peers. --nodes \
     selects among these nodes. All selected nodes must take part, and the subcommand is safe to \
     repeat. If one node rejects a new named group, the group is removed from the others.\n\n\
     A name consists of lowercase letters, digits and hyphens, so that it can be part of a host name. \
     Clients find a group named orders at orders.localhost, or below a --group-domain of the nodes.\n\n\
     Examples:\n  \
+    multiraft group create orders billing --quota 8GiB --endpoint a:8080\n  \
     multiraft group create orders --endpoint a:8080,b:8080,c:8080\n  \
     multiraft group create 7 --endpoint a:8080,b:8080,c:8080 \\\n    \
     --member 1=a:5000 --member 2=b:5000 --member 3=c:5000:witness"
@@ -84,7 +88,11 @@ pub struct CreateArgs {
 
 /// The arguments of `multiraft group list`.
 #[derive(Debug, Clone, Args)]
-#[command(after_long_help = "Example:\n  multiraft group list --endpoint a:8080,b:8080,c:8080")]
+#[command(
+    after_long_help = "An enrolled endpoint lists all groups of its cluster, with their states and policies. Without a \
+    directory, the list has the groups of the endpoints.\n\n\
+    Example:\n  multiraft group list --endpoint a:8080,b:8080,c:8080"
+)]
 pub struct GroupListArgs {
     /// How to reach the nodes whose groups are listed.
     #[command(flatten)]
@@ -93,8 +101,12 @@ pub struct GroupListArgs {
 
 /// The arguments of `multiraft group status`.
 #[derive(Debug, Clone, Args)]
-#[command(after_long_help = "Examples:\n  multiraft group status\n  \
-    multiraft group status orders 7 --endpoint a:8080,b:8080,c:8080")]
+#[command(
+    after_long_help = "An enrolled endpoint shows the replicas on all nodes of its cluster. Without a directory, the \
+    subcommand shows the replicas on the endpoints.\n\n\
+    Examples:\n  multiraft group status\n  \
+    multiraft group status orders 7 --endpoint a:8080,b:8080,c:8080"
+)]
 pub struct GroupStatusArgs {
     /// The names or ids of the groups to show.
     ///
@@ -126,7 +138,10 @@ pub struct RenameArgs {
 /// The arguments of `multiraft group delete`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_long_help = "Any node of the group accepts the request, but a witness needs the group's id instead of its name. \
+    after_long_help = "In a cluster with a directory, the group refuses its clients and frees its name at once. Its data is kept \
+    for a day, and `group undelete` brings it back.\n\n\
+    Without a directory, the data is deleted at once. Any node of the group accepts the request, but a witness \
+    needs the group's id instead of its name. \
     At least one voter must also be reachable from this host.\n\n\
     Example:\n  multiraft group delete orders --confirm orders"
 )]

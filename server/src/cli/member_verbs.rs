@@ -4,6 +4,7 @@ use multiraft_proto::admin::{
     DemoteMemberRequest, PromoteMemberRequest, RemoveMemberRequest, RemoveMemberResponse,
 };
 use multiraft_proto::node::{GroupConfig, JoinRequest, JoinResponse, LeaveRequest, MemberConfig};
+use multiraft_server_client::cluster::adopt_for_join;
 use multiraft_server_client::text::{self, members_text};
 use multiraft_server_client::{Client, GroupRef, groups};
 
@@ -71,6 +72,7 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
 
 pub(super) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let client = args.node.connect("join").await?;
+    adopt_for_join(&client, &args.members, &args.node.connection.options()).await?;
     let mut node = client.node();
     let request = client.request(JoinRequest {
         group: Some(GroupConfig {
@@ -96,6 +98,7 @@ pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     print_answer("leave", args.node.connection.json, &answer, &text)
 }
 
+/// `node decommission` without a directory.
 pub(super) async fn decommission(args: DecommissionArgs) -> Result<(), Failure> {
     let DecommissionArgs { node, connection } = args;
     let mut unprinted = None; // a closed pipe does not stop the removals

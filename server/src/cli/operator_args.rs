@@ -152,7 +152,11 @@ pub struct AddArgs {
 /// The arguments of `multiraft node decommission`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_long_help = "The node need not be running. The subcommand queries the endpoints, their peers, and the peers of \
+    after_long_help = "In a cluster with a directory, the planner replaces each replica of the node before it removes that \
+    replica. The subcommand waits until the node is retired. It fails if the remaining groups cannot move, for \
+    example because they are pinned. The node stays leaving then, until `node activate`.\n\n\
+    Without a directory, the node is removed from its groups and not replaced. It need not be running. The \
+    subcommand queries the endpoints, their peers, and the peers of \
     those.\n\n\
     A group that would lose data is left unchanged and reported, and the exit code is 1. Add other \
     members to such groups, then repeat the subcommand.\n\n\

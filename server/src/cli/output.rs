@@ -20,6 +20,11 @@ pub fn print_line(text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Writes a line to standard error. A closed standard error cannot be reported.
+pub(super) fn print_note(text: &str) {
+    writeln!(io::stderr(), "{text}").ok();
+}
+
 /// Prints a value: its bytes and nothing else into a file or a pipe, a readable line on a terminal.
 pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();

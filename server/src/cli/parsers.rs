@@ -35,3 +35,16 @@ pub(super) fn parse_file_name(text: &str) -> Result<String, String> {
         Err("write letters, digits and any of - _ . @".to_owned())
     }
 }
+
+/// A name that Kubernetes takes for a namespace, and at the start of other names.
+pub(super) fn parse_dns_label(text: &str) -> Result<String, String> {
+    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    if (1..=63).contains(&text.len())
+        && text.bytes().all(is_allowed)
+        && text.trim_matches('-') == text
+    {
+        Ok(text.to_owned())
+    } else {
+        Err("write up to 63 lowercase letters, digits and inner hyphens".to_owned())
+    }
+}

@@ -12,7 +12,8 @@ use multiraft_server_client::text::members_text;
 
 use super::escape;
 
-const NO_GROUPS: &str = "there are no groups here: start one with `multiraft group create`";
+pub(super) const NO_GROUPS: &str =
+    "there are no groups here: start one with `multiraft group create`";
 
 pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
@@ -66,8 +67,8 @@ fn state_text(condition: NodeCondition) -> &'static str {
     }
 }
 
-/// A row for each group: what it is called, who is in it and leads it.
-pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
+/// The replica of each group that knows most.
+pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupStatus> {
     let mut newest: BTreeMap<u32, &GroupStatus> = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
         let known = newest.entry(group.group_id).or_insert(group);
@@ -76,6 +77,12 @@ pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
             *known = group;
         }
     }
+    newest
+}
+
+/// A row for each group: what it is called, who is in it and leads it.
+pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
+    let newest = newest_replicas(nodes);
     if newest.is_empty() {
         return NO_GROUPS.to_owned();
     }
@@ -166,7 +173,7 @@ pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
     table.to_string()
 }
 
-fn leader_text(group: &GroupStatus) -> String {
+pub(super) fn leader_text(group: &GroupStatus) -> String {
     match group.leader_id {
         0 => "none".to_owned(),
         id => id.to_string(),

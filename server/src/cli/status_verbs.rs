@@ -1,26 +1,41 @@
 //! The verbs that show nodes and groups.
 
 use multiraft_proto::admin::StatusResponse;
-use multiraft_server_client::{Client, GroupRef};
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::{Client, Error, GroupRef};
 
 use super::output::{json_line, print_line};
-use super::status_table::{group_table, list_table, node_table};
-use super::{ConnectionArgs, Failure, GroupListArgs, GroupStatusArgs, NodeStatusArgs};
+use super::status_table::{group_table, node_table};
+use super::{ConnectionArgs, Failure, GroupStatusArgs, NodeStatusArgs};
 
-pub(super) async fn nodes(args: NodeStatusArgs) -> Result<(), Failure> {
-    show(&args.connection, &[], node_table).await
+/// Shows the nodes with these ids, or without any the endpoints.
+pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failure> {
+    if ids.is_empty() {
+        return show(&args.connection, &[], node_table).await;
+    }
+    let options = args.connection.options();
+    let ask = async |id: &u32| {
+        Client::connect_to("status", Some(*id), &options)
+            .await?
+            .status(&[])
+            .await
+    };
+    show_each(&args.connection, ids, ask, node_table).await
 }
 
+/// Shows all replicas that the directory knows. The endpoints answer for a group that it cannot locate.
 pub(super) async fn groups(args: GroupStatusArgs) -> Result<(), Failure> {
+    if let Some(directory) = Directory::if_any("status", &args.connection.options()).await
+        && let Ok(statuses) = directory.statuses(&args.groups).await
+        && !statuses.is_empty()
+    {
+        return print(&args.connection, &statuses, group_table);
+    }
     show(&args.connection, &args.groups, group_table).await
 }
 
-pub(super) async fn list(args: GroupListArgs) -> Result<(), Failure> {
-    show(&args.connection, &[], list_table).await
-}
-
 /// Asks every endpoint, and shows what answered even if some did not.
-async fn show(
+pub(super) async fn show(
     args: &ConnectionArgs,
     groups: &[GroupRef],
     table: fn(&[StatusResponse]) -> String,
@@ -35,17 +50,24 @@ pub(super) async fn show_as(
     select: fn(StatusResponse) -> StatusResponse,
     table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
+    let ask = async |endpoint: &String| {
+        let client = Client::connect(endpoint, &args.options()).await?;
+        client.status(groups).await.map(select)
+    };
+    show_each(args, &args.endpoint, ask, table).await
+}
+
+async fn show_each<N>(
+    args: &ConnectionArgs,
+    nodes: &[N],
+    ask: impl AsyncFn(&N) -> Result<StatusResponse, Error>,
+    table: fn(&[StatusResponse]) -> String,
+) -> Result<(), Failure> {
     let mut answers = Vec::new();
     let mut failed: Option<Failure> = None;
-    for endpoint in &args.endpoint {
-        let asked = async {
-            Client::connect(endpoint, &args.options())
-                .await?
-                .status(groups)
-                .await
-        };
-        match asked.await {
-            Ok(answer) => answers.push(select(answer)),
+    for node in nodes {
+        match ask(node).await {
+            Ok(answer) => answers.push(answer),
             Err(failure) => {
                 if let Some(earlier) = failed.replace(failure.into()) {
                     earlier.report();
@@ -53,12 +75,21 @@ pub(super) async fn show_as(
             }
         }
     }
+    print(args, &answers, table)?;
+    failed.map_or(Ok(()), Err)
+}
+
+fn print(
+    args: &ConnectionArgs,
+    answers: &[StatusResponse],
+    table: fn(&[StatusResponse]) -> String,
+) -> Result<(), Failure> {
     if args.json {
-        for answer in &answers {
+        for answer in answers {
             print_line(&json_line("status", answer)?)?;
         }
     } else if !answers.is_empty() {
-        print_line(&table(&answers))?;
+        print_line(&table(answers))?;
     }
-    failed.map_or(Ok(()), Err)
+    Ok(())
 }

@@ -20,7 +20,7 @@ pub(crate) enum StoreCommand {
     /// Convert the store to the format of release 09a7341, before a rollback.
     ///
     /// The conversion needs as much free space as the store takes. A conversion that fails changes nothing. The next start
-    /// of this version migrates the store again.
+    /// of this version migrates the store again. The disk of an enrolled node is refused.
     #[command(after_long_help = "Example:\n  multiraft store downgrade data/node-1")]
     Downgrade {
         /// The node's data directory.
@@ -38,6 +38,12 @@ impl Store {
         };
         if !dir.is_dir() {
             return Err(refused(format!("{} is not a directory", dir.display())));
+        }
+        if dir.join("cluster").exists() {
+            return Err(refused(format!(
+                "{} is enrolled in a cluster's directory, and cannot go back to an earlier release",
+                dir.display()
+            )));
         }
         let converted = multiraft_kv::downgrade(&dir.join("kv"));
         let converted = converted.map_err(|error| refused(error.to_string()))?;

@@ -6,7 +6,7 @@ use multiraft_proto::admin::{
 use multiraft_server_client::Client;
 use multiraft_server_client::text::groups;
 
-use super::output::print_answer;
+use super::output::{print_answer, print_note};
 use super::{DrainArgs, Failure, ReplicaArgs, TransferArgs};
 
 pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
@@ -26,9 +26,26 @@ pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
     print_answer("transfer", args.connection.json, &answer, &text)
 }
 
-pub(super) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
-    let client = args.node.connect("snapshot").await?;
+/// The chosen node. Without --node, an enrolled endpoint that lacks the group leads to a node that has it.
+async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32), Failure> {
+    let client = args.node.connect(what).await?;
+    if args.node.id.is_none()
+        && let Ok((replica, group_id)) = client.find_replica(&args.group).await
+    {
+        if let Some(node) = replica.routed_to() {
+            print_note(&format!(
+                "note: the endpoint has no replica of group {}, so node {node} is used",
+                args.group
+            ));
+        }
+        return Ok((replica, group_id));
+    }
     let group_id = client.group_id(&args.group).await?;
+    Ok((client, group_id))
+}
+
+pub(super) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
+    let (client, group_id) = replica("snapshot", &args).await?;
     let mut admin = client.admin();
     let request = client.request(MakeSnapshotRequest { group_id });
     let answer = client
@@ -42,8 +59,7 @@ pub(super) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
 }
 
 pub(super) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
-    let client = args.node.connect("compact-log").await?;
-    let group_id = client.group_id(&args.group).await?;
+    let (client, group_id) = replica("compact-log", &args).await?;
     let mut admin = client.admin();
     let request = client.request(CompactLogRequest { group_id });
     let answer = client

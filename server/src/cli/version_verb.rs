@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::admin::StatusResponse;
 use multiraft_server_client::Client;
+use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::groups::Invitation;
 use serde_json::json;
 
 use super::status_table::table;
 use super::{ConnectionArgs, Failure, escape, print_line};
 
-/// Asks the endpoints and all peers that they name. The exit code is 1 if one does not answer.
+/// Asks all nodes of the directory, or without one the endpoints and their peers. The exit code is 1 if one does not answer.
 pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
     let mut open: Vec<_> = args
         .endpoint
@@ -18,6 +19,17 @@ pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
         .map(|endpoint| (0, endpoint.clone()))
         .collect();
     let (mut nodes, mut silent) = (BTreeMap::new(), BTreeSet::new());
+    if let Some(directory) = Directory::if_any("cluster version", &args.options()).await {
+        open.clear();
+        silent.extend(directory.peers().iter().map(|peer| peer.node_id));
+        nodes.extend(
+            directory
+                .statuses(&[])
+                .await?
+                .into_iter()
+                .map(|node| (node.node_id, node)),
+        );
+    }
     while !open.is_empty() {
         let (id, endpoint) = open.remove(0);
         if nodes.contains_key(&id) {

@@ -1,0 +1,92 @@
+//! Client certificates that name a tenant and a generation of its credentials.
+
+use std::path::{Path, PathBuf};
+
+use multiraft_server_service::access::certificate::{TENANT_URI, tenant_uri};
+use rcgen::{ExtendedKeyUsagePurpose, SanType};
+use x509_parser::prelude::parse_x509_pem;
+
+use super::{Authority, CLIENTS, failure, params, path, refused};
+use crate::cli::Failure;
+
+/// A certificate and its key, as PEM.
+pub(crate) struct KeyAndCertificate {
+    pub certificate: String,
+    pub key: String,
+}
+
+/// The authority for clients.
+pub(crate) struct TenantAuthority {
+    authority: Authority,
+    dir: PathBuf,
+}
+
+impl TenantAuthority {
+    /// Refuses a key that does not belong to the authority's certificate. No node would accept what it signs.
+    pub fn open(dir: &Path) -> Result<Self, Failure> {
+        let authority = Authority::open(dir, CLIENTS)?;
+        let [key, certificate] = ["key", "pem"].map(|end| path(dir, CLIENTS, end));
+        if public_key_in(&certificate).as_deref() != Some(authority.issuer.key().public_key_raw()) {
+            return Err(refused(format!(
+                "{} is not the key of the first certificate in {}",
+                key.display(),
+                certificate.display()
+            )));
+        }
+        let dir = dir.to_owned();
+        Ok(Self { authority, dir })
+    }
+
+    pub fn certificate_file(&self) -> PathBuf {
+        path(&self.dir, CLIENTS, "pem")
+    }
+
+    /// Refuses the authority of another cluster.
+    pub fn check_cluster(&self, cluster: u64) -> Result<(), Failure> {
+        if self.authority.cluster == cluster {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "{} has the authority of cluster {}, and the nodes belong to cluster {cluster}: name their authority with --dir",
+            self.dir.display(),
+            self.authority.cluster
+        )))
+    }
+
+    /// The certificate has no host name. [`TENANT_URI`] makes a node without a directory refuse it.
+    pub fn sign(
+        &self,
+        name: &str,
+        tenant_id: u32,
+        generation: u32,
+        days: u16,
+    ) -> Result<KeyAndCertificate, Failure> {
+        let mut params = params(name, days)?;
+        for uri in [
+            TENANT_URI.to_owned(),
+            tenant_uri(self.authority.cluster, tenant_id, generation),
+        ] {
+            params
+                .subject_alt_names
+                .push(SanType::URI(uri.try_into().map_err(failure)?));
+        }
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let (_, certificate, key) = self.authority.sign(name.to_owned(), &params)?;
+        Ok(KeyAndCertificate {
+            certificate: certificate.pem(),
+            key: key.serialize_pem(),
+        })
+    }
+}
+
+fn public_key_in(file: &Path) -> Option<Vec<u8>> {
+    let (_, pem) = parse_x509_pem(&std::fs::read(file).ok()?).ok()?;
+    Some(
+        pem.parse_x509()
+            .ok()?
+            .public_key()
+            .subject_public_key
+            .data
+            .to_vec(),
+    )
+}

@@ -1,0 +1,155 @@
+//! The delivery of credentials in two steps. Only renaming or printing is left for the second one.
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+use tempfile::{NamedTempFile, TempPath};
+
+use super::formats::{Rendered, yaml};
+use super::refused;
+use crate::cli::{Failure, print_line};
+
+/// What to do with a file that exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Existing {
+    Refuse,
+    Replace,
+}
+
+/// Credentials that are ready for delivery. Dropping them leaves no file.
+pub(super) struct Staged {
+    /// Each file under its temporary name, and its path.
+    files: Vec<(TempPath, PathBuf)>,
+    printed: Option<String>,
+    usage: String,
+}
+
+impl Staged {
+    /// The Secrets for standard output.
+    pub fn yaml(rendered: &Rendered) -> Self {
+        Self::printing(rendered, &yaml(&rendered.secrets))
+    }
+
+    /// The same as one Kubernetes list.
+    pub fn json(rendered: &Rendered) -> Self {
+        let list = json!({"apiVersion": "v1", "kind": "List", "items": rendered.secrets});
+        Self::printing(rendered, &list.to_string())
+    }
+
+    fn printing(rendered: &Rendered, text: &str) -> Self {
+        let settings = rendered
+            .settings
+            .iter()
+            .map(|(_, settings)| settings.clone());
+        Self {
+            files: Vec::new(),
+            printed: Some(text.trim_end().to_owned()),
+            usage: format!(
+                "\n{}\n{}",
+                rendered.usage,
+                yaml(&settings.collect::<Vec<_>>()).trim_end()
+            ),
+        }
+    }
+
+    /// Files that only their owner can read.
+    pub fn files(rendered: Rendered, dir: &Path, existing: Existing) -> Result<Self, Failure> {
+        let secrets =
+            (!rendered.secrets.is_empty()).then(|| ("secrets.yaml", yaml(&rendered.secrets)));
+        let settings = rendered
+            .settings
+            .map(|(name, settings)| (name, yaml(&[settings])));
+        let all = rendered.files.into_iter().chain(secrets).chain(settings);
+        let all: Vec<_> = all.map(|(name, text)| (dir.join(name), text)).collect();
+        let is_in_the_way =
+            |path: &Path| path.is_dir() || (existing == Existing::Refuse && path.exists());
+        if let Some((there, _)) = all.iter().find(|(path, _)| is_in_the_way(path)) {
+            return Err(refused(format!(
+                "{} is there already: name another --out, or replace files with --force",
+                there.display()
+            )));
+        }
+        let (mut files, mut lines) = (Vec::new(), vec![":".to_owned()]);
+        for (path, text) in all {
+            let parent = path.parent().unwrap_or(dir);
+            let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
+            let staged = made
+                .and_then(|()| stage(parent, &text))
+                .map_err(at(parent))?;
+            lines.push(format!("  {}", path.display()));
+            files.push((staged, path));
+        }
+        lines.push(rendered.usage);
+        Ok(Self {
+            files,
+            printed: None,
+            usage: lines.join("\n"),
+        })
+    }
+
+    /// The rest of a sentence that names the credentials: where they are, and what to do with them.
+    pub fn usage(&self) -> &str {
+        &self.usage
+    }
+
+    /// Delivers the credentials durably. Returns the paths of the files.
+    pub fn publish(self) -> Result<Vec<String>, Failure> {
+        if let Some(text) = &self.printed {
+            print_line(text)?;
+        }
+        let mut paths = Vec::new();
+        for (staged, path) in self.files {
+            staged
+                .persist(&path)
+                .map_err(|error| at(&path)(error.error))?;
+            paths.push(path);
+        }
+        for dir in paths.iter().filter_map(|path| path.parent()) {
+            File::open(dir)
+                .and_then(|dir| dir.sync_all())
+                .map_err(at(dir))?;
+        }
+        Ok(paths
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect())
+    }
+}
+
+/// A temporary file has the mode 0600.
+fn stage(dir: &Path, text: &str) -> io::Result<TempPath> {
+    let mut file = NamedTempFile::new_in(dir)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    Ok(file.into_temp_path())
+}
+
+/// A file that is deleted with its path.
+pub(super) fn scratch(text: &str) -> Result<TempPath, Failure> {
+    let dir = std::env::temp_dir();
+    stage(&dir, text).map_err(at(&dir))
+}
+
+/// The certificates of a PEM file. A key in the same file must not reach the tenant.
+pub(super) fn read_certificates(file: &Path) -> Result<String, Failure> {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let text = std::fs::read_to_string(file).map_err(at(file))?;
+    let bodies = text
+        .split(BEGIN)
+        .skip(1)
+        .filter_map(|rest| rest.split_once(END));
+    Ok(bodies
+        .flat_map(|(body, _)| [BEGIN, body, END, "\n"])
+        .collect())
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
+    |source| Failure::File {
+        path: path.to_owned(),
+        source,
+    }
+}

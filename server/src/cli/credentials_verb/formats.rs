@@ -1,0 +1,224 @@
+//! The files, Secrets and settings that each host program takes.
+
+use std::path::Path;
+
+use clap::ValueEnum;
+use serde_json::{Value, json};
+use yaml_rust2::{Yaml, YamlEmitter};
+
+use crate::certs::tenant::KeyAndCertificate;
+
+/// Where kubeadm keeps certificates, and where Cluster API writes those of its Secrets.
+const PKI: &str = "/etc/kubernetes/pki";
+/// The files below it: the authority, the certificate and the key.
+const PKI_FILES: [&str; 3] = [
+    "etcd/ca.crt",
+    "apiserver-etcd-client.crt",
+    "apiserver-etcd-client.key",
+];
+/// Where the control plane of a vCluster mounts its Secret.
+const VCLUSTER_MOUNT: &str = "/etc/multiraft";
+
+/// The program that takes the credentials.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub(super) enum Format {
+    /// PEM files for any etcd client.
+    #[default]
+    Files,
+    /// The files for /etc/kubernetes/pki, and a cluster configuration with an external etcd.
+    Kubeadm,
+    /// The two Secrets of an external etcd, and the settings of a kubeadm control plane.
+    ClusterApi,
+    /// A Secret, and the Helm values of a new virtual cluster.
+    Vcluster,
+    /// A Secret, and the settings of a hosted cluster with an unmanaged etcd.
+    Hypershift,
+}
+
+/// What a tenant gets.
+pub(super) struct Bundle {
+    /// The authorities that verify the nodes, as PEM.
+    pub ca: String,
+    pub client: KeyAndCertificate,
+    /// At least one.
+    pub urls: Vec<String>,
+    /// The name of the tenant's Kubernetes cluster.
+    pub name: String,
+    pub namespace: Option<String>,
+}
+
+/// A bundle in one format.
+#[derive(Default)]
+pub(super) struct Rendered {
+    /// PEM files by their relative paths.
+    pub files: Vec<(&'static str, String)>,
+    pub secrets: Vec<Value>,
+    /// The settings that use them, with a file name.
+    pub settings: Option<(&'static str, Value)>,
+    /// What to do with all this.
+    pub usage: String,
+}
+
+impl Format {
+    pub fn has_secrets(self) -> bool {
+        !matches!(self, Self::Files | Self::Kubeadm)
+    }
+
+    pub fn has_one_address(self) -> bool {
+        matches!(self, Self::Vcluster | Self::Hypershift)
+    }
+
+    pub fn render(self, bundle: &Bundle, out: &Path) -> Rendered {
+        match self {
+            Self::Files => files(bundle, out),
+            Self::Kubeadm => kubeadm(bundle),
+            Self::ClusterApi => cluster_api(bundle),
+            Self::Vcluster => vcluster(bundle),
+            Self::Hypershift => hypershift(bundle),
+        }
+    }
+}
+
+impl Bundle {
+    /// The authority, the certificate and the key under these names.
+    fn named(&self, names: [&'static str; 3]) -> Vec<(&'static str, String)> {
+        let texts = [&self.ca, &self.client.certificate, &self.client.key];
+        names.into_iter().zip(texts.map(String::clone)).collect()
+    }
+
+    fn secret(&self, name: &str, kind: &str, entries: &[(&str, String)]) -> Value {
+        let entries: Value = entries.iter().cloned().collect();
+        let mut secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "type": kind, "stringData": entries});
+        if let Some(namespace) = &self.namespace {
+            secret["metadata"]["namespace"] = json!(namespace);
+        }
+        secret
+    }
+
+    /// The section `etcd` of kubeadm's cluster configuration.
+    fn external_etcd(&self) -> Value {
+        let [ca, certificate, key] = PKI_FILES.map(|file| format!("{PKI}/{file}"));
+        json!({"external": {"endpoints": self.urls, "caFile": ca, "certFile": certificate, "keyFile": key}})
+    }
+}
+
+fn files(bundle: &Bundle, out: &Path) -> Rendered {
+    let names = ["ca.crt", "client.crt", "client.key"];
+    let [ca, certificate, key] = names.map(|name| out.join(name).display().to_string());
+    let urls = bundle.urls.join(",");
+    Rendered {
+        files: bundle.named(names),
+        usage: format!(
+            "Clients use them with:\n  \
+             etcdctl --endpoints {urls} --cacert {ca} --cert {certificate} --key {key}\n  \
+             kube-apiserver --etcd-servers {urls} --etcd-cafile {ca} --etcd-certfile {certificate} --etcd-keyfile {key}"
+        ),
+        ..Rendered::default()
+    }
+}
+
+fn kubeadm(bundle: &Bundle) -> Rendered {
+    let configuration = json!({"apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration", "etcd": bundle.external_etcd()});
+    Rendered {
+        files: bundle.named(PKI_FILES),
+        settings: Some(("kubeadm.yaml", configuration)),
+        usage: format!(
+            "Copy the certificates and the key to {PKI} under the same names. Then run `kubeadm init --config kubeadm.yaml`."
+        ),
+        ..Rendered::default()
+    }
+}
+
+/// Cluster API finds the Secrets by their names and their label. It needs no key of the authority.
+fn cluster_api(bundle: &Bundle) -> Rendered {
+    let entries = bundle.named(["tls.crt", "tls.crt", "tls.key"]);
+    let secrets = [
+        ("etcd", &entries[..1]),
+        ("apiserver-etcd-client", &entries[1..]),
+    ]
+    .map(|(suffix, entries)| {
+        let mut secret = bundle.secret(
+            &format!("{}-{suffix}", bundle.name),
+            "cluster.x-k8s.io/secret",
+            entries,
+        );
+        secret["metadata"]["labels"] = json!({"cluster.x-k8s.io/cluster-name": bundle.name});
+        secret
+    });
+    let settings = json!({"spec": {"kubeadmConfigSpec": {"clusterConfiguration": {"etcd": bundle.external_etcd()}}}});
+    Rendered {
+        secrets: secrets.into(),
+        settings: Some(("control-plane.yaml", settings)),
+        usage: format!(
+            "Apply the Secrets before you create the Cluster {}. Merge the settings into its KubeadmControlPlane.",
+            bundle.name
+        ),
+        ..Rendered::default()
+    }
+}
+
+/// vCluster takes paths, so the values also mount the Secret.
+fn vcluster(bundle: &Bundle) -> Rendered {
+    let (name, keys) = (
+        format!("{}-etcd-client", bundle.name),
+        ["ca.crt", "tls.crt", "tls.key"],
+    );
+    let [ca, certificate, key] = keys.map(|key| format!("{VCLUSTER_MOUNT}/{key}"));
+    let values = json!({"controlPlane": {
+        "backingStore": {"etcd": {"external": {
+            "enabled": true,
+            "endpoint": bundle.urls[0].trim_start_matches("https://"),
+            "tls": {"caFile": ca, "certFile": certificate, "keyFile": key},
+        }}},
+        "statefulSet": {"persistence": {
+            "addVolumes": [{"name": "etcd-client", "secret": {"secretName": name}}],
+            "addVolumeMounts": [{"name": "etcd-client", "mountPath": VCLUSTER_MOUNT, "readOnly": true}],
+        }},
+    }});
+    Rendered {
+        secrets: vec![bundle.secret(&name, "kubernetes.io/tls", &bundle.named(keys))],
+        settings: Some(("vcluster.yaml", values)),
+        usage: "Apply the Secret in the namespace of the new virtual cluster. Create that cluster with the settings as its values.".to_owned(),
+        ..Rendered::default()
+    }
+}
+
+fn hypershift(bundle: &Bundle) -> Rendered {
+    let name = format!("{}-etcd-client", bundle.name);
+    let entries = bundle.named(["etcd-client-ca.crt", "etcd-client.crt", "etcd-client.key"]);
+    let unmanaged = json!({"endpoint": bundle.urls[0], "tls": {"clientSecret": {"name": name}}});
+    Rendered {
+        secrets: vec![bundle.secret(&name, "Opaque", &entries)],
+        settings: Some(("hosted-cluster.yaml", json!({"spec": {"etcd": {"managementType": "Unmanaged", "unmanaged": unmanaged}}}))),
+        usage: "Apply the Secret in the namespace of the new HostedCluster. Merge the settings into that resource.".to_owned(),
+        ..Rendered::default()
+    }
+}
+
+/// YAML documents, each with a line end.
+pub(super) fn yaml(documents: &[Value]) -> String {
+    let mut text = String::new();
+    for document in documents {
+        YamlEmitter::new(&mut text)
+            .dump(&node(document))
+            .expect("a String takes all");
+        text.push('\n');
+    }
+    text
+}
+
+fn node(value: &Value) -> Yaml {
+    match value {
+        Value::Null => Yaml::Null,
+        Value::Bool(value) => Yaml::Boolean(*value),
+        Value::Number(number) => Yaml::Real(number.to_string()),
+        Value::String(text) => Yaml::String(text.clone()),
+        Value::Array(items) => Yaml::Array(items.iter().map(node).collect()),
+        Value::Object(fields) => Yaml::Hash(
+            fields
+                .iter()
+                .map(|(key, value)| (Yaml::String(key.clone()), node(value)))
+                .collect(),
+        ),
+    }
+}

@@ -1,0 +1,151 @@
+//! The records of a directory as text.
+
+use std::time::{Duration, SystemTime};
+
+use indicatif::HumanBytes;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::policy::Retention;
+use multiraft_proto::cluster::{Changed, GroupRecord, Move, NodeRecord};
+use multiraft_server_client::text::ids_text;
+use multiraft_server_service::config::values::parse_duration;
+
+use super::output::{print_answer, print_note};
+use super::{Failure, escape};
+
+/// Prints the outcome of a change. Its warnings go to standard error.
+pub(super) fn print_changed(
+    what: &'static str,
+    json: bool,
+    changed: &Changed,
+    text: &str,
+) -> Result<(), Failure> {
+    print_warnings(&changed.warnings);
+    print_answer(what, json, changed, text)
+}
+
+pub(super) fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        print_note(&format!("warning: {}", escape(warning.as_bytes())));
+    }
+}
+
+/// One line for each group.
+pub(super) fn lines(groups: &[GroupRecord], line: impl Fn(&GroupRecord) -> String) -> String {
+    groups.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// As in `group orders (id 7)`.
+pub(super) fn group_title(group: &GroupRecord) -> String {
+    match &*group.name {
+        "" => format!("group {}", group.group_id),
+        name => format!("group {} (id {})", escape(name.as_bytes()), group.group_id),
+    }
+}
+
+pub(super) fn runs_on(group: &GroupRecord) -> String {
+    format!(
+        "{} runs on the nodes {}",
+        group_title(group),
+        ids_text(&group.nodes)
+    )
+}
+
+/// The limits and labels that a group has for itself. Its port is left out.
+pub(super) fn settings(group: &GroupRecord) -> Vec<String> {
+    let policy = group.policy.unwrap_or_default();
+    let quota = policy.quota_bytes.map(|bytes| match bytes {
+        0 => "no quota".to_owned(),
+        bytes => format!("quota {}", HumanBytes(bytes)),
+    });
+    let rate = policy.rate.map(|rate| match rate {
+        0 => "no rate limit".to_owned(),
+        rate => format!("rate {rate}/s"),
+    });
+    let retention = policy.retention.map(|retention| match retention {
+        Retention::RetentionMillis(0) | Retention::RetentionRevisions(0) => {
+            "all history".to_owned()
+        }
+        Retention::RetentionMillis(millis) => format!("retention {}", time_text(millis)),
+        Retention::RetentionRevisions(count) => format!("retention {count} revisions"),
+    });
+    let labels = group
+        .labels
+        .iter()
+        .map(|(key, value)| escape(format!("{key}={value}").as_bytes()));
+    let mut labels: Vec<String> = labels.collect();
+    labels.sort();
+    [quota, rate, retention]
+        .into_iter()
+        .flatten()
+        .chain(labels)
+        .collect()
+}
+
+pub(super) fn wish_text(node: &NodeRecord) -> String {
+    match node.wish() {
+        Wish::Active => "active".to_owned(),
+        Wish::Maintenance => format!(
+            "in maintenance for {}",
+            time_until(node.maintenance_end_millis)
+        ),
+        Wish::Leaving => "leaving".to_owned(),
+        Wish::Retired => "retired".to_owned(),
+    }
+}
+
+/// As in `3 to 4 (heal)`.
+pub(super) fn move_text(step: Option<Move>) -> String {
+    let step = step.unwrap_or_default();
+    let nodes = match (step.from, step.to) {
+        (0, 0) => "a further voter".to_owned(),
+        (0, to) => format!("onto {to}"),
+        (from, 0) => format!("off {from}"),
+        (from, to) => format!("{from} to {to}"),
+    };
+    let undone = if step.is_undone { ", being undone" } else { "" };
+    format!(
+        "{nodes} ({}{undone})",
+        step.reason().as_str_name().to_ascii_lowercase()
+    )
+}
+
+/// A duration in milliseconds; at least one.
+pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
+    let millis = u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX);
+    Some(millis)
+        .filter(|millis| *millis > 0)
+        .ok_or("must be at least 1ms".to_owned())
+}
+
+/// A duration in the syntax of flags, as in `1h30m`.
+pub(super) fn time_text(millis: u64) -> String {
+    let mut rest = millis;
+    let parts = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)].map(|(unit, size)| {
+        let count = rest / size;
+        rest %= size;
+        if count == 0 {
+            String::new()
+        } else {
+            format!("{count}{unit}")
+        }
+    });
+    Some(parts.concat())
+        .filter(|text| !text.is_empty())
+        .unwrap_or("0s".to_owned())
+}
+
+/// The time that is left until a moment in milliseconds since 1970, rounded up to a second or, from an hour on, a minute.
+pub(super) fn time_until(end_millis: u64) -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let seconds = Duration::from_millis(end_millis)
+        .saturating_sub(now)
+        .as_secs()
+        + 1;
+    time_text(
+        1000 * if seconds < 3540 {
+            seconds
+        } else {
+            seconds.next_multiple_of(60)
+        },
+    )
+}
