@@ -91,6 +91,11 @@ fn the_options_of_a_group_hold_on_all_replicas() {
 }
 
 #[test]
+fn a_cluster_places_routes_and_heals_its_groups() {
+    passes("cluster");
+}
+
+#[test]
 fn the_program_stands_in_for_etcd() {
     passes("drop_in");
 }

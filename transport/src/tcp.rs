@@ -134,6 +134,11 @@ impl TcpTransport {
         self.shared.common.admission.set_roster(roster);
     }
 
+    /// What it was bound with.
+    pub fn config(&self) -> &Config {
+        &self.shared.common.config
+    }
+
     /// The id of the node that listens at an address.
     pub async fn identify(&self, address: &PeerAddress) -> Result<NodeId, Error> {
         let common = &self.shared.common;

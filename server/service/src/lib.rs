@@ -7,6 +7,7 @@
 //! | [`node`] | Opens the data directory, and wires and stops the parts |
 //! | [`api`] | gRPC services and HTTP pages |
 //! | `net` | Listeners, dispatch of requests, forwarding to peers |
+//! | `cluster` | Enrolment, the directory's leader, and the moves of replicas |
 //! | [`groups`] | The path from a handler to a group's log and state |
 //! | [`access`] | Certificates, tokens and the audit log |
 //! | [`admission`] | Budgets, rate limits and concurrency limits |
@@ -21,6 +22,7 @@
 pub mod access;
 pub mod admission;
 pub mod api;
+mod cluster;
 pub mod config;
 pub mod error;
 pub mod groups;

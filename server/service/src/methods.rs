@@ -17,9 +17,11 @@ use crate::config::Role::{self, Operate, Read, Write};
 /// A flag and a length stand before each message of gRPC.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
+const PEER_SERVICE: &str = "multiraft.cluster.v1.Peer";
+
 /// The class of a method, from which its rules follow.
 ///
-/// | Kind | Node role | Audited | Paid by | Forwarded if unary | Retried by the client at another node |
+/// | Kind | Node role | Audited | Paid by | Forwarded without a directory, if unary | Retried by the client at another node |
 /// |---|---|---|---|---|---|
 /// | `Keys`, `Lease` | none | no | the group | yes | yes |
 /// | `Watch` | none | no | the group | no | yes |
@@ -210,6 +212,35 @@ const SERVICES: &[Service] = &[
         ],
     },
     Service {
+        name: "multiraft.cluster.v1.Directory",
+        unlisted: Admin(Operate),
+        methods: &[
+            unary("Survey", Admin(Read)).in_console(),
+            unary("ListGroups", Admin(Read)).in_console(),
+            unary("Plan", Admin(Read)).in_console(),
+            unary("Init", Admin(Operate)),
+            unary("Adopt", Admin(Operate)),
+            unary("Recover", Admin(Operate)),
+            unary("CreateGroups", Admin(Operate)),
+            unary("UpdateGroup", Admin(Operate)),
+            unary("DeleteGroup", Admin(Operate)),
+            unary("UndeleteGroup", Admin(Operate)),
+            unary("UpdateNode", Admin(Operate)),
+            unary("UpdateCluster", Admin(Operate)),
+        ],
+    },
+    // Only tunnels serve it.
+    Service {
+        name: PEER_SERVICE,
+        unlisted: Admin(Operate),
+        methods: &[
+            unary("Report", Admin(Operate)),
+            unary("Submit", Admin(Operate)),
+            unary("Describe", Admin(Operate)),
+            unary("Notify", Admin(Operate)),
+        ],
+    },
+    Service {
         name: "multiraft.console.v1.Console",
         unlisted: Admin(Operate),
         methods: &[
@@ -319,7 +350,7 @@ impl Method {
         !self.gateway.is_empty()
     }
 
-    /// Whether a node that cannot serve the group may pass the call to a member.
+    /// Whether a node without a directory that cannot serve the group may pass the call to a member.
     pub fn is_forwardable(self) -> bool {
         matches!(self.kind, Keys | Lease | Recipe | Auth) && self.shape == Shape::Unary
     }
@@ -353,6 +384,16 @@ pub(crate) fn gateway_paths() -> impl Iterator<Item = (&'static str, &'static st
         method.gateway.iter().map(|path| (*path, grpc.as_str()))
     };
     BY_PATH.iter().flat_map(paths)
+}
+
+/// Whether a path is that of a call that nodes make for themselves.
+pub(crate) fn is_for_peers(path: &str) -> bool {
+    split(path).is_some_and(|(service, _)| service == PEER_SERVICE)
+}
+
+/// Whether a path is that of a page that can be about a group.
+pub(crate) fn is_group_page(path: &str) -> bool {
+    matches!(path, "/health" | "/readyz" | "/metrics")
 }
 
 /// The service and the method of a path.

@@ -1,5 +1,6 @@
 //! One running node: log, state, transport, host and services, wired together.
 
+mod enrolment;
 pub mod member;
 
 use std::collections::BTreeSet;
@@ -38,6 +39,7 @@ use crate::api::admin::AdminService;
 use crate::api::console::ConsoleService;
 use crate::api::http::metrics;
 use crate::api::http::metrics::Metrics;
+use crate::api::http::metrics::cluster::ClusterMetrics;
 use crate::api::http::metrics::group::Probes;
 use crate::api::router::{Telemetry, serve};
 use crate::config::memory::MemoryShares;
@@ -110,6 +112,9 @@ pub enum NodeError {
     Collector(#[from] tonic::transport::Error),
     #[error("whether clients need certificates or tokens changes only with a restart")]
     NeedsRestart,
+    /// The cluster's directory refuses the node, or the node's enrolment does not fit its log.
+    #[error("{0}")]
+    Enrolment(String),
     /// The reflection service could not be made.
     #[error("the reflection service: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
@@ -184,8 +189,10 @@ impl Node {
         config: &Config,
         tuning: Tuning,
     ) -> Result<Self, NodeError> {
+        let config = &enrolment::take_seat(config, &tuning).await?;
         let memory = MemoryShares::of(config, &tuning, process::memory_limit());
         let (log, machine) = open(disk, config, memory.machine).await?;
+        let records = enrolment::open_records(config, &log)?;
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
         check_exposure(config, &api)?;
@@ -198,6 +205,7 @@ impl Node {
             .and_then(otlp::connect_or_warn);
         let clients = client_address(config, &api);
         let transport = bind_transport(config, &member, &log, &snapshots, clients.clone()).await?;
+        records.admit_peers(&transport);
         let about = about(config, &log, &clients, transport.local_addr());
         let events = Arc::new(EventHub::new(config.node));
         events.left_to(left_groups(&log, config.node));
@@ -217,9 +225,8 @@ impl Node {
         )?);
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
-        let backend = backend
-            .with_transport(transport.clone())
-            .with_tuning(&tuning);
+        let backend = backend.with_transport(transport.clone());
+        let backend = backend.with_records(records).with_tuning(&tuning);
         let gate = Gate::tuned(Arc::new(backend), &memory.clients, tuning);
         let parts = NodeParts {
             about,
@@ -233,7 +240,9 @@ impl Node {
         set_limits(&parts, config);
         let requests = Arc::<CallMetrics>::default();
         let readiness = Arc::<Readiness>::default();
+        let admin = Arc::new(AdminService::new(parts.clone()));
         let page = Arc::new(Metrics {
+            cluster: ClusterMetrics::new(admin.agent.clone()),
             readiness: readiness.clone(),
             registry: registry(&parts, &snapshots),
             calls: requests.clone(),
@@ -245,9 +254,10 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
-        let admin = Arc::new(AdminService::new(parts.clone()));
+        enrolment::meet_cluster(&admin.agent, !parts.events.is_empty()).await?;
         let console = ConsoleService::new(admin.clone());
         let mut watching = watch(&parts, config, &health, collector);
+        admin.agent.spawn(&mut watching);
         watching.spawn(console.clone().run());
         watching.spawn(readiness.catch_up(parts.host.clone()));
         let figures = Telemetry {
@@ -266,8 +276,7 @@ impl Node {
             );
         }
         let server = serve(admin, health_service, figures, port, stopped)?;
-        let about = &parts.about;
-        tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
+        announce(&parts.about);
         Ok(Self {
             parts,
             health,
@@ -337,6 +346,10 @@ impl Node {
     }
 }
 
+fn announce(about: &NodeInfo) {
+    tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
+}
+
 fn set_limits(node: &NodeParts, config: &Config) {
     node.transport
         .set_refused_nodes(config.refused_nodes.iter().copied());
@@ -359,9 +372,10 @@ fn watch(
     if let Some(certificates) = node.certificates.clone() {
         tasks.spawn(certificates.renew_forever());
     }
-    if let Some(retention) = config.retention {
-        tasks.spawn(auto_compaction::compact(node.gate.clone(), retention));
-    }
+    tasks.spawn(auto_compaction::compact_by_policy(
+        node.gate.clone(),
+        config.retention,
+    ));
     if let Some(collector) = collector {
         let (gate, id) = (node.gate.clone(), config.node);
         tasks.spawn(async move { otlp::export(&gate.tenants().traces, id, collector).await });

@@ -10,6 +10,36 @@ use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Cert
 /// A certificate with this URI among its names is for one group. A node that finds no group in its host names refuses it.
 pub const TENANT_URI: &str = "multiraft://tenant";
 
+/// The URI by which a certificate names a tenant and a generation of its credentials, such as `multiraft://1/tenant/1000000000/0`.
+///
+/// Unlike a group's name, a tenant's id is never given to another one.
+pub fn tenant_uri(cluster_id: u64, tenant_id: u32, generation: u32) -> String {
+    format!("multiraft://{cluster_id}/tenant/{tenant_id}/{generation}")
+}
+
+/// What a [`tenant_uri`] says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TenantClaim {
+    pub cluster_id: u64,
+    pub tenant: u32,
+    pub generation: u32,
+}
+
+impl TenantClaim {
+    /// `None`: the URI is not about a tenant. One that is malformed must not pass for that.
+    fn parse(uri: &str) -> Option<Result<Self, X509Error>> {
+        let (cluster, rest) = uri.strip_prefix("multiraft://")?.split_once("/tenant/")?;
+        let claim = rest.split_once('/').and_then(|(tenant, generation)| {
+            Some(Self {
+                cluster_id: cluster.parse().ok()?,
+                tenant: tenant.parse().ok()?,
+                generation: generation.parse().ok()?,
+            })
+        });
+        Some(claim.ok_or(X509Error::InvalidExtensions))
+    }
+}
+
 /// When a certificate (DER) expires, in seconds since 1970.
 pub fn expiry(certificate: &[u8]) -> Option<i64> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
@@ -31,15 +61,23 @@ pub struct ClientNames {
 
 /// The certificate of a connection, read once: each of its requests has it in its extensions.
 #[derive(Debug, Clone)]
-pub struct ClientCertificate(Arc<Result<ClientNames, X509Error>>, Option<i64>);
+pub struct ClientCertificate(
+    Arc<Result<ClientNames, X509Error>>,
+    Option<i64>,
+    Option<TenantClaim>,
+);
 
 impl ClientCertificate {
     /// From its bytes, as DER.
     pub fn read(certificate: &[u8]) -> Self {
-        Self(
-            Arc::new(ClientNames::read(certificate)),
-            expiry(certificate),
-        )
+        let mut tenant = None;
+        let names = ClientNames::read_with(certificate, &mut tenant);
+        Self(Arc::new(names), expiry(certificate), tenant)
+    }
+
+    /// The tenant that it names.
+    pub(crate) fn tenant(&self) -> Option<TenantClaim> {
+        self.2
     }
 
     /// What stands for a certificate where a token has given the name.
@@ -49,12 +87,12 @@ impl ClientCertificate {
             is_token: true,
             ..ClientNames::default()
         };
-        Self(Arc::new(Ok(names)), None)
+        Self(Arc::new(Ok(names)), None, None)
     }
 
     /// What stands for a certificate on an address that asks for none, beside others that do.
     pub(crate) fn nameless() -> Self {
-        Self(Arc::new(Ok(ClientNames::default())), None)
+        Self(Arc::new(Ok(ClientNames::default())), None, None)
     }
 
     /// Its names, if they can be read.
@@ -76,7 +114,7 @@ impl ClientNames {
     /// A certificate whose names cannot be read is refused. It may be for one group, and without that name it would open
     /// all of them.
     pub fn of(extensions: &Extensions) -> Result<Option<&Self>, Status> {
-        let Some(ClientCertificate(names, _)) = extensions.get() else {
+        let Some(ClientCertificate(names, ..)) = extensions.get() else {
             return Ok(None);
         };
         let names = names.as_ref().as_ref().map_err(|error| {
@@ -87,7 +125,7 @@ impl ClientNames {
         Ok(Some(names))
     }
 
-    fn read(certificate: &[u8]) -> Result<Self, X509Error> {
+    fn read_with(certificate: &[u8], tenant: &mut Option<TenantClaim>) -> Result<Self, X509Error> {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
         let common = certificate.subject().iter_common_name().last(); // as in Go, and so in etcd
         let common = common.map(AttributeTypeAndValue::as_str).transpose()?;
@@ -100,6 +138,12 @@ impl ClientNames {
             match name {
                 GeneralName::DNSName(name) => hosts.push((*name).to_owned()),
                 GeneralName::URI(TENANT_URI) => is_tenant = true,
+                GeneralName::URI(uri) => {
+                    let claim = TenantClaim::parse(uri).transpose()?;
+                    if claim.is_some_and(|claim| tenant.replace(claim).is_some()) {
+                        return Err(X509Error::InvalidExtensions);
+                    }
+                }
                 GeneralName::Invalid(..) => return Err(X509Error::InvalidExtensions),
                 _ => {}
             }
@@ -132,16 +176,16 @@ mod tests {
     #[test]
     fn names_that_cannot_be_read_are_no_absence_of_names() {
         let plain = certificate("tenant".into(), "orders.localhost");
-        let names = ClientNames::read(&plain).unwrap();
+        let names = ClientNames::read_with(&plain, &mut None).unwrap();
         assert_eq!(names.common.as_deref(), Some("tenant"));
         assert_eq!(names.hosts, ["orders.localhost"]);
 
         let wide = DnValue::BmpString("tenant".try_into().unwrap());
-        ClientNames::read(&certificate(wide, "orders.localhost")).unwrap_err();
+        ClientNames::read_with(&certificate(wide, "orders.localhost"), &mut None).unwrap_err();
         let mut damaged = plain;
         let host = b"orders.localhost";
         let at = damaged.windows(host.len()).position(|part| part == host);
         damaged[at.unwrap()] = 0xff; // no text
-        ClientNames::read(&damaged).unwrap_err();
+        ClientNames::read_with(&damaged, &mut None).unwrap_err();
     }
 }

@@ -56,6 +56,11 @@ impl Certificates {
         self.0.current().1.is_some()
     }
 
+    /// What verifies clients now. It is replaced when the authorities or revocation lists change.
+    pub(crate) fn verifier(&self) -> Option<Arc<dyn ClientCertVerifier>> {
+        self.0.current().1
+    }
+
     /// For one handshake.
     pub fn acceptor(&self) -> TlsAcceptor {
         TlsAcceptor::from(self.0.current().0)

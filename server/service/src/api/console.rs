@@ -7,6 +7,7 @@
 //! Nothing is gathered while nobody looks. Many viewers cost no more than one round of reports a second.
 
 mod diagnosis;
+mod directory;
 mod history;
 mod http;
 mod identity;
@@ -21,6 +22,7 @@ use std::time::{Duration, Instant};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use multiraft_proto::admin::group_status::Role as ReplicaRole;
+use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::console_server::Console;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::{
@@ -35,6 +37,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 
+use self::directory::Directory;
 pub(crate) use self::http::router;
 use self::identity::Conflict;
 use self::report::Reporter;
@@ -47,7 +50,7 @@ const FRESH: Duration = Duration::from_secs(1);
 const CONFLICTS_FRESH: Duration = Duration::from_secs(5);
 /// How long a node may take for a report.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Nodes that are asked, whatever their peers tell.
+/// Nodes that are asked, whatever their peers tell. Enrolled nodes are asked in any case.
 const MOST_NODES: usize = 256;
 
 /// The service.
@@ -63,9 +66,16 @@ struct CachedOverview {
     at: Option<Instant>,
     /// The last one of each node, also of a node that is silent now.
     reports: BTreeMap<u32, Report>,
-    overview: Arc<OverviewResponse>,
+    view: Arc<View>,
     conflicts_at: Option<Instant>,
     conflicts: Vec<Conflict>,
+}
+
+/// The outcome of one round of reports.
+#[derive(Default)]
+struct View {
+    overview: OverviewResponse,
+    directory: Option<Directory>,
 }
 
 impl ConsoleService {
@@ -79,6 +89,7 @@ impl ConsoleService {
 
     /// Keeps the history and answers peers, until it is dropped.
     pub async fn run(self: Arc<Self>) {
+        let agent = &self.reporter.admin.agent;
         let answering = async {
             let (mut inquiries, mut tasks) =
                 (self.reporter.node().transport.inquiries(), JoinSet::new());
@@ -87,6 +98,10 @@ impl ConsoleService {
                 let backend = self.reporter.node().gate.backend();
                 if let Some(answer) = backend.answer_peer(inquiry.from, &inquiry.question) {
                     drop(inquiry.answer.send(answer));
+                    continue;
+                }
+                if let Some(answer) = agent.answer_joiner(&inquiry.question) {
+                    tasks.spawn(async move { drop(inquiry.answer.send(answer.await)) });
                     continue;
                 }
                 let about = Inquiry::decode(&inquiry.question[..])
@@ -145,8 +160,12 @@ impl ConsoleService {
         }
     }
 
-    /// Asks this node, its peers, and theirs.
-    async fn gather(&self, before: &BTreeMap<u32, Report>) -> BTreeMap<u32, Report> {
+    /// Asks this node, the enrolled nodes, their peers, and theirs. A retired node is not asked.
+    async fn gather(
+        &self,
+        before: &BTreeMap<u32, Report>,
+        directory: Option<&Directory>,
+    ) -> BTreeMap<u32, Report> {
         let (mut reports, mut asking) = (BTreeMap::<u32, Report>::new(), JoinSet::new());
         let own = &self.reporter.node().about;
         let peers = self
@@ -154,12 +173,21 @@ impl ConsoleService {
             .peers()
             .into_iter()
             .map(|peer| (peer.node_id, peer.address));
-        let mut found: Vec<_> = peers
+        let record = |id| directory?.catalog.node(id);
+        let enrolled = directory
+            .iter()
+            .flat_map(|directory| directory.catalog.nodes());
+        let mut found: Vec<_> = enrolled
+            .map(|node| (node.node_id, node.raft_address.clone()))
+            .chain(peers)
             .chain([(own.node.get(), own.raft_address.clone())])
             .collect();
         loop {
             for (id, address) in found.drain(..) {
-                if reports.len() < MOST_NODES && !reports.contains_key(&id) {
+                let is_wanted = record(id).map_or(reports.len() < MOST_NODES, |node| {
+                    node.wish() != Wish::Retired
+                });
+                if is_wanted && !reports.contains_key(&id) {
                     reports.insert(id, Report::default());
                     let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
                     asking.spawn(async move { (id, address, asked.await) });
@@ -182,6 +210,9 @@ impl ConsoleService {
             });
             let node = report.node.get_or_insert_default();
             (node.node_id, node.raft_address) = (id, address);
+            if let Some(record) = record(id) {
+                node.api_address.clone_from(&record.api_address);
+            }
             found.extend(
                 report
                     .peers
@@ -192,28 +223,41 @@ impl ConsoleService {
         }
     }
 
-    async fn look(&self) -> Arc<OverviewResponse> {
+    async fn look(&self) -> Arc<View> {
         let mut seen = self.seen.lock().await;
         if seen.at.is_none_or(|at| at.elapsed() >= FRESH) {
-            let reports = self.gather(&seen.reports).await;
-            let mut overview = merge::overview(self.reporter.node().about.node.get(), &reports);
-            self.explain_worst(&mut overview).await;
+            let mut directory = Directory::copy(self.reporter.node());
+            let (reports, survey) = tokio::join!(
+                self.gather(&seen.reports, directory.as_ref()),
+                self.reporter.admin.agent.survey()
+            );
+            if let (Some(directory), Ok(survey)) = (&mut directory, survey) {
+                directory.survey = survey;
+            }
+            let own = self.reporter.node().about.node.get();
+            let mut overview = merge::overview(own, &reports, directory.as_ref());
+            self.explain_worst(&mut overview, directory.as_ref()).await;
             if seen
                 .conflicts_at
                 .is_none_or(|at| at.elapsed() >= CONFLICTS_FRESH)
             {
-                seen.conflicts = self.conflicts(&overview.nodes).await;
+                seen.conflicts = self.conflicts(&overview.nodes, directory.as_ref()).await;
                 seen.conflicts_at = Some(Instant::now());
             }
             merge::add_conflicts(&mut overview, &seen.conflicts);
-            (seen.at, seen.reports, seen.overview) =
-                (Some(Instant::now()), reports, overview.into());
+            (seen.at, seen.reports) = (Some(Instant::now()), reports);
+            seen.view = Arc::new(View {
+                overview,
+                directory,
+            });
         }
-        Arc::clone(&seen.overview)
+        Arc::clone(&seen.view)
     }
 
     /// The conflicts among the nodes that answer. A node of an older version does not know the question.
-    async fn conflicts(&self, nodes: &[Node]) -> Vec<Conflict> {
+    ///
+    /// The names in a directory's records take precedence over those in the logs, and its survey has their conflicts.
+    async fn conflicts(&self, nodes: &[Node], directory: Option<&Directory>) -> Vec<Conflict> {
         let live = nodes.iter().filter(|node| node.silence.is_empty());
         let asking = live.map(|node| {
             let id = node.node_id;
@@ -225,11 +269,15 @@ impl ConsoleService {
             async move { Some((id, asked.await.ok()?.identities?)) }
         });
         let reports = asking.collect::<JoinSet<_>>().join_all().await;
-        identity::conflicts(&reports.into_iter().flatten().collect())
+        let mut conflicts = identity::conflicts(&reports.into_iter().flatten().collect());
+        if let Some(directory) = directory {
+            conflicts.retain(|conflict| matches!(conflict, Conflict::Histories { group, .. } if !directory.is_gone(*group)));
+        }
+        conflicts
     }
 
     /// The worst group is shown with its cause at once.
-    async fn explain_worst(&self, overview: &mut OverviewResponse) {
+    async fn explain_worst(&self, overview: &mut OverviewResponse, directory: Option<&Directory>) {
         let Some(worst) = overview
             .problems
             .iter_mut()
@@ -239,7 +287,7 @@ impl ConsoleService {
         };
         let nodes = &mut overview.nodes.clone();
         let replicas = self.replicas(nodes, worst.group_id.to_string()).await;
-        let mut found = diagnosis::of_group(&replicas, nodes).into_iter();
+        let mut found = diagnosis::of_group(&replicas, nodes, directory).into_iter();
         if let Some(same) = found
             .find(|problem| (problem.group_id, problem.health) == (worst.group_id, worst.health))
         {
@@ -302,7 +350,7 @@ impl Console for ConsoleService {
             .to_owned();
         Ok(Response::new(OverviewResponse {
             role,
-            ..OverviewResponse::clone(&*self.look().await)
+            ..self.look().await.overview.clone()
         }))
     }
 
@@ -314,22 +362,27 @@ impl Console for ConsoleService {
             self.role(&request)?,
             request.into_inner().group.parse::<GroupRef>()?,
         );
-        let nodes = &mut self.look().await.nodes.clone();
-        let mut replicas = self.replicas(nodes, named.to_string()).await;
+        let view = self.look().await;
+        let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
+        let recorded =
+            directory.and_then(|directory| directory.catalog.find(&named.to_string()).ok());
+        let asked =
+            recorded.map_or_else(|| named.to_string(), |record| record.group_id.to_string());
+        let mut replicas = self.replicas(nodes, asked).await;
         let found = replicas
             .iter()
             .find_map(|replica| Some(replica.status.as_ref()?.group_id));
         let id = found.ok_or_else(|| {
             Status::not_found(format!("no node that answers has the group {named}"))
         })?;
-        if matches!(named, GroupRef::Name(_)) {
+        if matches!(named, GroupRef::Name(_)) && recorded.is_none() {
             replicas = self.replicas(nodes, id.to_string()).await; // a replica without data knows no name
         }
         for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
             replica.watches.clear();
             replica.leases.clear();
         }
-        let mut problems = diagnosis::of_group(&replicas, nodes);
+        let mut problems = diagnosis::of_group(&replicas, nodes, directory);
         let conflicts = &self.seen.lock().await.conflicts;
         let own = conflicts
             .iter()
@@ -342,9 +395,9 @@ impl Console for ConsoleService {
         &self,
         request: Request<UpkeepRequest>,
     ) -> Result<Response<UpkeepResponse>, Status> {
-        let (request, overview) = (request.into_inner(), self.look().await);
+        let (request, view) = (request.into_inner(), self.look().await);
         let id = request.node_id;
-        let node = overview.nodes.iter().find(|node| node.node_id == id);
+        let node = view.overview.nodes.iter().find(|node| node.node_id == id);
         let node = node.ok_or_else(|| Status::not_found(format!("no group has a node {id}")))?;
         let report = self
             .ask(id, &node.raft_address, About::Upkeep(request))

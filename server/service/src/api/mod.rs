@@ -2,6 +2,7 @@
 
 pub mod admin;
 pub mod console;
+mod directory;
 pub mod etcd;
 pub(crate) mod guard;
 pub mod http;

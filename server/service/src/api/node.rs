@@ -15,6 +15,7 @@ use multiraft_proto::node::{
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
+use crate::cluster::Agent;
 use crate::groups::convert;
 use crate::groups::events::EventHub;
 use crate::groups::events::feed::Lost;
@@ -27,12 +28,24 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct NodeService {
     host: Arc<Host<KvMachine>>,
     events: Arc<EventHub>,
+    /// `None`: the service takes no part in a directory.
+    agent: Option<Arc<Agent>>,
 }
 
 impl NodeService {
     /// Serves `host`; watchers see `events`.
     pub fn new(host: Arc<Host<KvMachine>>, events: Arc<EventHub>) -> Self {
-        Self { host, events }
+        let agent = None;
+        Self {
+            host,
+            events,
+            agent,
+        }
+    }
+
+    pub(crate) fn in_cluster(self, agent: Arc<Agent>) -> Self {
+        let agent = Some(agent);
+        Self { agent, ..self }
     }
 
     /// What became of a join that took too long.
@@ -60,14 +73,23 @@ impl Node for NodeService {
         request: Request<BootstrapRequest>,
     ) -> Result<Response<BootstrapResponse>, Status> {
         let (group, membership) = convert::new_group(request.into_inner().group)?;
-        let started = self.host.bootstrap(group, membership).await;
+        if let Some(agent) = &self.agent {
+            agent.check_new(group)?;
+        }
+        let started = self.host.bootstrap(group, membership.clone()).await;
         started.map_err(|error| convert::bootstrap_status(&error))?;
+        if let Some(agent) = &self.agent {
+            agent.note_new(group, &membership).await;
+        }
         Ok(Response::new(BootstrapResponse {}))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
         let (group, membership) = convert::group(request.into_inner().group)?;
+        if let Some(agent) = &self.agent {
+            agent.pin_to_join(group).await?;
+        }
         let joining = self.host.join(group, membership);
         let Ok(joined) = tokio::time::timeout(patience, joining).await else {
             return Err(self.join_timed_out(group).await);
@@ -82,6 +104,13 @@ impl Node for NodeService {
     ) -> Result<Response<LeaveResponse>, Status> {
         let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
         let group = convert::group_id(request.into_inner().group_id)?;
+        let members = self
+            .events
+            .membership(group)
+            .map(|membership| membership.members.len());
+        if let Some(agent) = self.agent.as_ref().filter(|_| members.is_some()) {
+            agent.pin(group).await?;
+        }
         let leaving = tokio::time::timeout(patience, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
             Status::unavailable(format!(
@@ -90,6 +119,9 @@ impl Node for NodeService {
             ))
         })?;
         left.map_err(|error| convert::leave_status(&error))?;
+        if let Some(agent) = self.agent.as_ref().filter(|_| members == Some(1)) {
+            agent.note_end(group).await;
+        }
         Ok(Response::new(LeaveResponse {}))
     }
 

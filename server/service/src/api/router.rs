@@ -7,6 +7,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use multiraft_proto::FILE_DESCRIPTOR_SET;
 use multiraft_proto::admin::admin_server::AdminServer;
+use multiraft_proto::cluster::directory_server::DirectoryServer;
 use multiraft_proto::console::console_server::ConsoleServer;
 use multiraft_proto::etcdserverpb::auth_server::AuthServer;
 use multiraft_proto::etcdserverpb::cluster_server::ClusterServer;
@@ -22,6 +23,7 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
 use super::console::ConsoleService;
+use super::directory::DirectoryService;
 use super::etcd::auth::AuthService;
 use super::etcd::cluster::ClusterService;
 use super::etcd::election::ElectionService;
@@ -60,6 +62,7 @@ pub(crate) fn serve(
     stopped: oneshot::Receiver<()>,
 ) -> Result<JoinHandle<()>, tonic_reflection::server::Error> {
     let node = admin.node.clone();
+    let agent = Arc::clone(&admin.agent);
     let failed = node.host.metrics().fenced.clone();
     let pages = health::router(node.gate.clone(), figures.metrics);
     let keys = KvServer::new(KvService::new(node.gate.clone()))
@@ -80,7 +83,7 @@ pub(crate) fn serve(
             .merge(console),
         access: node.gate.backend().access().cloned(),
         routes: Some(node.gate.backend().routes().clone()),
-        forwarder: Some(Forwarder::new(node.clone())),
+        forwarder: Some(Forwarder::new(node.clone(), agent)),
         requests: figures.requests,
         admission: Arc::clone(&node.gate.admission),
         failed,
@@ -105,11 +108,13 @@ fn services(
     } = admin.node.clone();
     let cluster = ClusterService::new(gate.clone(), admin.clone());
     let maintenance = MaintenanceService::new(gate.clone(), host.clone(), admin.clone());
-    let node_service = NodeServer::new(NodeService::new(host, events));
+    let node_service =
+        NodeServer::new(NodeService::new(host, events).in_cluster(admin.agent.clone()));
     Ok(Routes::new(health_service)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
         .add_service(node_service)
+        .add_service(DirectoryServer::new(DirectoryService(admin.clone())))
         .add_service(AdminServer::from_arc(admin))
         .add_service(AuthServer::new(AuthService::new(gate.clone())))
         .add_service(WatchService::new(gate.clone()))

@@ -19,6 +19,7 @@ use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAF
 /// The headings of the help. Each flag names its own, because the order of the fields is that of `config print`.
 pub(super) mod heading {
     pub(in crate::config) const NODE: &str = "Node";
+    pub(in crate::config) const CLUSTER: &str = "Cluster";
     pub(in crate::config) const NETWORK: &str = "Network";
     pub(in crate::config) const MONITORING: &str = "Monitoring";
     pub(in crate::config) const ROUTING: &str = "Group selection";

@@ -3,6 +3,7 @@
 //! [`Given::load`] gathers the settings. Its `Config` has passed [`Config::validate`].
 
 pub mod args;
+mod cluster_args;
 mod file;
 pub mod limit_args;
 mod limits;

@@ -11,6 +11,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use super::args::{LoggingArgs, ServeArgs};
+use super::cluster_args::ClusterArgs;
 use super::spelling::{parse_switch, with_usual_spellings};
 use super::{Config, ConfigError, PeerIdentity, Tuning, file};
 
@@ -63,10 +64,30 @@ enum Source {
     Default,
 }
 
+/// [`ServeArgs`] is public and exhaustive, so further flags stand beside it.
+fn with_all_flags(command: Command) -> Command {
+    let cluster = ClusterArgs::augment_args(Command::new("cluster"));
+    let cluster = cluster
+        .get_arguments()
+        .map(|flag| flag.clone().display_order(None));
+    ServeArgs::augment_args(command).args(cluster)
+}
+
+/// The flag that makes a seat the node's id for now. The node finds its real one when it starts.
+fn node_of_seat(rows: &[Row]) -> Result<Option<OsString>, ConfigError> {
+    let value = |name| rows.iter().find(|row| row.name() == name)?.values.last();
+    match (value("seat"), value("node")) {
+        (Some(_), Some(_)) => Err(ConfigError::Flags(
+            "give --node or --seat, not both".to_owned(),
+        )),
+        (seat, _) => Ok(seat.map(|seat| ["--node=".into(), seat.clone()].into_iter().collect())),
+    }
+}
+
 impl Args for Given {
     fn augment_args(command: Command) -> Command {
         // The rules between flags are checked in `load`, with the file's values and without the switches that are off.
-        with_usual_spellings(ServeArgs::augment_args(command)).mut_args(|flag| {
+        with_usual_spellings(with_all_flags(command)).mut_args(|flag| {
             flag.required(false)
                 .requires(Resettable::Reset)
                 .conflicts_with(Resettable::Reset)
@@ -92,7 +113,7 @@ impl FromArgMatches for Given {
 impl Given {
     /// Reads the file as it is now. An error names the first thing that is wrong.
     pub fn load(&self) -> Result<Settings, ConfigError> {
-        let table = ServeArgs::augment_args(Command::new("multiraft serve").no_binary_name(true));
+        let table = with_all_flags(Command::new("multiraft serve").no_binary_name(true));
         let table = with_usual_spellings(table);
         let flags: Vec<_> = table
             .get_arguments()
@@ -111,9 +132,14 @@ impl Given {
         let mut rows: Vec<_> = rows.collect();
         let parsed = table
             .mut_args(|flag| flag.env(None))
-            .try_get_matches_from(rows.iter().flat_map(Row::words));
-        let args = parsed
-            .and_then(|matches| ServeArgs::from_arg_matches(&matches))
+            .try_get_matches_from(rows.iter().flat_map(Row::words).chain(node_of_seat(&rows)?));
+        let (args, cluster) = parsed
+            .and_then(|matches| {
+                Ok((
+                    ServeArgs::from_arg_matches(&matches)?,
+                    ClusterArgs::from_arg_matches(&matches)?,
+                ))
+            })
             .map_err(|error| {
                 let text = error.to_string();
                 let problem = text
@@ -136,7 +162,7 @@ impl Given {
         let default_group = default_group.unwrap_or_default().to_owned();
         Ok(Settings {
             config,
-            tuning: Tuning::of(&args, &default_group),
+            tuning: Tuning::of(&args, cluster, &default_group),
             logging: args.logging,
             overridden: in_file
                 .into_iter()

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::check::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 use multiraft_server_client::GroupRef;
 
 use super::EtcdMember;
 use super::args::ServeArgs;
+use super::cluster_args::ClusterArgs;
 
 /// A shorter progress interval is raised to this one, as in etcd.
 const SHORTEST_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,6 +38,12 @@ pub struct Tuning {
     pub group_port_offset: u16,
     /// `Some`: the node stands in for one etcd member.
     pub etcd: Option<EtcdMember>,
+    /// The node's failure domain; empty: none was given.
+    pub zone: String,
+    /// The Raft addresses of the nodes through which it asks to be enrolled.
+    pub join: Vec<PeerAddress>,
+    /// [`Config::node`](super::Config::node) is a seat, and the node's id one of that seat's.
+    pub is_seat: bool,
 }
 
 /// A default group that has no id.
@@ -89,13 +97,16 @@ impl Default for Tuning {
             default_group: None,
             group_port_offset: 0,
             etcd: None,
+            zone: String::new(),
+            join: Vec::new(),
+            is_seat: false,
         }
     }
 }
 
 impl Tuning {
     /// `default_group` is the text of that flag.
-    pub(super) fn of(args: &ServeArgs, default_group: &str) -> Self {
+    pub(super) fn of(args: &ServeArgs, cluster: ClusterArgs, default_group: &str) -> Self {
         Self {
             max_streams: args.limits.max_streams.map(Into::into),
             memory: args.limits.memory.map(|size| size.as_u64()),
@@ -105,6 +116,9 @@ impl Tuning {
             default_group: DefaultGroup::parse(default_group.trim()).ok().flatten(),
             group_port_offset: args.limits.group_port_offset,
             etcd: None,
+            zone: cluster.zone.unwrap_or_default(),
+            join: cluster.join,
+            is_seat: cluster.seat.is_some(),
         }
     }
 

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::{Credentials, Refusal, command};
+use multiraft_proto::cluster::Policy;
+use multiraft_proto::cluster::policy::Retention as Kept;
 use multiraft_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -23,6 +25,8 @@ const LOOKS: u32 = 10;
 const MIN_PERIOD: Duration = Duration::from_millis(100);
 /// The time between two looks that count revisions.
 const COUNT_PERIOD: Duration = Duration::from_secs(300);
+/// The longest time until a new policy is noticed.
+const POLICY_PERIOD: Duration = Duration::from_secs(5);
 /// Groups that are compacted at a time.
 const TOGETHER: usize = 32;
 /// Before it there is nothing to forget.
@@ -33,6 +37,8 @@ const FIRST_REVISION: i64 = 1;
 struct RevisionSamples {
     looks: VecDeque<(Instant, i64)>,
     compacted: i64,
+    /// The retention and the time of the last look.
+    last: Option<(Retention, Instant)>,
 }
 
 impl RevisionSamples {
@@ -47,7 +53,7 @@ impl RevisionSamples {
                 if self.looks.back().is_none_or(|last| last.1 != revision) {
                     self.looks.push_back((now, revision));
                 }
-                let is_old = |look: &(Instant, i64)| look.0 + kept <= now;
+                let is_old = |look: &(Instant, i64)| now - look.0 >= kept;
                 while self.looks.get(1).is_some_and(is_old) {
                     self.looks.pop_front();
                 }
@@ -61,25 +67,62 @@ impl RevisionSamples {
 
 /// Compacts the groups that this node leads. Never ends itself.
 pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
-    let period = match retention {
+    compact_by_policy(gate, Some(retention)).await;
+}
+
+/// The same, where `default` is for the groups whose policy sets no retention.
+pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
+    let period = |retention| match retention {
         Retention::Time(kept) => (kept / LOOKS).max(MIN_PERIOD),
         Retention::Revisions(_) => COUNT_PERIOD,
     };
-    compact_each(gate, retention, period).await;
+    compact_each(gate, default, period).await;
 }
 
-async fn compact_each<B: Backend>(gate: Gate<B>, retention: Retention, period: Duration) {
+/// The retention of a group; `None`: all history is kept.
+fn retention_of(policy: Policy, default: Option<Retention>) -> Option<Retention> {
+    match policy.retention {
+        None => default,
+        Some(Kept::RetentionMillis(0) | Kept::RetentionRevisions(0)) => None,
+        Some(Kept::RetentionMillis(millis)) => Some(Retention::Time(Duration::from_millis(millis))),
+        Some(Kept::RetentionRevisions(count)) => {
+            Some(Retention::Revisions(count.try_into().unwrap_or(i64::MAX)))
+        }
+    }
+}
+
+async fn compact_each<B: Backend>(
+    gate: Gate<B>,
+    default: Option<Retention>,
+    period: impl Fn(Retention) -> Duration,
+) {
     let mut groups: BTreeMap<GroupId, RevisionSamples> = BTreeMap::new();
+    let (backend, mut pause) = (gate.backend(), default.map_or(POLICY_PERIOD, &period));
     loop {
-        tokio::time::sleep(period).await;
-        let backend = gate.backend();
+        tokio::time::sleep(pause.min(POLICY_PERIOD)).await;
+        pause = default.map_or(POLICY_PERIOD, &period);
+        if default.is_none() && !backend.records().is_enrolled() {
+            continue;
+        }
         let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
         let present = backend.machine().revisions_now();
         groups.retain(|group, _| present.contains_key(group));
-        let mut due = Vec::new();
+        let (mut due, now) = (Vec::new(), Instant::now());
         for (group, revision) in present {
+            let Some(retention) = retention_of(backend.records().policy(group), default) else {
+                groups.remove(&group);
+                continue;
+            };
+            pause = pause.min(period(retention));
             let known = groups.entry(group).or_default();
-            let first = known.look(retention, Instant::now(), revision);
+            if known
+                .last
+                .is_some_and(|(kept, at)| kept == retention && now - at < period(retention))
+            {
+                continue;
+            }
+            let first = known.look(retention, now, revision);
+            known.last = Some((retention, now));
             let first = first.filter(|_| led.contains(&group));
             due.extend(first.map(|first| (group, first)));
         }
@@ -153,8 +196,8 @@ mod tests {
         }
         let compacting = tokio::spawn(compact_each(
             gate.clone(),
-            Retention::Revisions(3),
-            Duration::from_millis(1),
+            Some(Retention::Revisions(3)),
+            |_| Duration::from_millis(1),
         ));
         let machine = gate.backend().machine();
         while machine

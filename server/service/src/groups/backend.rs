@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine};
 
+use super::records::LocalRecords;
 use super::route::Routes;
 pub use crate::error::BackendError;
 
@@ -118,6 +119,12 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Whether the group has a leader, as known here.
     fn has_leader(&self, group: GroupId) -> bool;
+
+    /// The node's copy of the directory's records.
+    fn records(&self) -> &Arc<LocalRecords> {
+        static NONE: LazyLock<Arc<LocalRecords>> = LazyLock::new(Arc::default);
+        &NONE
+    }
 
     /// How a request names its group.
     fn routes(&self) -> &Routes;

@@ -17,14 +17,16 @@ use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
+use multiraft_server_cluster::Catalog;
 use multiraft_transport::TcpTransport;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::seq::IteratorRandom;
 
 use self::addresses::Directory;
 use self::lease_times::Batches;
 use self::ports::Ports;
 use super::events::EventHub;
+use super::records::LocalRecords;
 use super::route::{Routes, host_of};
 use super::{Backend, HeaderInfo, NodeInfo};
 use crate::access::SharedAccess;
@@ -51,6 +53,7 @@ pub struct HostBackend {
     directory: Directory,
     lease_batches: Arc<Batches>,
     ports: Ports,
+    records: Arc<LocalRecords>,
 }
 
 impl HostBackend {
@@ -78,6 +81,7 @@ impl HostBackend {
             transport: None,
             directory: Directory::open(config),
             lease_batches: Arc::default(),
+            records: Arc::default(),
             ports: Ports {
                 host: config.api_host.clone(),
                 offset: 0,
@@ -90,6 +94,16 @@ impl HostBackend {
     pub(crate) fn with_transport(self, transport: Arc<TcpTransport>) -> Self {
         let transport = Some(transport);
         Self { transport, ..self }
+    }
+
+    /// Gives it the copy of the directory's records that is in the data directory.
+    pub(crate) fn with_records(self, records: Arc<LocalRecords>) -> Self {
+        Self { records, ..self }
+    }
+
+    /// The directory's records, as far as this node has them.
+    pub(crate) fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
+        self.records.read()
     }
 
     /// Takes the settings that say where clients find a group.
@@ -109,10 +123,18 @@ impl HostBackend {
         self.quotas.read().bytes.of(group, || name)
     }
 
+    fn is_elsewhere(&self, group: GroupId) -> bool {
+        let recorded = self
+            .catalog()
+            .group(group.0)
+            .map(multiraft_server_cluster::is_live);
+        recorded.unwrap_or_else(|| self.events.is_elsewhere(group))
+    }
+
     /// Another node may have a group that is not here.
     fn placed(&self, error: BackendError) -> BackendError {
         match error {
-            BackendError::UnknownGroup(group) if self.events.is_elsewhere(group) => {
+            BackendError::UnknownGroup(group) if self.is_elsewhere(group) => {
                 BackendError::Elsewhere(group)
             }
             error => error,
@@ -146,6 +168,9 @@ impl Backend for HostBackend {
     }
 
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
+        if self.records.is_sealed(group, self.about.node) {
+            return Err(BackendError::UnknownGroup(group));
+        }
         if let Some(members) = self.events.data_elsewhere(group) {
             return Err(read_error(ReadError::Witness(members)));
         }
@@ -253,17 +278,26 @@ impl Backend for HostBackend {
     }
 
     fn group_quota(&self, group: GroupId) -> u64 {
-        self.quotas
-            .read()
-            .bytes
-            .of(group, || self.machine().name(group))
+        let by_flags = || {
+            self.quotas
+                .read()
+                .bytes
+                .of(group, || self.machine().name(group))
+        };
+        self.records
+            .policy(group)
+            .quota_bytes
+            .unwrap_or_else(by_flags)
     }
 
     fn group_rate(&self, group: GroupId) -> u32 {
-        self.quotas
-            .read()
-            .rate
-            .of(group, || self.machine().name(group))
+        let by_flags = || {
+            self.quotas
+                .read()
+                .rate
+                .of(group, || self.machine().name(group))
+        };
+        self.records.policy(group).rate.unwrap_or_else(by_flags)
     }
 
     fn led(&self) -> Vec<GroupId> {
@@ -301,6 +335,10 @@ impl Backend for HostBackend {
 
     fn has_leader(&self, group: GroupId) -> bool {
         self.events.leader(group).is_some()
+    }
+
+    fn records(&self) -> &Arc<LocalRecords> {
+        &self.records
     }
 
     fn routes(&self) -> &Routes {

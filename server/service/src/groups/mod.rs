@@ -6,6 +6,7 @@
 pub mod auto_compaction;
 pub mod backend;
 pub(crate) mod binding;
+mod checked_file;
 pub mod condition;
 pub mod convert;
 pub mod corruption;
@@ -16,6 +17,7 @@ pub(crate) mod log_size;
 pub(crate) mod outage;
 pub mod outcome;
 mod parts;
+pub mod records;
 pub mod route;
 pub(crate) mod saturation;
 pub mod status;

@@ -87,6 +87,12 @@ impl Routes {
     }
 }
 
+/// The name or id in the `group=` of a page's query.
+pub(crate) fn group_in_query(uri: &http::Uri) -> Option<&str> {
+    let mut parts = uri.query()?.split('&');
+    parts.find_map(|part| part.strip_prefix("group="))
+}
+
 /// An address without its port.
 pub fn host_of(address: &str) -> &str {
     let parts = address.rsplit_once(':');

@@ -8,9 +8,9 @@
 //! Keys are read and written so often that the layers of a router and of tonic's own server took a quarter of the
 //! processor time of a read.
 //!
-//! A node whose log or store has failed keeps its connections, so that its operator can ask what is wrong. Unary calls of gRPC's
-//! own libraries are [forwarded](crate::net::forward) then, and so are those for any group that the node cannot serve. Streams, and
-//! calls that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
+//! A node whose log or store has failed keeps its connections, so that its operator can ask what is wrong. Calls are
+//! [forwarded](crate::net::forward) then, and so are those for any group that the node cannot serve. Calls of gRPC's own libraries
+//! that are not forwarded, or that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -39,7 +39,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
 use super::authority;
-use super::forward::{Credentials, ForwardTarget, Forwarder};
+use super::forward::{self, Credentials, ForwardTarget, Forwarder};
 use super::gateway::{self, Endpoint};
 use super::listener::Listener;
 use crate::access::{Principal, SharedAccess, audit_refusal};
@@ -51,7 +51,7 @@ use crate::admission::{Admission, request_body};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::convert;
 use crate::groups::route::{PortGroup, Routes, keep_authority};
-use crate::methods::{Kind, Method, Shape, is_grpc};
+use crate::methods::{self, Kind, Method, Shape, is_grpc};
 use crate::telemetry::calls::{Call, CallMetrics, code_in};
 
 /// After so much silence a client is asked whether it is still there.
@@ -97,8 +97,21 @@ where
     ) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
-        let open = client.account.open(method);
-        let known = self.identify(&mut request, method, client);
+        // The budgets and the audit of a forwarded call are those of its client's address, and not of the peer's.
+        let origin = client
+            .is_tunnel
+            .then(|| forward::client_address(request.headers()))
+            .flatten();
+        let open = match origin {
+            Some(from) => self
+                .admission
+                .connections
+                .account(holder(from.ip()))
+                .open(method),
+            None => client.account.open(method),
+        };
+        let from = origin.unwrap_or(client.from);
+        let known = self.identify(&mut request, method, client, from);
         let is_call = is_grpc(&request);
         let call = is_call
             .then(|| self.begin(&mut request, method, &open))
@@ -140,7 +153,11 @@ where
                 let answer = forwarder.forward(
                     call,
                     detour,
-                    Credentials { chain, bearer },
+                    Credentials {
+                        chain,
+                        bearer,
+                        from,
+                    },
                     self.others.clone(),
                 );
                 Box::pin(async {
@@ -156,7 +173,9 @@ where
                     Arc::clone(&open),
                 );
                 Box::pin(async move {
-                    drop(request_body::read_message(body, &open).await);
+                    if !method.has_request_stream() {
+                        drop(request_body::read_message(body, &open).await);
+                    }
                     Ok(status.into_http())
                 })
             }
@@ -218,10 +237,11 @@ where
         request: &mut Request<Incoming>,
         method: Method,
         client: &Client<K>,
+        from: SocketAddr,
     ) -> Result<(), Status> {
         let known = client.principal.identify(request);
         if known.is_err() || method.kind != Kind::Keys {
-            request.extensions_mut().insert(client.from); // for the audit
+            request.extensions_mut().insert(from); // for the audit
         }
         known.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
         if let Some(group) = client.group {
@@ -244,7 +264,9 @@ where
             return Ok(Target::Local);
         };
         let detour = if client.is_tunnel {
-            forwarder.admit(request).map(|()| None)
+            forwarder.admit(request, method).map(|()| None)
+        } else if forwarder.has_routes() {
+            forwarder.route(request, method)
         } else if !is_grpc(request) || !(is_json || goes_on_elsewhere(request.headers())) {
             Ok(None)
         } else if method.is_forwardable() {
@@ -358,6 +380,16 @@ where
     type Future = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+        let peers = self.dispatcher.forwarder.as_ref();
+        if let Some(forwarder) =
+            peers.filter(|_| self.is_tunnel && methods::is_for_peers(request.uri().path()))
+        {
+            let answer = forwarder.peer_service.clone().call(request);
+            return future::Either::Right(Box::pin(async {
+                let Ok(response) = answer.await;
+                Ok(response.map(Body::new))
+            }));
+        }
         future::Either::Right(match gateway::translate(&mut request) {
             None => return future::Either::Left(self.dispatcher.answer(request, None, self)),
             Some(Ok(endpoint)) => {
@@ -373,6 +405,30 @@ where
             }
         })
     }
+}
+
+/// The settings of HTTP for clients, and for tunnels.
+fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .max_buf_size(HEAD_BYTES);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(concurrent_streams)
+        .max_pending_accept_reset_streams(BATCH_FRAMES)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .keep_alive_interval(KEEPALIVE);
+    // Many clients share a tunnel, and the peer applies these limits to each of them.
+    let mut for_tunnels = builder.clone();
+    for_tunnels
+        .http2()
+        .max_concurrent_streams(u32::MAX)
+        .initial_connection_window_size(u32::MAX >> 1)
+        .max_local_error_reset_streams(None);
+    [builder, for_tunnels]
 }
 
 /// Serves the connections that come `until` then, and returns when they have ended.
@@ -392,24 +448,7 @@ pub(crate) async fn serve<K>(
         + 'static,
 {
     let limits = dispatcher.admission.limits;
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .max_buf_size(HEAD_BYTES);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(limits.concurrent_streams)
-        .max_pending_accept_reset_streams(BATCH_FRAMES)
-        .max_send_buf_size(SEND_BUFFER_BYTES)
-        .keep_alive_interval(KEEPALIVE);
-    // Many clients share a tunnel, and the peer applies these limits to each of them.
-    let mut for_tunnels = builder.clone();
-    for_tunnels
-        .http2()
-        .max_concurrent_streams(u32::MAX)
-        .max_local_error_reset_streams(None);
+    let [builder, for_tunnels] = builders(limits.concurrent_streams);
     let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
     let dispatcher = Arc::new(dispatcher);
     let (stop, stopping) = watch::channel(());
@@ -440,18 +479,21 @@ pub(crate) async fn serve<K>(
             chain: Arc::clone(&connection.chain),
             is_tunnel: connection.is_tunnel,
         };
-        connection.meter(
-            Arc::clone(&client.account.balance),
-            Arc::clone(&dispatcher.admission.tenants),
-        );
+        let is_tunnel = client.is_tunnel;
+        if !is_tunnel {
+            let tenants = Arc::clone(&dispatcher.admission.tenants);
+            connection.meter(Arc::clone(&client.account.balance), tenants);
+        }
         let unwelcome = Arc::clone(&client.principal).lapse();
+        let revocation = (dispatcher
+            .forwarder
+            .as_ref()
+            .zip(connection.certificate.as_ref()))
+        .and_then(|(forwarder, certificate)| forwarder.revocation(certificate));
+        let revocation = future::OptionFuture::from(revocation.map(Box::pin));
         let judged =
             Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
-        let builder = if client.is_tunnel {
-            &for_tunnels
-        } else {
-            &builder
-        };
+        let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
         // An async block would hold each of these twice for the life of the connection: as captured, and as pinned.
         let served = builder.serve_connection(TokioIo::new(connection), client);
@@ -464,7 +506,8 @@ pub(crate) async fn serve<K>(
                 () = lapse => Err("its certificate has expired, or is revoked".into()),
                 () = closed => Err("its port no longer serves its group".into()),
                 () = unwelcome => Err("it has no name, or has lost a right".into()),
-                verdict = judged => {
+                Some(()) = revocation => Err("its tenant is deleted, or its credentials are revoked".into()),
+                verdict = judged, if !is_tunnel => {
                     if verdict == CloseReason::Idle {
                         served.as_mut().graceful_shutdown();
                         drop(tokio::time::timeout(limits.timeout, served).await);

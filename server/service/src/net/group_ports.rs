@@ -1,4 +1,5 @@
-//! The ports that groups have for themselves: a node listens on that of each group whose state it has.
+//! The ports that groups have for themselves: a node listens on that of each group whose state it has, and an
+//! enrolled node on those of all groups.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -10,8 +11,8 @@ use tokio::net::TcpListener;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::listener::{Door, Doors};
-use crate::groups::NodeParts;
 use crate::groups::route::host_of;
+use crate::groups::{Backend, NodeParts};
 
 /// The pause before a port that could not be opened is tried again.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
@@ -19,13 +20,13 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// Opens and closes the ports as the groups' options say, until it is dropped.
 pub(crate) async fn keep(node: NodeParts, doors: Doors) {
     let backend = node.gate.backend();
-    let mut wishes = node.host.machine().ports();
+    let (mut wishes, mut records) = (node.host.machine().ports(), backend.records().changes());
     let (mut open, mut tasks) = (
         HashMap::<(GroupId, u16), AbortHandle>::new(),
         JoinSet::new(),
     );
     loop {
-        let wanted = wishes.borrow_and_update().clone();
+        let wanted = backend.ports();
         let mut groups = HashMap::<u16, usize>::new();
         for port in wanted.values() {
             *groups.entry(*port).or_default() += 1;
@@ -73,6 +74,7 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
         backend.set_port_states(states);
         tokio::select! {
             _ = wishes.changed() => {}
+            _ = records.changed() => {}
             () = tokio::time::sleep(RETRY_PERIOD), if has_failures => {}
         }
     }

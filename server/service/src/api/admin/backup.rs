@@ -170,6 +170,7 @@ impl AdminService {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
+        self.agent.check_new(group)?;
         tracing::info!(target: "audit", call = "Import", group = group.0);
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         let (done, response) = oneshot::channel();
@@ -196,6 +197,7 @@ impl AdminService {
             ))
         })?;
         self.begun(group).await?;
+        self.agent.note_new_groups();
         Ok(response)
     }
 

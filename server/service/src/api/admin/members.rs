@@ -143,6 +143,7 @@ impl AdminService {
                 if is_so(&membership) && membership.joint.is_none() {
                     return Ok(convert::member_configs(&membership));
                 }
+                self.agent.pin(group).await?;
                 let wanted = ConfChange {
                     expected: Some(membership.index),
                     ..change.clone()

@@ -36,6 +36,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::cluster::Agent;
 use crate::groups::{NodeParts, convert};
 
 /// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
@@ -51,6 +52,8 @@ const LOOKS_PER_REQUEST: u32 = 50;
 /// The service on a running node.
 pub struct AdminService {
     pub(crate) node: NodeParts,
+    /// The node's part in the cluster's directory.
+    pub(crate) agent: Arc<Agent>,
     /// Groups that are being imported.
     imports: Arc<Mutex<BTreeSet<GroupId>>>,
 }
@@ -59,6 +62,7 @@ impl AdminService {
     /// Serves this node.
     pub fn new(node: NodeParts) -> Self {
         Self {
+            agent: Agent::new(node.clone()),
             node,
             imports: Arc::default(),
         }
@@ -128,9 +132,18 @@ impl Admin for AdminService {
         &self,
         request: Request<BootstrapGroupsRequest>,
     ) -> Result<Response<BootstrapGroupsResponse>, Status> {
-        let groups = memberships(request.into_inner().groups, convert::new_group)?;
+        let mut groups = memberships(request.into_inner().groups, convert::new_group)?;
+        let checked = groups
+            .iter()
+            .map(|(group, _)| (*group, self.agent.check_new(*group)));
+        let taken: Vec<_> = checked
+            .filter_map(|(group, checked)| Some((group, checked.err()?)))
+            .collect();
+        groups.retain(|(group, _)| taken.iter().all(|(other, _)| other != group));
         let failed = self.node.host.bootstrap_all(groups).await;
-        let refused = refused_groups(&failed, convert::bootstrap_status);
+        self.agent.note_new_groups();
+        let mut refused = refused_groups(&failed, convert::bootstrap_status);
+        refused.extend(refused_groups(&taken, Status::clone));
         Ok(Response::new(BootstrapGroupsResponse { refused }))
     }
 
@@ -140,6 +153,9 @@ impl Admin for AdminService {
     ) -> Result<Response<JoinGroupsResponse>, Status> {
         let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
         let groups = memberships(request.into_inner().groups, convert::group)?;
+        for (group, _) in &groups {
+            self.agent.pin_to_join(*group).await?;
+        }
         let failed = self.node.host.join_all(groups, patience).await;
         let refused = refused_groups(&failed, convert::join_status);
         Ok(Response::new(JoinGroupsResponse { refused }))

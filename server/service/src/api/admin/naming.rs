@@ -1,8 +1,9 @@
 //! Names of groups.
 
-use multiraft_kv::Response;
 use multiraft_kv::command::{self, encode_command};
+use multiraft_kv::{Refusal, Response};
 use multiraft_proto::admin::NameGroupRequest;
+use multiraft_proto::cluster::UpdateGroupRequest;
 use multiraft_proto::kv_command::GroupName;
 use tonic::Status;
 
@@ -15,7 +16,25 @@ impl AdminService {
     pub(super) async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let NameGroupRequest { name, replaces, .. } = request;
-        let called = self.node.host.machine().groups_named(&name);
+        if self.agent.is_enrolled() {
+            let recorded = self
+                .node
+                .gate
+                .backend()
+                .catalog()
+                .group(group.0)
+                .map(|record| record.name.clone());
+            if recorded.is_some_and(|recorded| recorded != replaces && recorded != name) {
+                return Err(refused(Refusal::Renamed));
+            }
+            let request = UpdateGroupRequest {
+                name: Some(name.clone()),
+                ..UpdateGroupRequest::default()
+            };
+            self.agent.update_local(group, request).await?;
+        }
+        let mut called = self.node.host.machine().groups_named(&name);
+        called.retain(|_| !self.agent.is_enrolled()); // the directory has decided
         if let Some(other) = called.into_iter().find(|other| *other != group) {
             return Err(Status::already_exists(format!(
                 "group {other} is called {name} already: clients would not know which one they mean"

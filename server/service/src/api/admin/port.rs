@@ -2,6 +2,8 @@
 
 use multiraft_kv::command::OptionChange;
 use multiraft_proto::admin::SetGroupPortRequest;
+use multiraft_proto::cluster::update_group_request::Setting;
+use multiraft_proto::cluster::{Policy, UpdateGroupRequest};
 use tonic::Status;
 
 use super::AdminService;
@@ -9,14 +11,14 @@ use crate::groups::convert;
 use crate::net::group_ports;
 
 impl AdminService {
-    /// Through the group's log, so that each member has the port with the group's state.
+    /// Through the directory, or else through the group's log, so that each member has the port with the group's state.
     pub(super) async fn set_port(&self, request: SetGroupPortRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let port = u16::try_from(request.port).map_err(|_| {
             Status::invalid_argument(format!("port {} is outside 1..=65535", request.port))
         })?;
         self.node.gate.barrier(group, false).await?;
-        let ports = self.node.host.machine().ports().borrow().clone();
+        let ports = self.node.gate.backend().ports();
         if ports.get(&group).copied().unwrap_or(0) == port {
             return Ok(());
         }
@@ -28,6 +30,17 @@ impl AdminService {
         if port != 0 {
             let tried = group_ports::bind(&self.node, port).await;
             drop(tried.map_err(Status::failed_precondition)?);
+        }
+        if self.agent.is_enrolled() {
+            let request = UpdateGroupRequest {
+                policy: Some(Policy {
+                    port: port.into(),
+                    ..Policy::default()
+                }),
+                unset: Vec::from_iter((port == 0).then_some(Setting::Port.into())),
+                ..UpdateGroupRequest::default()
+            };
+            return self.agent.update_local(group, request).await;
         }
         let change = OptionChange::Port(port);
         self.node.gate.change_options(group, change).await.map(drop)

@@ -39,7 +39,7 @@ impl AdminService {
             return Err(about(*missing, refusal));
         }
         let space = self.node.log.space();
-        let ports = self.node.host.machine().ports().borrow().clone();
+        let ports = self.node.gate.backend().ports();
         let shown = groups.iter().map(|group| {
             let log_bytes = space.groups.get(&group.group).copied();
             let name = self.node.host.machine().name(group.group);

@@ -8,6 +8,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
 use multiraft_proto::admin::PeerStatus;
 use multiraft_proto::admin::admin_server::Admin;
+use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::upkeep_request::Action;
 use multiraft_proto::console::{
@@ -38,7 +39,7 @@ const LOG_FRESH: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
 pub(super) struct Reporter {
-    admin: Arc<AdminService>,
+    pub admin: Arc<AdminService>,
     pub history: History,
     report: Cached<Report>,
     identities: Cached<Identities>,
@@ -258,7 +259,15 @@ impl Reporter {
         }
     }
 
-    /// Watches and leases tell of a group's data, so only its members learn of them.
+    /// An enrolled node speaks for any client, so it may ask for all that a member may.
+    fn is_enrolled(&self, peer: NodeId) -> bool {
+        let catalog = self.node().gate.backend().catalog();
+        catalog
+            .node(peer.get())
+            .is_some_and(|node| node.wish() != Wish::Retired)
+    }
+
+    /// Watches and leases tell of a group's data, so only its members and enrolled nodes learn of them.
     async fn replica(&self, from: NodeId, group: &str) -> Result<Option<Replica>, Status> {
         let NodeParts {
             about,
@@ -322,7 +331,7 @@ impl Reporter {
             .and_then(Result::ok);
         let (size, leases) = asked.unwrap_or(((0, replica.bytes), Vec::new()));
         (replica.revision, replica.bytes) = size;
-        if gate.backend().is_member(group, from.get().into()) {
+        if gate.backend().is_member(group, from.get().into()) || self.is_enrolled(from) {
             replica.watches = gate.tenant(group).busiest_watches(MOST_LISTED);
             replica.leases = leases
                 .into_iter()
@@ -351,7 +360,7 @@ impl Reporter {
                 Action::Snapshot(request) => is_member(request.group_id),
                 Action::Transfer(request) => is_member(request.group_id),
             };
-            if !is_allowed {
+            if !is_allowed && !self.is_enrolled(from) {
                 return Err(Status::permission_denied(
                     "it takes this only from a fellow member: use its own console, or the command",
                 ));

@@ -57,14 +57,7 @@ impl<B: Backend> ClusterService<B> {
 
     fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
         if let Some(PortGroup(group)) = request.extensions().get() {
-            let port = self
-                .gate
-                .backend()
-                .machine()
-                .ports()
-                .borrow()
-                .get(group)
-                .copied();
+            let port = self.admin.node.gate.backend().ports().get(group).copied();
             return Ok(Choice::Port(port));
         }
         if self.gate.tuning().etcd.is_some() {

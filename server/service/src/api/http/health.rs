@@ -11,6 +11,7 @@ use axum::routing::get;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::AlarmType;
 use multiraft_server_client::GROUP_METADATA;
+use multiraft_server_cluster::is_live;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -21,7 +22,7 @@ use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::route::PortGroup;
+use crate::groups::route::{PortGroup, group_in_query};
 
 /// The pages, for a node behind this gate.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
@@ -71,13 +72,6 @@ impl<'a> Query<'a> {
     fn has(self, wanted: &str) -> bool {
         self.0.split('&').any(|part| part == wanted)
     }
-
-    /// The name or id in `group=`.
-    pub fn group(self) -> Option<&'a str> {
-        self.0
-            .split('&')
-            .find_map(|part| part.strip_prefix("group="))
-    }
 }
 
 /// Whose metrics a request gets: a group's, or with `None` the node's. And whether it may see the node's series.
@@ -102,6 +96,9 @@ fn page_of<B: Backend>(
 }
 
 async fn health<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
+    if let Some(health) = of_node(&gate, &request) {
+        return as_json(health);
+    }
     let (group, uri) = (group_of(&gate, &request), request.uri().clone());
     of_group(&gate, group, Query::of(&uri)).await
 }
@@ -162,6 +159,9 @@ async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Res
 }
 
 async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
+    if let Some(health) = of_node(&gate, &request) {
+        return told(health);
+    }
     let group = group_of(&gate, &request);
     readiness(&gate, group).await
 }
@@ -182,6 +182,23 @@ pub(super) async fn readiness<B: Backend>(
     told(asked.await)
 }
 
+/// The health of an enrolled node, if a request selects no group and the cluster has no default one. A load balancer asks so.
+fn of_node<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
+    let catalog = gate.backend().records().read();
+    let is_selected = gate.selects_group(&metadata_of(request).ok()?, request.extensions());
+    let default = gate
+        .default_group()
+        .ok()
+        .and_then(|group| gate.find(group).ok());
+    let exists = |group: GroupId| {
+        catalog.group(group.0).is_some_and(is_live) || gate.backend().check_local(group).is_ok()
+    };
+    if is_selected || default.is_some_and(exists) {
+        return None;
+    }
+    catalog.cluster().map(|_| Ok(()))
+}
+
 /// The group that the query, the port or the host name selects.
 fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, Status> {
     gate.meant_by(&metadata_of(request)?, request.extensions())
@@ -190,7 +207,7 @@ fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, St
 /// `group=` in the query stands for the metadata that selects a group.
 fn metadata_of(request: &Request) -> Result<MetadataMap, Status> {
     let mut metadata = MetadataMap::new();
-    if let Some(group) = Query::of(request.uri()).group() {
+    if let Some(group) = group_in_query(request.uri()) {
         let group = group
             .parse()
             .map_err(|_| Status::invalid_argument("the group's name is not text"))?;

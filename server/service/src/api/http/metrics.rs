@@ -2,6 +2,7 @@
 //!
 //! The node's page has etcd's series of the default group and of no other, so ten thousand groups make as few as one.
 
+pub(crate) mod cluster;
 pub(crate) mod group;
 
 use std::sync::Arc;
@@ -46,10 +47,11 @@ pub struct Metrics {
     pub(crate) registry: Registry,
     pub(crate) node: NodeParts,
     pub(crate) calls: Arc<CallMetrics>,
+    pub(crate) cluster: cluster::ClusterMetrics,
     pub(crate) probes: group::Probes,
     pub(crate) readiness: Arc<Readiness>,
-    /// The figures of the groups, and when they were counted.
-    pub(crate) counted: Mutex<Option<(Instant, Registry)>>,
+    /// The figures of the groups and of the cluster, and when they were counted.
+    pub(crate) counted: Mutex<Option<(Instant, [Registry; 2])>>,
 }
 
 impl Metrics {
@@ -109,10 +111,10 @@ impl Metrics {
             let groups = groups
                 .map(|groups| self.groups(&groups))
                 .unwrap_or_default();
-            *counted = Some((Instant::now(), groups));
+            *counted = Some((Instant::now(), [groups, self.cluster.registry(&self.node)]));
         }
         let (node, process) = (self.node(), process());
-        let groups = counted.iter().map(|(_, groups)| groups);
+        let groups = counted.iter().flat_map(|(_, groups)| groups);
         encode(
             groups
                 .chain(&others)
@@ -125,7 +127,7 @@ impl Metrics {
     /// `?group=` selects a group's page or health. `/health` is that of the default group if that is here, else the node's.
     async fn answer(&self, uri: &Uri) -> Response {
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
-        let group = match query.group() {
+        let group = match crate::groups::route::group_in_query(uri) {
             Some(named) => named
                 .parse()
                 .and_then(|named| Ok(gate.find(named)?))

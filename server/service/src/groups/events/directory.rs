@@ -24,6 +24,29 @@ impl EventHub {
         present.left.contains_key(&group) && !present.groups.contains_key(&group)
     }
 
+    /// Whether this node has had a replica of the group that others went on with.
+    pub(crate) fn has_left(&self, group: GroupId) -> bool {
+        self.present.lock().left.contains_key(&group)
+    }
+
+    /// The groups that have a replica here.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        self.present.lock().groups.keys().copied().collect()
+    }
+
+    /// Whether there are none.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.present.lock().groups.is_empty()
+    }
+
+    /// The members and the leader of a group that has a replica here.
+    pub(crate) fn replica(&self, group: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)> {
+        let present = self.present.lock();
+        let group = present.groups.get(&group)?;
+        let leader = group.leader.as_ref().and_then(|leader| leader.1);
+        Some((Arc::clone(&group.membership), leader))
+    }
+
     /// Who leads a group, as known here.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
         let present = self.present.lock();

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use multiraft_engine::types::GroupId;
+use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::Credentials;
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
+use multiraft_server_cluster::{is_directory, is_live};
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
 use super::Gate;
-use crate::access::certificate::ClientNames;
+use crate::access::certificate::{ClientCertificate, ClientNames};
 use crate::access::{audit_refusal, unknown};
 use crate::config::{DefaultGroup, EtcdMember, Role};
 use crate::error::BackendError;
@@ -79,15 +80,34 @@ impl<B: Backend> Gate<B> {
     ) -> Result<GroupId, Status> {
         let named = self.named(metadata, extensions)?;
         let named = named.map(|named| self.find(named)).transpose()?;
-        match (own, named) {
-            (None, None) => Ok(self.find(self.default_group()?)?),
-            (None, Some(named)) => Ok(named),
-            (Some(own), None) => Ok(own),
-            (Some(own), Some(named)) if own == named => Ok(own),
-            (Some(own), Some(named)) => Err(Status::permission_denied(format!(
-                "the client's certificate is for group {own}, not for group {named}"
+        let group = match (own, named) {
+            (None, None) => self.find(self.default_group()?)?,
+            (None, Some(group)) | (Some(group), None) => group,
+            (Some(own), Some(named)) if own == named => own,
+            (Some(own), Some(named)) => {
+                return Err(Status::permission_denied(format!(
+                    "the client's certificate is for group {own}, not for group {named}"
+                )));
+            }
+        };
+        let is_open = self.backend.records().read().group(group.0).map(is_live);
+        match is_open {
+            Some(_) if is_directory(group.0) => Err(Status::permission_denied(format!(
+                "group {group} is the cluster's directory: `multiraft group list` and `multiraft node list` show its records"
             ))),
+            Some(false) if self.backend.check_local(group).is_err() => {
+                Err(Status::not_found(format!(
+                    "group {group} was deleted: `multiraft group list --deleted` shows whether it can be brought back"
+                )))
+            }
+            Some(_) | None => Ok(group),
         }
+    }
+
+    /// Whether a request or its client's certificate names a group, rightly or not.
+    pub(crate) fn selects_group(&self, metadata: &MetadataMap, extensions: &Extensions) -> bool {
+        !matches!(self.named(metadata, extensions), Ok(None))
+            || !matches!(self.certified(extensions), Ok(None))
     }
 
     /// The group whose counters a request belongs to. A client that may not reach the group moves none.
@@ -157,13 +177,24 @@ impl<B: Backend> Gate<B> {
         }))
     }
 
-    /// The groups that the host names of a client's certificate stand for.
+    /// The groups that the host names and the tenant of a client's certificate stand for.
     fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
         let names = names.filter(|_| self.tuning().etcd.is_none());
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
         let groups = hosts.map(|host| self.backend.routes().in_host(host));
-        groups.filter_map(Result::transpose).collect()
+        let claim = extensions.get().and_then(ClientCertificate::tenant);
+        let cluster_id = self.backend.header_info().cluster_id;
+        let of_tenant = claim.map(|claim| {
+            self.backend
+                .records()
+                .group_of_tenant(claim, cluster_id)
+                .map(GroupRef::Id)
+        });
+        groups
+            .filter_map(Result::transpose)
+            .chain(of_tenant)
+            .collect()
     }
 
     /// The names in a client's certificate, or that of its token; `None`: it needs neither.
@@ -244,8 +275,20 @@ impl<B: Backend> Gate<B> {
             GroupRef::Id(group) => return Ok(group),
             GroupRef::Name(name) => name,
         };
-        match self.backend.machine().groups_named(&name)[..] {
+        let (records, mut groups) = (
+            self.backend.records(),
+            self.backend.machine().groups_named(&name),
+        );
+        let node = u32::try_from(self.backend.header_info().member_id)
+            .ok()
+            .and_then(NodeId::new);
+        let enrolled = node.filter(|_| records.is_enrolled());
+        if let Some(node) = enrolled {
+            groups = records.named(&name, node, groups);
+        }
+        match groups[..] {
             [group] => Ok(group),
+            [] if enrolled.is_some() => Err(BackendError::UnknownName(name)),
             [] => {
                 let once = self.backend.machine().group_once_named(&name);
                 let is_elsewhere = |group: &GroupId| {

@@ -4,7 +4,7 @@
 //! down, also after a restart. The file is a cache: without it, a node learns the same again from its running peers.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use super::HostBackend;
 use super::peers::{Answer, Question};
 use crate::config::{Config, DefaultGroup, Tuning};
+use crate::groups::checked_file;
 
 /// In the data directory: an encoded [`Answer`], then its CRC-32.
 const FILE: &str = "client-addresses";
@@ -248,24 +249,13 @@ async fn ask(
 }
 
 fn read(path: &Path) -> io::Result<Vec<Entry>> {
-    let bytes = std::fs::read(path)?;
-    let (message, _) = (bytes.split_last_chunk())
-        .filter(|(message, crc)| crc32fast::hash(message).to_le_bytes() == **crc)
-        .ok_or_else(|| io::Error::other("the checksum does not match"))?;
-    Ok(Answer::decode(message)?.directory)
+    Ok(checked_file::read::<Answer>(path)?.directory)
 }
 
-/// Replaces the file atomically.
 fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
     let answer = Answer {
         directory,
         ..Answer::default()
     };
-    let mut bytes = answer.encode_to_vec();
-    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-    let new = path.with_extension("new");
-    let mut file = std::fs::File::create(&new)?;
-    file.write_all(&bytes)?;
-    file.sync_all()?;
-    std::fs::rename(new, path)
+    checked_file::write(path, &answer)
 }

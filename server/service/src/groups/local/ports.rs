@@ -17,6 +17,12 @@ pub(super) struct Ports {
 }
 
 impl HostBackend {
+    /// The ports that this node is to serve.
+    pub(crate) fn ports(&self) -> BTreeMap<GroupId, u16> {
+        let logged = self.host.machine().ports().borrow().clone();
+        self.records.ports(self.about.node, logged)
+    }
+
     /// The host on which the API and the groups' ports listen.
     pub(crate) fn listen_host(&self) -> &str {
         &self.ports.host

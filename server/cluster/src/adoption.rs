@@ -1,0 +1,107 @@
+//! What stands in the way of enrolling running nodes together with their groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft_proto::cluster::{AdoptResponse, Description, Sighting};
+
+use crate::Catalog;
+use crate::catalog::shared;
+use crate::record::{FIRST_GROUP_ID, list, members};
+
+/// Checks the nodes against each other, and against a catalog. Nodes that its directory has enrolled are left out.
+pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
+    let directory = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
+    let mut report = AdoptResponse::default();
+    let mut replicas = BTreeMap::<u32, BTreeMap<u32, &Sighting>>::new();
+    let mut incarnations: BTreeMap<u32, u64> = (catalog.nodes())
+        .map(|node| (node.node_id, node.incarnation))
+        .collect();
+    report.was_done = directory != 0;
+    for description in found {
+        let node = description.node.clone().unwrap_or_default();
+        let id = node.node_id;
+        if ![0, directory].contains(&description.directory_id) {
+            let obstacle = format!("node {id} belongs to another directory");
+            report.obstacles.push(obstacle);
+        } else if *incarnations.entry(id).or_insert(node.incarnation) != node.incarnation {
+            report.obstacles.push(crate::directory::reused_id(id));
+        } else if catalog.node(id).is_none() {
+            report.was_done = false;
+            for replica in &description.groups {
+                let same_id = replicas.entry(replica.group_id).or_default();
+                same_id.insert(id, replica);
+            }
+        }
+        report.nodes.push(node);
+    }
+    let (mut names, mut ports) = (BTreeMap::new(), BTreeMap::new());
+    for (&id, replicas) in &replicas {
+        report
+            .obstacles
+            .extend(obstacle(catalog, id, replicas, &incarnations));
+        let newest = replicas
+            .values()
+            .max_by_key(|replica| replica.configuration);
+        for replica in newest.iter().filter(|_| catalog.group(id).is_none()) {
+            let known = || catalog.named(&replica.name).to_vec();
+            names.entry(&replica.name).or_insert_with(known).push(id);
+            let port = u16::try_from(replica.port).unwrap_or(0);
+            let taken = || catalog.ports().get(&port).cloned().unwrap_or_default();
+            ports.entry(port).or_insert_with(taken).push(id);
+        }
+    }
+    names.retain(|name, groups| !name.is_empty() && groups.len() > 1);
+    ports.retain(|port, groups| *port != 0 && groups.len() > 1);
+    let names = names
+        .iter()
+        .map(|(name, groups)| shared("name", name, groups));
+    let ports = ports
+        .iter()
+        .map(|(port, groups)| shared("port", port, groups));
+    report.conflicts = names.chain(ports).collect();
+    report.groups = u32::try_from(replicas.len()).unwrap_or(u32::MAX);
+    report
+}
+
+/// Why the replicas of one id, by node, cannot become one record.
+fn obstacle(
+    catalog: &Catalog,
+    id: u32,
+    replicas: &BTreeMap<u32, &Sighting>,
+    incarnations: &BTreeMap<u32, u64>,
+) -> Option<String> {
+    const REMEDY: &str = "export it, import it under another id, and delete it";
+    if id >= FIRST_GROUP_ID {
+        return Some(format!(
+            "group {id} has an id that the directory reserves for itself: {REMEDY}"
+        ));
+    }
+    let (_, newest) = replicas
+        .iter()
+        .max_by_key(|(_, replica)| replica.configuration)?;
+    let nodes = |replica: &Sighting| -> BTreeSet<u32> {
+        (replica.nodes.iter().chain(&replica.other_members).copied()).collect()
+    };
+    let own = nodes(newest);
+    let recorded = catalog.group(id).map(|group| members(group).collect());
+    let mut others = replicas
+        .values()
+        .map(|replica| nodes(replica))
+        .chain(recorded);
+    if let Some(other) = others.find(|other| other.is_disjoint(&own)) {
+        return Some(format!(
+            "the id {id} belongs to one group on the nodes {}, and to another on the nodes {}: for one of them, {REMEDY}",
+            list(&own),
+            list(&other)
+        ));
+    }
+    let is_other = |(node, logged): &(&u32, &u64)| {
+        incarnations
+            .get(node)
+            .is_some_and(|present| present != *logged)
+    };
+    let (node, _) = newest.incarnations.iter().find(is_other)?;
+    Some(format!(
+        "group {id} knows node {node} with another data directory: remove that member with `multiraft group remove`"
+    ))
+}

@@ -1,0 +1,247 @@
+//! All records at one revision, with indexes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+
+use multiraft_engine::enrolment::Roster;
+use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::{
+    ClusterRecord, GroupRecord, NodeRecord, NodeState, Records, SurveyResponse,
+};
+use multiraft_server_client::GroupRef;
+use tonic::Status;
+
+use crate::record::{directory_group, is_directory, is_live, list, members, port};
+
+/// The order of copies: generation, then revision.
+pub fn position(cluster: &ClusterRecord) -> (u32, u64) {
+    (cluster.generation, cluster.revision)
+}
+
+/// See the module's documentation. An empty catalog is that of a node that is not enrolled.
+#[derive(Debug, Clone, Default)]
+pub struct Catalog {
+    cluster: Option<ClusterRecord>,
+    nodes: BTreeMap<u32, NodeRecord>,
+    groups: BTreeMap<u32, GroupRecord>,
+    by_revision: BTreeSet<(u64, u32)>,
+    /// The live groups. Only adopted groups can share a name or a port.
+    by_name: BTreeMap<String, Vec<u32>>,
+    by_port: BTreeMap<u16, Vec<u32>>,
+    /// How many groups each node is a member of.
+    replicas: BTreeMap<u32, u32>,
+    live_groups: u32,
+}
+
+fn remove<K: Ord>(index: &mut BTreeMap<K, Vec<u32>>, key: &K, group: u32) {
+    if let Some(groups) = index.get_mut(key) {
+        groups.retain(|other| *other != group);
+        if groups.is_empty() {
+            index.remove(key);
+        }
+    }
+}
+
+impl Catalog {
+    /// The cluster's record. `None`: the catalog is empty.
+    pub fn cluster(&self) -> Option<&ClusterRecord> {
+        self.cluster.as_ref()
+    }
+
+    /// Applies records that continue this catalog, or replace it. Returns whether it did: others are stale, foreign or leave a gap.
+    pub fn apply(&mut self, records: Records) -> bool {
+        let Some(new) = records.cluster else {
+            return false;
+        };
+        let old = self.cluster.unwrap_or_default();
+        let is_newer = self.cluster.is_none()
+            || (new.directory_id == old.directory_id && position(&new) > position(&old));
+        let continues = new.generation == old.generation && records.since <= old.revision;
+        if !is_newer || !(continues || records.since == 0) {
+            return false;
+        }
+        if records.since == 0 {
+            *self = Self::default();
+        }
+        self.cluster = Some(new);
+        let nodes = records.nodes.into_iter();
+        self.nodes.extend(nodes.map(|node| (node.node_id, node)));
+        for group in records.groups {
+            self.remove_group(group.group_id);
+            self.insert_group(group);
+        }
+        true
+    }
+
+    fn insert_group(&mut self, group: GroupRecord) {
+        let id = group.group_id;
+        self.by_revision.insert((group.revision, id));
+        if is_live(&group) && !group.name.is_empty() {
+            let named = self.by_name.entry(group.name.clone());
+            named.or_default().push(id);
+        }
+        if let Some(port) = port(&group) {
+            self.by_port.entry(port).or_default().push(id);
+        }
+        for node in members(&group).filter(|_| group.state() != State::Purged) {
+            *self.replicas.entry(node).or_default() += 1;
+        }
+        self.live_groups += u32::from(is_live(&group) && !is_directory(id));
+        self.groups.insert(id, group);
+    }
+
+    fn remove_group(&mut self, id: u32) {
+        let Some(group) = self.groups.remove(&id) else {
+            return;
+        };
+        self.by_revision.remove(&(group.revision, id));
+        remove(&mut self.by_name, &group.name, id);
+        remove(&mut self.by_port, &port(&group).unwrap_or(0), id);
+        for node in members(&group).filter(|_| group.state() != State::Purged) {
+            *self.replicas.entry(node).or_default() -= 1;
+        }
+        self.live_groups -= u32::from(is_live(&group) && !is_directory(id));
+    }
+
+    /// What another copy lacks. `None`: nothing, or it belongs to another directory.
+    pub fn news_for(&self, other: &ClusterRecord) -> Option<Records> {
+        let own = self.cluster?;
+        let is_behind = own.directory_id == other.directory_id && position(other) < position(&own);
+        let continues = own.generation == other.generation;
+        is_behind.then(|| self.since(if continues { other.revision } else { 0 }))
+    }
+
+    /// The records that have changed after a revision.
+    pub fn since(&self, revision: u64) -> Records {
+        let nodes = self.nodes().filter(|node| node.revision > revision);
+        Records {
+            cluster: self.cluster,
+            since: revision,
+            nodes: nodes.cloned().collect(),
+            groups: self.groups_since(revision).cloned().collect(),
+        }
+    }
+
+    /// The group records among them.
+    pub fn groups_since(&self, revision: u64) -> impl Iterator<Item = &GroupRecord> {
+        let changed = self.by_revision.range((revision + 1, 0)..);
+        changed.filter_map(|(_, id)| self.groups.get(id))
+    }
+
+    /// What a node needs to find the others. It claims revision 0, so that all records replace it.
+    pub fn introduction(&self) -> Records {
+        Records {
+            cluster: self.cluster.map(|cluster| ClusterRecord {
+                revision: 0,
+                ..cluster
+            }),
+            since: 0,
+            nodes: self.nodes().cloned().collect(),
+            groups: self.directory().cloned().into_iter().collect(),
+        }
+    }
+
+    /// The enrolments.
+    pub fn roster(&self) -> Option<Roster> {
+        let bound = |node: &NodeRecord| Some((NodeId::new(node.node_id)?, node.incarnation));
+        let directory = NonZeroU64::new(self.cluster?.directory_id)?;
+        Some(Roster::new(
+            directory,
+            self.nodes().filter_map(bound).collect(),
+        ))
+    }
+
+    /// One node.
+    pub fn node(&self, id: u32) -> Option<&NodeRecord> {
+        self.nodes.get(&id)
+    }
+
+    /// All nodes, by id.
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.nodes.values()
+    }
+
+    /// The number of groups of which a node is a member.
+    pub fn replicas(&self, node: u32) -> u32 {
+        self.replicas.get(&node).copied().unwrap_or(0)
+    }
+
+    /// One group, in any state.
+    pub fn group(&self, id: u32) -> Option<&GroupRecord> {
+        self.groups.get(&id)
+    }
+
+    /// All groups in any state, by id.
+    pub fn groups(&self) -> impl Iterator<Item = &GroupRecord> {
+        self.groups.values()
+    }
+
+    /// The directory's own group.
+    pub fn directory(&self) -> Option<&GroupRecord> {
+        self.group(directory_group(self.cluster?.generation))
+    }
+
+    /// The live groups with this name.
+    pub fn named(&self, name: &str) -> &[u32] {
+        self.by_name.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// The live groups of each port.
+    pub fn ports(&self) -> &BTreeMap<u16, Vec<u32>> {
+        &self.by_port
+    }
+
+    /// The group that an operator names: a live one by name, or one in any state by id.
+    pub fn find(&self, group: &str) -> Result<&GroupRecord, Status> {
+        let id = match group.parse()? {
+            GroupRef::Id(id) => Some(id.0),
+            GroupRef::Name(name) => match self.named(&name) {
+                several @ [_, _, ..] => {
+                    return Err(Status::failed_precondition(shared("name", &name, several)));
+                }
+                one => one.first().copied(),
+            },
+        };
+        id.and_then(|id| self.group(id)).ok_or_else(|| {
+            Status::not_found(format!(
+                "the cluster has no group {group}: `multiraft group list` shows its groups"
+            ))
+        })
+    }
+
+    /// The names and ports that several groups have.
+    pub fn conflicts(&self) -> Vec<String> {
+        let names = self.by_name.iter().filter(|(_, groups)| groups.len() > 1);
+        let ports = self.by_port.iter().filter(|(_, groups)| groups.len() > 1);
+        let names = names.map(|(name, groups)| shared("name", name, groups));
+        let ports = ports.map(|(port, groups)| shared("port", port, groups));
+        names.chain(ports).collect()
+    }
+
+    /// What the records alone say of the cluster.
+    pub fn survey(&self) -> SurveyResponse {
+        let state = |node: &NodeRecord| NodeState {
+            replicas: self.replicas(node.node_id),
+            record: Some(node.clone()),
+            ..NodeState::default()
+        };
+        SurveyResponse {
+            cluster: self.cluster,
+            directory: self.directory().cloned(),
+            nodes: self.nodes().map(state).collect(),
+            group_count: self.live_groups,
+            conflicts: self.conflicts(),
+            ..SurveyResponse::default()
+        }
+    }
+}
+
+/// The description of a name or a port that several groups have.
+pub(crate) fn shared(what: &str, value: &dyn std::fmt::Display, groups: &[u32]) -> String {
+    let command = if what == "name" { "rename" } else { "set" };
+    format!(
+        "the groups {} all have the {what} {value}: change all but one by id with `multiraft group {command}`",
+        list(groups)
+    )
+}

@@ -1,0 +1,203 @@
+//! The state of the directory's leader: the records, what it observes, and the planner.
+//!
+//! A method that returns a [`Change`] has not made it. The caller writes its batches to the directory's log, and passes each to
+//! [`Directory::apply`]. After a failed write it builds a new `Directory`.
+
+mod groups;
+mod moves;
+mod nodes;
+mod survey;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::{
+    ClusterRecord, GroupRecord, Records, ReportRequest, Sighting, UpdateClusterRequest,
+};
+use multiraft_server_planner::{Health, Planner};
+use tonic::Status;
+
+use self::moves::Progress;
+use self::nodes::Observed;
+pub use self::nodes::reused_id;
+pub(crate) use self::nodes::with_cell;
+use crate::{Catalog, Change, position};
+
+/// Nodes report each second, and a directory elects a leader in about two.
+const LEAST_DEAD_AFTER_MILLIS: u64 = 5000;
+
+/// The time, by two clocks.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Now {
+    /// How long this leader has been able to take reports. All silences are measured by it.
+    pub led: Duration,
+    /// Milliseconds since 1970, for the ends of maintenance and of a deleted group's data.
+    pub millis: u64,
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Directory {
+    catalog: Catalog,
+    planner: Planner,
+    now: Now,
+    observed: BTreeMap<u32, Observed>,
+    bytes: BTreeMap<u32, u64>,
+    /// The newest report of each group that the next tick looks at.
+    sightings: BTreeMap<u32, Sighting>,
+    /// The groups that have a move.
+    moves: BTreeMap<u32, Progress>,
+    /// Groups whose move has stalled, with the time of the next try.
+    stalled: BTreeMap<u32, Duration>,
+    /// The deleted groups, by the time of their purge.
+    purges: BTreeSet<(u64, u32)>,
+}
+
+impl Directory {
+    /// A leader that has just read all records, and has observed nothing.
+    pub fn new(records: Records, now: Now) -> Self {
+        let mut directory = Self {
+            catalog: Catalog::default(),
+            planner: Planner::default(),
+            now,
+            observed: BTreeMap::new(),
+            bytes: BTreeMap::new(),
+            sightings: BTreeMap::new(),
+            moves: BTreeMap::new(),
+            stalled: BTreeMap::new(),
+            purges: BTreeSet::new(),
+        };
+        directory.apply(records);
+        directory
+    }
+
+    /// The records that are written.
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// The cluster's record.
+    pub fn cluster(&self) -> ClusterRecord {
+        self.catalog.cluster().copied().unwrap_or_default()
+    }
+
+    /// Takes a batch that is written.
+    pub fn apply(&mut self, records: Records) {
+        let has_nodes = !records.nodes.is_empty();
+        let groups: Vec<u32> = records.groups.iter().map(|group| group.group_id).collect();
+        self.catalog.apply(records);
+        self.planner.set_paused(self.cluster().is_paused);
+        if has_nodes {
+            self.describe_nodes();
+        }
+        for group in groups {
+            self.describe_group(group);
+        }
+    }
+
+    /// Takes a node's report. Returns whether it has news for the next [`Self::tick`].
+    pub fn observe(&mut self, mut report: ReportRequest) -> bool {
+        let (groups, sizes) = (
+            std::mem::take(&mut report.groups),
+            std::mem::take(&mut report.group_bytes),
+        );
+        if !self.observe_node(report) {
+            return false;
+        }
+        for (group, bytes) in sizes {
+            if self.catalog.group(group).is_some() {
+                self.bytes.insert(group, bytes);
+                self.describe_group(group);
+            }
+        }
+        let has_news = !groups.is_empty();
+        let groups = groups.into_iter().map(|group| (group.group_id, group));
+        self.sightings.extend(groups);
+        has_news
+    }
+
+    /// What is due by reports, by time and by the planner.
+    pub fn tick(&mut self, now: Now) -> Change {
+        self.now = now;
+        self.describe_nodes();
+        let mut groups = BTreeMap::new();
+        for sighting in std::mem::take(&mut self.sightings).into_values() {
+            let record = self.after_sighting(&sighting);
+            groups.extend(record.map(|record| (record.group_id, record)));
+        }
+        while let Some(&(at, id)) = self.purges.first().filter(|(at, _)| *at <= now.millis) {
+            self.purges.pop_first();
+            let due = |group: &&GroupRecord| {
+                group.state() == State::Deleted && group.purge_at_millis == at
+            };
+            let record = self.catalog.group(id).filter(due).cloned();
+            groups.extend(record.map(|record| (id, groups::purged(record))));
+        }
+        self.size_directory(&mut groups);
+        // The planner must know what has ended before it starts anything.
+        for record in groups.values() {
+            self.describe(record);
+        }
+        self.plan_moves(&mut groups);
+        Change {
+            nodes: self.due_node_changes(),
+            groups: groups.into_values().collect(),
+            ..Change::default()
+        }
+    }
+
+    /// The nodes whose copy is older than this record: those that are up, and all that are not retired.
+    pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
+        let nodes = self.serving_nodes().map(|node| node.node_id);
+        let lacks = |id: &u32| self.observed[id].copy < position(cluster);
+        let behind: Vec<u32> = nodes.filter(lacks).collect();
+        let up = behind.iter().filter(|id| self.health(**id) == Health::Up);
+        (up.count(), behind)
+    }
+
+    /// Changes the cluster's settings.
+    pub fn update_cluster(&self, request: &UpdateClusterRequest) -> Result<Change, Status> {
+        let old = self.cluster();
+        let cluster = ClusterRecord {
+            is_paused: request.is_paused.unwrap_or(old.is_paused),
+            dead_after_millis: check_dead_after(request.dead_after_millis, old.dead_after_millis)?,
+            default_voters: check_voters(request.default_voters, old.default_voters)?,
+            ..old
+        };
+        let mut change = Change {
+            cluster: Some(cluster),
+            ..Change::default()
+        };
+        if request.confirms_failures {
+            change.nodes = self.confirmed_failures();
+            change.response.nodes.clone_from(&change.nodes);
+        }
+        Ok(change)
+    }
+}
+
+/// A number of voters; 0 stands for the default.
+pub(crate) fn check_voters(voters: u32, default: u32) -> Result<u32, Status> {
+    match voters {
+        0 => Ok(default),
+        1 | 3 | 5 => Ok(voters),
+        _ => Err(Status::invalid_argument(format!(
+            "a group has 1, 3 or 5 voters, not {voters}"
+        ))),
+    }
+}
+
+/// A silence in milliseconds; 0 stands for the default.
+pub(crate) fn check_dead_after(millis: u64, default: u64) -> Result<u64, Status> {
+    match millis {
+        0 => Ok(default),
+        LEAST_DEAD_AFTER_MILLIS.. => Ok(millis),
+        _ => Err(Status::invalid_argument(
+            "--dead-after must be at least 5s: a node that restarts would count as dead",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests;

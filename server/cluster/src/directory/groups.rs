@@ -1,0 +1,371 @@
+//! The creation, change and deletion of groups.
+
+use std::collections::{BTreeSet, HashMap};
+
+use multiraft_kv::name::check_name;
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::update_group_request::Setting;
+use multiraft_proto::cluster::{
+    CreateGroupsRequest, DeleteGroupRequest, GroupRecord, Policy, UndeleteGroupRequest,
+    UpdateGroupRequest,
+};
+use tonic::Status;
+
+use super::{Directory, check_voters};
+use crate::record::{FIRST_DIRECTORY_ID, label, port};
+use crate::{Change, address, is_directory, is_live, list};
+
+/// How long the data of a deleted group is kept.
+const KEPT_MILLIS: u64 = 24 * 3600 * 1000;
+/// The keys and values of a group's labels together. Every node keeps them in memory.
+const LABEL_BYTES: usize = 4096;
+
+/// The record that remains of a group.
+pub(super) fn purged(group: GroupRecord) -> GroupRecord {
+    GroupRecord {
+        state: State::Purged.into(),
+        r#move: None,
+        destination: Vec::new(),
+        labels: HashMap::new(),
+        policy: None,
+        ..group
+    }
+}
+
+fn checked_name(name: &str) -> Result<(), Status> {
+    check_name(name).map_err(|refusal| Status::invalid_argument(format!("{name:?}: {refusal}")))
+}
+
+/// A policy with the settings of another one.
+fn merged(old: Option<Policy>, new: Option<Policy>) -> Policy {
+    let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
+    Policy {
+        quota_bytes: new.quota_bytes.or(old.quota_bytes),
+        rate: new.rate.or(old.rate),
+        retention: new.retention.or(old.retention),
+        port: if new.port == 0 { old.port } else { new.port },
+        credential_generation: new.credential_generation.max(old.credential_generation),
+        oldest_credential_generation: (new.oldest_credential_generation)
+            .max(old.oldest_credential_generation),
+    }
+}
+
+impl Directory {
+    /// A group that an operator may change.
+    fn tenant(&self, group: &str) -> Result<&GroupRecord, Status> {
+        let record = self.catalog.find(group)?;
+        if is_directory(record.group_id) {
+            return Err(Status::failed_precondition(format!(
+                "group {group} is the cluster's directory, which manages itself"
+            )));
+        }
+        Ok(record)
+    }
+
+    /// Checks what a record has gained over its `old` version.
+    fn check(&self, old: Option<&GroupRecord>, new: &GroupRecord) -> Result<(), Status> {
+        let old = old.filter(|old| is_live(old));
+        if !new.name.is_empty() && old.is_none_or(|old| old.name != new.name) {
+            checked_name(&new.name)?;
+            if let [other, ..] = self.catalog.named(&new.name) {
+                return Err(Status::already_exists(format!(
+                    "the name {} is taken by group {other}",
+                    new.name
+                )));
+            }
+        }
+        let policy = new.policy.unwrap_or_default();
+        if policy.port > u16::MAX.into() {
+            return Err(Status::invalid_argument(
+                "a port is a number from 1 to 65535",
+            ));
+        }
+        if let Some(port) = port(new).filter(|new| old.and_then(port) != Some(*new)) {
+            self.check_port(port)?;
+        }
+        if policy.oldest_credential_generation > policy.credential_generation {
+            return Err(Status::invalid_argument(
+                "the newest credentials cannot be revoked",
+            ));
+        }
+        let labels = new
+            .labels
+            .iter()
+            .map(|(key, value)| key.len() + value.len());
+        if labels.sum::<usize>() > LABEL_BYTES || new.labels.contains_key("") {
+            return Err(Status::invalid_argument(format!(
+                "each label needs a key, and a group's labels have at most {LABEL_BYTES} bytes"
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_port(&self, port: u16) -> Result<(), Status> {
+        let groups = self.catalog.ports().get(&port).into_iter().flatten();
+        let groups = groups.map(|group| format!("group {group}"));
+        let has_it = |text: &String| address(text).is_some_and(|address| address.port == port);
+        let nodes = self.serving_nodes();
+        let nodes = nodes.filter(|node| has_it(&node.api_address) || has_it(&node.raft_address));
+        let mut owners = groups.chain(nodes.map(|node| format!("node {}", node.node_id)));
+        owners.next().map_or(Ok(()), |owner| {
+            Err(Status::already_exists(format!(
+                "{owner} has port {port} already"
+            )))
+        })
+    }
+
+    /// Places new groups, all or none.
+    pub fn create_groups(&mut self, request: &CreateGroupsRequest) -> Result<Change, Status> {
+        let mut cluster = self.cluster();
+        let voters = check_voters(request.voters, cluster.default_voters)?;
+        let policy = merged(None, request.policy);
+        if request.names.is_empty() || (policy.port != 0 && request.names.len() > 1) {
+            return Err(Status::invalid_argument(
+                "name at least one group, and with a port exactly one",
+            ));
+        }
+        let (mut change, mut seen) = (Change::default(), BTreeSet::new());
+        for name in &request.names {
+            checked_name(name)?;
+            if !seen.insert(name) {
+                return Err(Status::invalid_argument(format!("{name} is named twice")));
+            }
+            if !self.catalog.named(name).is_empty() {
+                change.response.existing.push(self.existing(name, request)?);
+                continue;
+            }
+            if cluster.next_group_id >= FIRST_DIRECTORY_ID {
+                return Err(Status::resource_exhausted(
+                    "the directory has used all group ids",
+                ));
+            }
+            let group = GroupRecord {
+                group_id: cluster.next_group_id,
+                tenant_id: cluster.next_group_id,
+                name: name.clone(),
+                state: State::Creating.into(),
+                voters,
+                labels: request.labels.clone(),
+                policy: Some(policy),
+                ..GroupRecord::default()
+            };
+            self.check(None, &group)?;
+            cluster.next_group_id += 1;
+            change.groups.push(group);
+        }
+        let placed =
+            (change.groups.iter_mut()).try_for_each(|group| self.place(group, request.zones));
+        if let Err(status) = placed {
+            (change.groups.iter()).for_each(|group| self.planner.remove_group(group.group_id));
+            return Err(status);
+        }
+        change
+            .response
+            .warnings
+            .extend(self.zone_warning(&change.groups));
+        change.cluster = Some(cluster);
+        Ok(change)
+    }
+
+    /// The id of the group with this name, if a creation that is repeated may count it as its own.
+    fn existing(&self, name: &str, request: &CreateGroupsRequest) -> Result<u32, Status> {
+        let group = self.catalog.find(name)?;
+        let mut labels = request.labels.iter();
+        let is_same = [0, group.voters].contains(&request.voters)
+            && merged(group.policy, request.policy) == merged(group.policy, None)
+            && labels.all(|(key, value)| group.labels.get(key) == Some(value));
+        is_same.then_some(group.group_id).ok_or_else(|| {
+            Status::already_exists(format!(
+                "the name {name} is taken by group {}, which has other settings: choose another name, or change that group \
+                 with `multiraft group set`",
+                group.group_id
+            ))
+        })
+    }
+
+    fn place(&mut self, group: &mut GroupRecord, least_zones: u32) -> Result<(), Status> {
+        let placed = self.planner.place(group.group_id, group.voters as usize);
+        group.nodes = placed.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        group.nodes.sort_unstable();
+        group.founders.clone_from(&group.nodes);
+        let zones = self.zones(&group.nodes);
+        if zones < least_zones as usize {
+            return Err(Status::failed_precondition(format!(
+                "the voters of group {} can be spread over {zones} zones, not over {least_zones}: start nodes in further zones",
+                group.name
+            )));
+        }
+        Ok(())
+    }
+
+    fn zones(&self, nodes: &[u32]) -> usize {
+        let nodes = nodes.iter().filter_map(|node| self.catalog.node(*node));
+        nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
+    }
+
+    fn zone_warning(&self, groups: &[GroupRecord]) -> Option<String> {
+        let has_zones = self.serving_nodes().any(|node| !node.zone.is_empty());
+        let is_exposed = |group: &&GroupRecord| group.voters > 1 && self.zones(&group.nodes) < 3;
+        let group = groups.iter().find(is_exposed).filter(|_| has_zones)?;
+        Some(format!(
+            "too few zones: most voters of group {} share one, whose loss stops the group; it is spread when a third zone has a node",
+            group.name
+        ))
+    }
+
+    /// Changes a group's name, policy, labels or placement.
+    pub fn update_group(&self, request: &UpdateGroupRequest) -> Result<Change, Status> {
+        let old = self.tenant(&request.group)?;
+        if !is_live(old) {
+            return Err(Status::not_found(format!(
+                "group {} was deleted",
+                request.group
+            )));
+        }
+        let mut new = old.clone();
+        new.name = request.name.clone().unwrap_or(new.name);
+        let policy = new.policy.insert(merged(old.policy, request.policy));
+        for setting in request.unset() {
+            match setting {
+                Setting::Quota => policy.quota_bytes = None,
+                Setting::Rate => policy.rate = None,
+                Setting::Retention => policy.retention = None,
+                Setting::Port => policy.port = 0,
+                Setting::Unspecified => {}
+            }
+        }
+        new.labels.extend(request.labels.clone());
+        new.labels.retain(|_, value| !value.is_empty());
+        self.update_placement(&mut new, request)?;
+        self.check(Some(old), &new)?;
+        Ok(Change::of_group(old, new))
+    }
+
+    fn update_placement(
+        &self,
+        group: &mut GroupRecord,
+        request: &UpdateGroupRequest,
+    ) -> Result<(), Status> {
+        let name = label(group);
+        let refuse = |why: String| Err(Status::failed_precondition(why));
+        match request.is_pinned {
+            Some(true) => {
+                (group.is_pinned, group.r#move, group.destination) = (true, None, Vec::new());
+            }
+            Some(false) if group.is_pinned && !group.other_members.is_empty() => {
+                return refuse(format!(
+                    "group {name} has learners or witnesses on the nodes {}, and the planner manages voters only: remove them first",
+                    list(&group.other_members)
+                ));
+            }
+            Some(false) if group.is_pinned => {
+                group.is_pinned = false;
+                group.voters = match group.nodes.len() {
+                    1 => 1,
+                    ..=3 => 3,
+                    _ => 5,
+                };
+            }
+            Some(false) | None => {}
+        }
+        if request.voters == 0 && request.destination.is_empty() {
+            return Ok(());
+        }
+        if group.is_pinned {
+            return refuse(format!(
+                "group {name} is pinned: hand it to the planner first with `multiraft group manage {name}`"
+            ));
+        }
+        let destination: BTreeSet<u32> = request.destination.iter().copied().collect();
+        let named = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
+        let voters = check_voters(named, check_voters(request.voters, 0)?)?;
+        if destination.len() != request.destination.len() || ![0, voters].contains(&request.voters)
+        {
+            return Err(Status::invalid_argument(
+                "name one different node for each voter",
+            ));
+        }
+        let active = || {
+            self.serving_nodes()
+                .filter(|node| node.wish() == Wish::Active)
+        };
+        if voters > group.voters && active().count() < voters as usize {
+            return refuse(format!(
+                "a group of {voters} voters needs {voters} active nodes, and the cluster has {}",
+                active().count()
+            ));
+        }
+        let mut new = destination
+            .iter()
+            .filter(|node| !group.nodes.contains(node));
+        if let Some(node) = new.find(|id| active().all(|node| node.node_id != **id)) {
+            return refuse(format!(
+                "node {node} is no active node of the cluster: `multiraft node list` shows its nodes"
+            ));
+        }
+        group.voters = voters;
+        group.destination = destination.into_iter().collect();
+        if group.destination == group.nodes && group.r#move.is_none() {
+            group.destination.clear();
+        }
+        Ok(())
+    }
+
+    /// The group of this name that was deleted last.
+    fn last_deleted(&self, name: &str) -> Option<&GroupRecord> {
+        let deleted = (self.catalog.groups()).filter(|group| group.name == name && !is_live(group));
+        deleted.max_by_key(|group| (group.purge_at_millis, group.group_id))
+    }
+
+    /// Seals a group and frees its name. A group that is deleted already counts as done.
+    pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
+        let old = self.tenant(&request.group).or_else(|status| {
+            let is_free = self.catalog.named(&request.group).is_empty();
+            let deleted = self.last_deleted(&request.group);
+            deleted
+                .filter(|_| is_free && !request.group.is_empty())
+                .ok_or(status)
+        })?;
+        let mut new = old.clone();
+        if is_live(old) {
+            new.set_state(State::Deleted);
+            new.purge_at_millis = self.now.millis + KEPT_MILLIS;
+        }
+        if request.is_immediate || old.state() == State::Creating {
+            new = purged(new);
+        }
+        Ok(Change::of_group(old, new))
+    }
+
+    /// Brings back a deleted group.
+    pub fn undelete_group(&self, request: &UndeleteGroupRequest) -> Result<Change, Status> {
+        let deleted = self
+            .last_deleted(&request.group)
+            .filter(|group| group.state() == State::Deleted);
+        let old = match deleted.filter(|_| !request.group.is_empty()) {
+            Some(group) => group,
+            None => self.tenant(&request.group)?,
+        };
+        if old.state() == State::Purged {
+            return Err(Status::not_found(format!(
+                "the data of group {} is gone: import a backup",
+                request.group
+            )));
+        }
+        let mut new = old.clone();
+        if old.state() == State::Deleted {
+            new.set_state(State::Active);
+            new.purge_at_millis = 0;
+            if !request.name.is_empty() {
+                new.name.clone_from(&request.name);
+            }
+            // Another group may have taken the port, and only a live group's port can be changed.
+            if port(&new).is_some_and(|port| self.check_port(port).is_err()) {
+                new.policy.get_or_insert_default().port = 0;
+            }
+        }
+        self.check(Some(old), &new)?;
+        Ok(Change::of_group(old, new))
+    }
+}

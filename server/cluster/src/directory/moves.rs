@@ -1,0 +1,251 @@
+//! Between the records and the planner: moves start, are followed, and end.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::r#move::Reason;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{GroupRecord, Move, Policy, Sighting};
+use multiraft_server_planner::{self as planner, Hold, Step};
+use tonic::Status;
+
+use super::Directory;
+use crate::{Change, FIRST_GROUP_ID, is_directory, same_group};
+
+/// A move without progress for so long is undone, and tried again after as long.
+const STALL: Duration = Duration::from_secs(180);
+/// The directory has five voters from so many nodes on.
+const LARGE_CLUSTER: usize = 7;
+
+const REASONS: [(Reason, planner::Reason); 7] = [
+    (Reason::Heal, planner::Reason::Heal),
+    (Reason::Resize, planner::Reason::Resize),
+    (Reason::Requested, planner::Reason::Requested),
+    (Reason::Zones, planner::Reason::Zones),
+    (Reason::Drain, planner::Reason::Drain),
+    (Reason::Disk, planner::Reason::Disk),
+    (Reason::Balance, planner::Reason::Balance),
+];
+
+/// What a group's leader has last said of its move.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The revision of the record that it is about.
+    revision: u64,
+    pub percent: u32,
+    pub waits_for: String,
+    /// When `percent` last rose.
+    since: Duration,
+}
+
+pub(super) fn recorded(step: planner::Move) -> Move {
+    let reason = REASONS.iter().find(|(_, reason)| *reason == step.reason);
+    Move {
+        from: step.from.unwrap_or(0),
+        to: step.to.unwrap_or(0),
+        reason: reason.map_or(Reason::Balance, |(reason, _)| *reason).into(),
+        is_undone: false,
+    }
+}
+
+fn planned(step: Move) -> planner::Move {
+    let reason = REASONS.iter().find(|(reason, _)| *reason == step.reason());
+    planner::Move {
+        from: Some(step.from).filter(|node| *node != 0),
+        to: Some(step.to).filter(|node| *node != 0),
+        reason: reason.map_or(planner::Reason::Balance, |(_, reason)| *reason),
+    }
+}
+
+/// Whether these members are the end of a move. One that was undone too late has ended like any other.
+fn has_ended(step: Move, group: &Sighting) -> bool {
+    let has_come = step.to == 0 || group.nodes.contains(&step.to);
+    let has_gone = !group.nodes.contains(&step.from);
+    group.other_members.is_empty() && (step.is_undone || (has_come && has_gone))
+}
+
+/// The record of a group that was bootstrapped by hand.
+fn adopted(group: &Sighting) -> Option<GroupRecord> {
+    (1..FIRST_GROUP_ID)
+        .contains(&group.group_id)
+        .then(|| GroupRecord {
+            group_id: group.group_id,
+            tenant_id: group.group_id,
+            name: group.name.clone(),
+            state: State::Active.into(),
+            voters: u32::try_from(group.nodes.len()).unwrap_or(u32::MAX),
+            nodes: group.nodes.clone(),
+            other_members: group.other_members.clone(),
+            configuration: group.configuration,
+            is_pinned: true,
+            policy: Some(Policy {
+                port: group.port,
+                ..Policy::default()
+            }),
+            ..GroupRecord::default()
+        })
+}
+
+impl Directory {
+    /// Gives a record to a group that was bootstrapped by hand, before its leader has reported it.
+    pub fn register(&self, group: &Sighting) -> Result<Change, Status> {
+        let id = group.group_id;
+        let mut change = Change::default();
+        match self.catalog.group(id) {
+            None => change.groups.extend(adopted(group)),
+            Some(record) if same_group(record, group) => {}
+            Some(_) => {
+                return Err(Status::already_exists(format!(
+                    "the id {id} belongs to another group of the cluster"
+                )));
+            }
+        }
+        Ok(change)
+    }
+
+    /// The record that a report leads to, if it changes. A report counts only for the version that its sender has seen.
+    pub(super) fn after_sighting(&mut self, seen: &Sighting) -> Option<GroupRecord> {
+        let Some(old) = self.catalog.group(seen.group_id) else {
+            return adopted(seen);
+        };
+        if seen.revision != old.revision || old.state() == State::Purged || !same_group(old, seen) {
+            return None;
+        }
+        let mut new = old.clone();
+        if old.state() == State::Creating {
+            new.set_state(State::Active);
+        }
+        if seen.has_met_all {
+            new.founders.clear();
+        }
+        new.r#move.take_if(|step| has_ended(*step, seen));
+        // The learner of a move is not worth a change, which every node would fetch.
+        if new.r#move.is_none() || new.nodes != seen.nodes {
+            new.nodes.clone_from(&seen.nodes);
+            new.other_members.clone_from(&seen.other_members);
+            new.configuration = seen.configuration;
+        }
+        if new.r#move.is_none() && new.nodes == new.destination {
+            new.destination.clear();
+        }
+        if new.is_pinned {
+            new.voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
+        }
+        if let Some(progress) = self.moves.get_mut(&seen.group_id) {
+            if seen.percent > progress.percent {
+                progress.since = self.now.led;
+            }
+            progress.percent = seen.percent;
+            progress.waits_for.clone_from(&seen.waits_for);
+        }
+        (new != *old).then_some(new)
+    }
+
+    /// The directory grows with the cluster. It does not shrink below three voters, which would leave it on one disk.
+    pub(super) fn size_directory(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        let Some(old) = self.catalog.directory() else {
+            return;
+        };
+        let staying = self
+            .serving_nodes()
+            .filter(|node| node.wish() != Wish::Leaving);
+        let voters = match staying.count() {
+            LARGE_CLUSTER.. => 5,
+            3.. => 3,
+            _ => old.voters.min(3),
+        };
+        if voters != old.voters {
+            let record = changed.entry(old.group_id).or_insert_with(|| old.clone());
+            record.voters = voters;
+        }
+    }
+
+    /// Adds the moves that start or are undone now.
+    pub(super) fn plan_moves(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        let now = self.now.led;
+        let rested = self.stalled.iter().filter(|(_, until)| **until <= now);
+        for group in rested.map(|(group, _)| *group).collect::<Vec<_>>() {
+            self.stalled.remove(&group);
+            if !changed.contains_key(&group) {
+                self.describe_group(group);
+            }
+        }
+        let mut steps = Vec::new();
+        for (&group, progress) in &mut self.moves {
+            if progress.since + STALL <= now {
+                progress.since = now;
+                self.stalled.insert(group, now + STALL);
+                steps.push(Step::Undo(group));
+            }
+        }
+        if !self.awaits_reports() {
+            steps.extend(self.planner.round());
+        }
+        for step in steps {
+            let (Step::Start(id, _) | Step::Undo(id)) = step;
+            let Some(old) = changed.get(&id).or(self.catalog.group(id)) else {
+                continue;
+            };
+            let step = match step {
+                Step::Start(_, step) => Some(recorded(step)),
+                Step::Undo(_) => old.r#move.map(|step| Move {
+                    is_undone: true,
+                    ..step
+                }),
+            };
+            if step != old.r#move {
+                let mut new = old.clone();
+                new.r#move = step;
+                changed.insert(id, new);
+            }
+        }
+    }
+
+    /// Tells the planner of a group as it is written.
+    pub(super) fn describe_group(&mut self, id: u32) {
+        if let Some(record) = self.catalog.group(id).cloned() {
+            self.describe(&record);
+        }
+    }
+
+    pub(super) fn describe(&mut self, group: &GroupRecord) {
+        let id = group.group_id;
+        if group.r#move.is_none() || group.state() == State::Purged {
+            self.moves.remove(&id);
+        } else if self
+            .moves
+            .get(&id)
+            .is_none_or(|known| known.revision != group.revision)
+        {
+            let progress = Progress {
+                revision: group.revision,
+                since: self.now.led,
+                ..Progress::default()
+            };
+            self.moves.insert(id, progress);
+        }
+        let hold = match group.state() {
+            State::Purged => {
+                self.bytes.remove(&id);
+                return self.planner.remove_group(id);
+            }
+            State::Creating => Some(Hold::Creating),
+            _ if group.is_pinned => Some(Hold::Pinned),
+            _ => self.stalled.contains_key(&id).then_some(Hold::Stalled),
+        };
+        if group.state() == State::Deleted {
+            self.purges.insert((group.purge_at_millis, id));
+        }
+        let described = planner::Group {
+            wanted: group.voters as usize,
+            voters: group.nodes.clone(),
+            moving: group.r#move.map(planned),
+            destination: group.destination.clone(),
+            bytes: self.bytes.get(&id).copied().unwrap_or(0),
+            hold,
+            is_essential: is_directory(id),
+        };
+        self.planner.set_group(id, described);
+    }
+}

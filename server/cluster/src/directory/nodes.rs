@@ -1,0 +1,272 @@
+//! Enrolment, the operator's wishes for nodes, and their health.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{NodeRecord, ReportRequest, UpdateNodeRequest};
+use multiraft_server_planner::{self as planner, Health, Planner};
+use tonic::Status;
+
+use super::Directory;
+use crate::{Change, address, position};
+
+/// The silences at which a node's health gets worse. The cluster's `dead_after_millis` overrides them all.
+const LATE: Duration = Duration::from_secs(3);
+const SILENT: Duration = Duration::from_secs(10);
+const ABSENT: Duration = Duration::from_secs(30);
+
+/// What the leader knows of a node beside its record.
+#[derive(Debug, Default)]
+pub(super) struct Observed {
+    /// The time of its last report, or at which this leader first knew of it.
+    pub since: Duration,
+    /// Its last report, without groups.
+    pub report: Option<ReportRequest>,
+    pub copy: (u32, u64),
+}
+
+/// Why a node cannot have its id.
+pub fn reused_id(node: u32) -> String {
+    format!(
+        "the node id {node} belongs to another data directory, and an id is never used again: start this node with a new --node \
+         (or with --seat) and an empty data directory"
+    )
+}
+
+/// A new node in its cell, which the planner then knows of.
+pub(crate) fn with_cell(
+    planner: &mut Planner,
+    node: NodeRecord,
+    predecessor: Option<u32>,
+) -> NodeRecord {
+    let node = NodeRecord {
+        cell: planner.cell_for(&node.zone, predecessor),
+        wish: Wish::Active.into(),
+        is_confirmed_down: false,
+        ..node
+    };
+    planner.set_node(node.node_id, described(&node, Health::Late));
+    node
+}
+
+fn described(node: &NodeRecord, health: Health) -> planner::Node {
+    planner::Node {
+        zone: node.zone.clone(),
+        cell: node.cell,
+        wish: match node.wish() {
+            Wish::Active => planner::Wish::Active,
+            Wish::Maintenance => planner::Wish::Maintenance,
+            Wish::Leaving => planner::Wish::Leaving,
+            Wish::Retired => planner::Wish::Retired,
+        },
+        health,
+        is_confirmed_down: node.is_confirmed_down,
+        ..planner::Node::default()
+    }
+}
+
+impl Directory {
+    /// The nodes that are not retired.
+    pub(super) fn serving_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
+        (self.catalog.nodes()).filter(|node| node.wish() != Wish::Retired)
+    }
+
+    pub(super) fn silence(&self, node: u32) -> Duration {
+        let since = self
+            .observed
+            .get(&node)
+            .map_or(self.now.led, |seen| seen.since);
+        self.now.led.saturating_sub(since)
+    }
+
+    pub(super) fn report(&self, node: u32) -> Option<&ReportRequest> {
+        self.observed.get(&node)?.report.as_ref()
+    }
+
+    pub(super) fn health(&self, node: u32) -> Health {
+        match self.silence(node) {
+            long if long >= Duration::from_millis(self.cluster().dead_after_millis) => Health::Dead,
+            long if long >= ABSENT => Health::Absent,
+            long if long >= SILENT => Health::Silent,
+            short if short < LATE && self.report(node).is_some() => Health::Up,
+            _ => Health::Late,
+        }
+    }
+
+    /// Whether a first report may still be on its way. A placement would then avoid a healthy node.
+    pub fn awaits_reports(&self) -> bool {
+        (self.unheard()).any(|node| self.silence(node.node_id) < LATE)
+    }
+
+    /// The nodes that are not up. They may not know of their adoption, or of a recovery.
+    pub fn unheard(&self) -> impl Iterator<Item = &NodeRecord> {
+        (self.serving_nodes()).filter(|node| self.health(node.node_id) != Health::Up)
+    }
+
+    /// Returns whether the report counts.
+    pub(super) fn observe_node(&mut self, report: ReportRequest) -> bool {
+        let (Some(node), Some(copy)) = (&report.node, &report.copy) else {
+            return false;
+        };
+        let record = self.catalog.node(node.node_id);
+        let is_enrolled = record.is_some_and(|record| record.incarnation == node.incarnation);
+        if !is_enrolled || copy.directory_id != self.cluster().directory_id {
+            return false;
+        }
+        let observed = self.observed.entry(node.node_id).or_default();
+        observed.copy = position(copy);
+        let counts = !report.has_failed;
+        if counts {
+            (observed.since, observed.report) = (self.now.led, Some(report));
+        }
+        counts
+    }
+
+    /// For each address, the nodes that have replicas there and are not up.
+    fn vacated_addresses(&self) -> BTreeMap<&str, u32> {
+        let nodes = self.catalog.nodes().filter(|node| {
+            self.catalog.replicas(node.node_id) > 0 && self.health(node.node_id) != Health::Up
+        });
+        (nodes.map(|node| (node.raft_address.as_str(), node.node_id))).collect()
+    }
+
+    /// Tells the planner of all nodes.
+    pub(super) fn describe_nodes(&mut self) {
+        for node in self.catalog.nodes() {
+            self.observed.entry(node.node_id).or_insert(Observed {
+                since: self.now.led,
+                ..Observed::default()
+            });
+        }
+        let vacated = self.vacated_addresses();
+        let describe = |node: &NodeRecord| {
+            let (id, report) = (node.node_id, self.report(node.node_id));
+            let predecessor = vacated.get(node.raft_address.as_str()).copied();
+            let described = planner::Node {
+                capacity_bytes: report.map_or(0, |report| report.capacity_bytes),
+                used_bytes: report.map_or(0, |report| report.used_bytes),
+                predecessor: predecessor.filter(|other| *other != id),
+                ..described(node, self.health(id))
+            };
+            (id, described)
+        };
+        let nodes: Vec<_> = self.catalog.nodes().map(describe).collect();
+        for (id, node) in nodes {
+            self.planner.set_node(id, node);
+        }
+    }
+
+    /// The records that reports or time have outdated.
+    pub(super) fn due_node_changes(&self) -> Vec<NodeRecord> {
+        let current = |old: &NodeRecord| {
+            let mut node = old.clone();
+            let is_up = self.health(node.node_id) == Health::Up;
+            let report = self.report(node.node_id).filter(|_| is_up);
+            if let Some(told) = report.and_then(|report| report.node.as_ref()) {
+                node.is_confirmed_down = false;
+                node.zone.clone_from(&told.zone);
+                // A node that listens on all addresses and advertises none tells none.
+                for (known, told) in [
+                    (&mut node.raft_address, &told.raft_address),
+                    (&mut node.api_address, &told.api_address),
+                ] {
+                    if address(told).is_some() {
+                        known.clone_from(told);
+                    }
+                }
+            }
+            match node.wish() {
+                Wish::Maintenance if node.maintenance_end_millis <= self.now.millis => {
+                    node.set_wish(Wish::Active);
+                }
+                Wish::Leaving if self.catalog.replicas(node.node_id) == 0 => {
+                    node.set_wish(Wish::Retired);
+                }
+                _ => {}
+            }
+            (node != *old).then_some(node)
+        };
+        self.serving_nodes().filter_map(current).collect()
+    }
+
+    pub(super) fn confirmed_failures(&self) -> Vec<NodeRecord> {
+        let silent =
+            (self.serving_nodes()).filter(|node| self.health(node.node_id) >= Health::Silent);
+        let confirmed = |node: &NodeRecord| NodeRecord {
+            is_confirmed_down: true,
+            ..node.clone()
+        };
+        silent.map(confirmed).collect()
+    }
+
+    /// Binds the ids of nodes to their incarnations, all or none.
+    pub fn enrol(&mut self, nodes: Vec<NodeRecord>) -> Result<Change, Status> {
+        for node in &nodes {
+            let known = self.catalog.node(node.node_id);
+            if known.is_some_and(|known| known.incarnation != node.incarnation) {
+                return Err(Status::already_exists(reused_id(node.node_id)));
+            }
+            if node.node_id == 0 || node.incarnation == 0 || address(&node.raft_address).is_none() {
+                return Err(Status::invalid_argument(
+                    "a node needs an id, an incarnation and a Raft address",
+                ));
+            }
+        }
+        let mut change = Change::default();
+        for node in nodes {
+            if self.catalog.node(node.node_id).is_none() {
+                let others = self.catalog.nodes();
+                let former = others.filter(|other| other.raft_address == node.raft_address);
+                let predecessor = former
+                    .max_by_key(|other| other.revision)
+                    .map(|other| other.node_id);
+                change
+                    .nodes
+                    .push(with_cell(&mut self.planner, node, predecessor));
+            }
+        }
+        Ok(change)
+    }
+
+    /// Changes the operator's wish for a node.
+    pub fn update_node(&self, request: &UpdateNodeRequest) -> Result<Change, Status> {
+        let id = request.node_id;
+        let old = self.catalog.node(id).ok_or_else(|| {
+            Status::not_found(format!(
+                "the cluster has no node {id}: `multiraft node list` shows its nodes"
+            ))
+        })?;
+        let wish = Wish::try_from(request.wish)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let refuse = |why: &str| Err(Status::failed_precondition(format!("node {id} {why}")));
+        let mut node = old.clone();
+        let is_last = || self.serving_nodes().all(|other| other.node_id == id);
+        match (old.wish(), wish) {
+            (Wish::Retired, Wish::Retired | Wish::Leaving) => {}
+            (Wish::Retired, _) => {
+                return refuse("is retired for good: start the machine under a new id");
+            }
+            (_, Wish::Retired) if self.health(id) == Health::Up => {
+                return refuse(
+                    "is up: stop it first, or move its replicas away with `multiraft node decommission`",
+                );
+            }
+            (_, Wish::Leaving) if is_last() => return refuse("is the cluster's last node"),
+            (_, Wish::Maintenance) if request.maintenance_millis == 0 => {
+                return Err(Status::invalid_argument("a maintenance needs a length"));
+            }
+            (_, wish) => {
+                node.set_wish(wish);
+                node.maintenance_end_millis = match wish {
+                    Wish::Maintenance => self.now.millis.saturating_add(request.maintenance_millis),
+                    _ => 0,
+                };
+            }
+        }
+        let mut change = Change::default();
+        change.nodes.extend((node != *old).then(|| node.clone()));
+        change.response.nodes.push(node);
+        Ok(change)
+    }
+}

@@ -1,0 +1,120 @@
+//! What the leader shows of the cluster and of its plan.
+
+use multiraft_proto::cluster::node_state::Health as Shown;
+use multiraft_proto::cluster::{
+    Blocked, Move, MoveState, PlanRequest, PlanResponse, SurveyResponse,
+};
+use multiraft_server_planner::{self as planner, Health, Step, WhatIf};
+use tonic::Status;
+
+use super::Directory;
+use super::moves::recorded;
+use crate::record::label;
+
+/// The most moves, and the most blocked groups, of a survey.
+const MOST_SHOWN: usize = 1000;
+
+fn count(length: usize) -> u32 {
+    u32::try_from(length).unwrap_or(u32::MAX)
+}
+
+impl Directory {
+    /// The cluster as its `leader` sees it.
+    pub fn survey(&self, leader: u32) -> SurveyResponse {
+        let mut survey = self.catalog.survey();
+        for node in &mut survey.nodes {
+            let id = node.record.as_ref().map_or(0, |record| record.node_id);
+            node.set_health(match (self.health(id), self.report(id)) {
+                (Health::Late, None) => Shown::Unknown,
+                (Health::Up | Health::Late, _) => Shown::Up,
+                (Health::Silent | Health::Absent, _) => Shown::Silent,
+                (Health::Dead, _) => Shown::Dead,
+            });
+            node.silence_millis = u64::try_from(self.silence(id).as_millis()).unwrap_or(u64::MAX);
+            if let Some(report) = self.report(id) {
+                node.leaders = if node.health() == Shown::Up {
+                    report.leaders
+                } else {
+                    0
+                };
+                (node.capacity_bytes, node.used_bytes) = (report.capacity_bytes, report.used_bytes);
+            }
+        }
+        let blocked = self.planner.blocked();
+        SurveyResponse {
+            leader,
+            move_count: count(self.moves.len()),
+            moves: self.moves_under_way().take(MOST_SHOWN).collect(),
+            blocked_count: count(blocked.len()),
+            blocked: self.shown(&blocked).take(MOST_SHOWN).collect(),
+            guarded_cells: self.planner.guarded_cells(),
+            ..survey
+        }
+    }
+
+    /// What the planner will do.
+    pub fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Status> {
+        let without_nodes = request.without_nodes;
+        if let Some(node) = without_nodes
+            .iter()
+            .find(|id| self.catalog.node(**id).is_none())
+        {
+            return Err(Status::not_found(format!("the cluster has no node {node}")));
+        }
+        let plan = self.planner.plan(&WhatIf { without_nodes });
+        let step = |step: &Step| match *step {
+            Step::Start(group, step) => Some(self.move_state(group, recorded(step))),
+            Step::Undo(group) => {
+                let step = self.catalog.group(group)?.r#move?;
+                let is_undone = true;
+                Some(self.move_state(group, Move { is_undone, ..step }))
+            }
+        };
+        Ok(PlanResponse {
+            moves: self.moves_under_way().collect(),
+            steps: plan.steps.iter().filter_map(step).collect(),
+            blocked: self.shown(&plan.blocked).collect(),
+        })
+    }
+
+    fn name(&self, group: u32) -> String {
+        self.catalog.group(group).map(label).unwrap_or_default()
+    }
+
+    fn move_state(&self, group_id: u32, step: Move) -> MoveState {
+        MoveState {
+            group_id,
+            name: self.name(group_id),
+            r#move: Some(step),
+            bytes: self.bytes.get(&group_id).copied().unwrap_or(0),
+            ..MoveState::default()
+        }
+    }
+
+    fn moves_under_way(&self) -> impl Iterator<Item = MoveState> {
+        self.moves.iter().filter_map(|(&id, progress)| {
+            let waits_for = match progress.waits_for.as_str() {
+                "" => "the group's leader",
+                told => told,
+            };
+            Some(MoveState {
+                percent: progress.percent,
+                waits_for: waits_for.to_owned(),
+                ..self.move_state(id, self.catalog.group(id)?.r#move?)
+            })
+        })
+    }
+
+    fn shown(&self, blocked: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
+        blocked.iter().map(|blocked| Blocked {
+            group_id: blocked.group,
+            name: self.name(blocked.group),
+            r#move: Some(recorded(planner::Move {
+                from: blocked.from,
+                to: None,
+                reason: blocked.reason,
+            })),
+            obstacle: blocked.obstacle.to_string(),
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! The first records of a directory, and those of a recovered one.
+//!
+//! Both are written to the founder's own catalog. The founder then starts the directory's group like any other group that is
+//! being created, alone, and fills it from that catalog. A directory can therefore not be founded twice under one identity.
+
+use std::num::NonZeroU64;
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{ClusterRecord, GroupRecord, InitRequest, NodeRecord, Records};
+use multiraft_server_planner::Planner;
+use tonic::Status;
+
+use crate::directory::{check_dead_after, check_voters, with_cell};
+use crate::record::{FIRST_GROUP_ID, directory_group};
+
+const DEAD_AFTER_MILLIS: u64 = 600_000;
+const DEFAULT_VOTERS: u32 = 3;
+/// The group ids that a recovery skips. The lost directory may have given out some that no surviving copy has.
+const SKIPPED_IDS: u32 = 10_000_000;
+
+fn directory(cluster: &ClusterRecord, founder: u32) -> GroupRecord {
+    GroupRecord {
+        group_id: directory_group(cluster.generation),
+        revision: cluster.revision,
+        state: State::Creating.into(),
+        voters: 1,
+        nodes: vec![founder],
+        founders: vec![founder],
+        ..GroupRecord::default()
+    }
+}
+
+/// The records of a new directory with these nodes.
+pub fn found(
+    directory_id: NonZeroU64,
+    request: &InitRequest,
+    founder: u32,
+    nodes: Vec<NodeRecord>,
+) -> Result<Records, Status> {
+    let cluster = ClusterRecord {
+        directory_id: directory_id.get(),
+        revision: 1,
+        next_group_id: FIRST_GROUP_ID,
+        dead_after_millis: check_dead_after(request.dead_after_millis, DEAD_AFTER_MILLIS)?,
+        default_voters: check_voters(request.default_voters, DEFAULT_VOTERS)?,
+        ..ClusterRecord::default()
+    };
+    let mut planner = Planner::default();
+    let placed = |node| NodeRecord {
+        revision: 1,
+        ..with_cell(&mut planner, node, None)
+    };
+    Ok(Records {
+        cluster: Some(cluster),
+        since: 0,
+        nodes: nodes.into_iter().map(placed).collect(),
+        groups: vec![directory(&cluster, founder)],
+    })
+}
+
+/// The records of the next generation, from the newest surviving copy. The `lost` nodes are retired.
+pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
+    let cluster = records.cluster.get_or_insert_default();
+    let former = directory_group(cluster.generation);
+    cluster.generation += 1;
+    cluster.revision += 1;
+    cluster.next_group_id = cluster.next_group_id.saturating_add(SKIPPED_IDS);
+    for node in &mut records.nodes {
+        if lost.contains(&node.node_id) {
+            node.set_wish(Wish::Retired);
+        }
+    }
+    for group in &mut records.groups {
+        if group.group_id == former {
+            group.set_state(State::Purged);
+        }
+    }
+    records.groups.push(directory(cluster, founder));
+    records
+}

@@ -1,0 +1,23 @@
+//! The records of a cluster's directory, and the rules by which they change. The crate has no clock and no I/O.
+//!
+//! ```text
+//! orders, reports ─▶ Directory (at the leader) ─▶ Change ─▶ the directory's log ─▶ the Catalog of every node
+//! ```
+//! A [`Catalog`] is always the directory as it was at some revision, so any node can bring any other one up to date. Requests
+//! of tenants read the local catalog only.
+
+#![forbid(unsafe_code)]
+
+pub mod adoption;
+mod catalog;
+mod change;
+mod directory;
+pub mod founding;
+mod record;
+
+pub use catalog::{Catalog, position};
+pub use change::Change;
+pub use directory::{Directory, Now, reused_id};
+pub use record::{
+    FIRST_GROUP_ID, address, directory_group, is_directory, is_live, list, members, same_group,
+};

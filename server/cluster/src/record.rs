@@ -1,0 +1,75 @@
+//! Ids, and what follows from a single record.
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::{GroupRecord, Sighting};
+use multiraft_server_client::address::parse_host;
+
+/// The directory counts the ids of its groups from here. Lower ids are for groups that are bootstrapped by hand.
+pub const FIRST_GROUP_ID: u32 = 1_000_000_000;
+/// The ids from here on are those of directories.
+pub(crate) const FIRST_DIRECTORY_ID: u32 = 4_294_900_000;
+
+/// The id of the directory's group. Each recovery takes a new one, because a node never bootstraps an id twice.
+///
+/// The step of two avoids `u32::MAX - 1`, which stands for "no default group".
+pub fn directory_group(generation: u32) -> u32 {
+    u32::MAX - 2 * generation
+}
+
+/// Whether an id is that of the directory, or of an earlier generation of it.
+pub fn is_directory(group: u32) -> bool {
+    group >= FIRST_DIRECTORY_ID
+}
+
+/// Whether a group has its name and its port, and takes requests.
+pub fn is_live(group: &GroupRecord) -> bool {
+    matches!(group.state(), State::Creating | State::Active)
+}
+
+/// The nodes that have a replica of a group, or are getting one.
+pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
+    let present = group.nodes.iter().chain(&group.other_members).copied();
+    let coming = group
+        .r#move
+        .map(|step| step.to)
+        .filter(|to| *to != 0 && !group.nodes.contains(to) && !group.other_members.contains(to));
+    present.chain(coming)
+}
+
+/// Whether a replica belongs to the group of a record. Two groups that were bootstrapped by hand can have one id.
+pub fn same_group(record: &GroupRecord, replica: &Sighting) -> bool {
+    let mut seen = replica.nodes.iter().chain(&replica.other_members);
+    record.group_id >= FIRST_GROUP_ID
+        || !record.is_pinned
+        || seen.any(|node| members(record).any(|member| member == *node))
+}
+
+/// The `HOST:PORT` of a record.
+pub fn address(text: &str) -> Option<PeerAddress> {
+    let (host, port) = parse_host(text).ok()?;
+    Some(PeerAddress { host, port: port? })
+}
+
+/// Ids, separated by commas.
+pub fn list<'a>(ids: impl IntoIterator<Item = &'a u32>) -> String {
+    let ids: Vec<String> = ids.into_iter().map(u32::to_string).collect();
+    ids.join(", ")
+}
+
+/// The port of a group that takes requests.
+pub(crate) fn port(group: &GroupRecord) -> Option<u16> {
+    let port = group.policy.filter(|_| is_live(group))?.port;
+    u16::try_from(port).ok().filter(|port| *port != 0)
+}
+
+/// How a message names a group.
+pub(crate) fn label(group: &GroupRecord) -> String {
+    if is_directory(group.group_id) {
+        "directory".to_owned()
+    } else if group.name.is_empty() {
+        group.group_id.to_string()
+    } else {
+        group.name.clone()
+    }
+}

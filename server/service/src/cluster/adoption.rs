@@ -1,0 +1,361 @@
+//! How running nodes get a directory: its founding, the adoption of further nodes, and its recovery.
+//!
+//! An enrolled node refuses peers that are not. So nodes that share groups are always enrolled together.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use multiraft_engine::traits::{GroupWrite, PeerAddress};
+use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::order::Order;
+use multiraft_proto::cluster::{
+    AdoptRequest, AdoptResponse, Changed, DescribeRequest, Description, InitRequest, NodeRecord,
+    Records, RecoverRequest, SurveyRequest,
+};
+use multiraft_server_cluster::{address, adoption, founding, position};
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::{Agent, specific, steward};
+use crate::config::DefaultGroup;
+
+/// How long a node stays claimed by an adoption that has not enrolled it.
+const CLAIM_TIME: Duration = Duration::from_secs(15);
+/// How long an adoption waits for the leaders of its groups to report them.
+const REGISTRATION_PATIENCE: Duration = Duration::from_secs(5);
+
+fn refused(why: impl Into<String>) -> Status {
+    Status::failed_precondition(format!("nothing was changed: {}", why.into()))
+}
+
+/// A node's record with the Raft address under which it was reached, where it advertises none.
+pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord {
+    if node.raft_address.is_empty() {
+        node.raft_address = raft.to_string();
+    }
+    if let Some(mut api) =
+        address(&node.api_address).filter(|_| specific(&node.api_address).is_empty())
+    {
+        api.host.clone_from(&raft.host);
+        node.api_address = api.to_string();
+    }
+    node
+}
+
+impl Agent {
+    /// Makes the incarnation final. A log without any batch draws a new one at each start, since it may have lost its files.
+    pub(super) async fn fix_incarnation(&self) -> Result<(), Status> {
+        let log = Arc::clone(&self.node.log);
+        let nothing = GroupWrite {
+            remove: true,
+            ..GroupWrite::new(DefaultGroup::ID)
+        };
+        let written = tokio::task::spawn_blocking(move || {
+            if log.groups().is_empty() {
+                log.append_durable(&[nothing])?;
+            }
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(())
+        });
+        let written = written.await.unwrap_or_else(|error| Err(error.into()));
+        written.map_err(|error| Status::unavailable(format!("node {}: {error}", self.id())))
+    }
+
+    /// Takes records that list this node, and stores them first. The caller holds `enrolling`.
+    pub(super) async fn enrol(&self, records: Records) -> Result<(), Status> {
+        let own = (self.id(), self.node.about.incarnation);
+        if !records
+            .nodes
+            .iter()
+            .any(|node| (node.node_id, node.incarnation) == own)
+        {
+            return Err(refused(
+                "the directory knows this node with another data directory",
+            ));
+        }
+        if !self.is_enrolled() {
+            self.store(&records).await?;
+            tracing::info!(target: "audit", "this node is enrolled in a directory");
+        }
+        self.absorb(records);
+        Ok(())
+    }
+
+    async fn store(&self, records: &Records) -> Result<(), Status> {
+        let (copy, records) = (Arc::clone(self.records()), records.clone());
+        let saved = tokio::task::spawn_blocking(move || copy.save(Some(&records))).await;
+        let saved = saved.unwrap_or_else(|error| Err(error.into()));
+        saved.map_err(|error| {
+            Status::unavailable(format!("the enrolment cannot be stored: {error}"))
+        })
+    }
+
+    pub(super) async fn description(
+        &self,
+        request: DescribeRequest,
+    ) -> Result<Description, Status> {
+        let mut description = Description {
+            node: Some(self.own_record()),
+            ..Description::default()
+        };
+        if request.wants_records {
+            description.records = Some(self.records().read().since(0));
+            return Ok(description);
+        }
+        if self.node.gate.tuning().etcd.is_some() {
+            return Err(refused(
+                "a node that stands in for an etcd member cannot be enrolled",
+            ));
+        }
+        let mut claimed = self.enrolling.lock().await;
+        description.directory_id = self.cluster().map_or(0, |cluster| cluster.directory_id);
+        if request.claim != 0 && description.directory_id == 0 {
+            if claimed
+                .is_some_and(|(other, at)| other != request.claim && at.elapsed() < CLAIM_TIME)
+            {
+                return Err(refused(format!(
+                    "another `cluster init` or `cluster adopt` has just claimed node {}: try again in {CLAIM_TIME:?}",
+                    self.id()
+                )));
+            }
+            *claimed = Some((request.claim, Instant::now()));
+            self.fix_incarnation().await?;
+        }
+        drop(claimed);
+        for replica in self.node.host.status(&[]).await {
+            let membership = &replica.membership;
+            let mut sighting = steward::sighting(&self.node, replica.group, membership);
+            sighting.incarnations = (membership.incarnations.iter())
+                .map(|(node, life)| (node.get(), *life))
+                .collect();
+            description.groups.push(sighting);
+            let members = membership.members.iter();
+            (description.members)
+                .extend(members.map(|(node, member)| (node.get(), member.address.to_string())));
+        }
+        Ok(description)
+    }
+
+    async fn describe_peer(
+        &self,
+        node: NodeId,
+        address: PeerAddress,
+        request: DescribeRequest,
+    ) -> Result<Description, Status> {
+        let described = if node == self.node.about.node {
+            self.description(request).await
+        } else {
+            let mut peer = self.peer_at(node, address.clone());
+            peer.describe(request)
+                .await
+                .map(tonic::Response::into_inner)
+        };
+        let mut description = described.map_err(|status| match status.code() {
+            tonic::Code::FailedPrecondition => Status::failed_precondition(status.message()),
+            _ => refused(format!(
+                "node {node} at {address} does not answer, or has an older version: start or upgrade it, or remove it from its groups"
+            )),
+        })?;
+        description.node = description.node.map(|node| reached_at(node, &address));
+        Ok(description)
+    }
+
+    /// Describes these nodes, those at the request's addresses, and all that groups link to them. Enrolled ones are not followed.
+    pub(super) async fn find_nodes(
+        &self,
+        mut next: Vec<(NodeId, PeerAddress)>,
+        request: &AdoptRequest,
+        claim: u64,
+    ) -> Result<Vec<Description>, Status> {
+        for text in &request.raft_addresses {
+            let address = address(text).ok_or_else(|| {
+                Status::invalid_argument(format!("{text} is no Raft address: write HOST:PORT"))
+            })?;
+            match self.node.transport.identify(&address).await {
+                Ok(node) => next.push((node, address)),
+                Err(multiraft_transport::Error::Duplicate(_)) if self.is_own_address(&address) => {}
+                Err(error) => return Err(refused(format!("the Raft port at {address}: {error}"))),
+            }
+        }
+        let question = DescribeRequest {
+            wants_records: false,
+            claim: if request.is_dry_run { 0 } else { claim },
+        };
+        let (mut found, mut asked) = (Vec::new(), BTreeSet::new());
+        while !next.is_empty() {
+            let peers = next.drain(..).filter(|(node, _)| asked.insert(*node));
+            let asking: Vec<_> = peers
+                .map(|(node, address)| self.describe_peer(node, address, question))
+                .collect();
+            for description in try_join_all(asking).await? {
+                let members = description.members.iter();
+                let members =
+                    members.filter(|(node, _)| self.records().read().node(**node).is_none());
+                let members =
+                    members.filter_map(|(node, text)| Some((NodeId::new(*node)?, address(text)?)));
+                next.extend(members.filter(|_| description.directory_id == 0));
+                found.push(description);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether an address at which this node's id listens can be this node's.
+    pub(super) fn is_own_address(&self, other: &PeerAddress) -> bool {
+        address(&self.node.about.raft_address).is_some_and(|own| own.port == other.port)
+    }
+
+    /// Fails on an obstacle, unless this is a dry run.
+    pub(super) fn examine(
+        &self,
+        found: &[Description],
+        is_dry_run: bool,
+    ) -> Result<AdoptResponse, Status> {
+        let adoption = adoption::examine(&self.records().read(), found);
+        if is_dry_run || adoption.obstacles.is_empty() {
+            return Ok(adoption);
+        }
+        Err(refused(adoption.obstacles.join("; ")))
+    }
+
+    /// Waits a little for the records of adopted groups. One without a leader gets its record later.
+    pub(super) async fn await_records(&self, groups: &[u32]) {
+        let has_all = || {
+            let catalog = self.records().read();
+            groups.iter().all(|group| catalog.group(*group).is_some())
+        };
+        drop(timeout(REGISTRATION_PATIENCE, self.until(has_all)).await);
+    }
+
+    /// Founds the directory on this node. On an enrolled node it only adopts.
+    pub async fn init(&self, request: InitRequest) -> Result<AdoptResponse, Status> {
+        let mut adopt = AdoptRequest {
+            raft_addresses: request.raft_addresses.clone(),
+            is_dry_run: request.is_dry_run,
+        };
+        if self.is_enrolled() {
+            let outcome = self.submit(Order::Adopt(adopt)).await?;
+            return Ok(outcome.adoption.unwrap_or_default());
+        }
+        // A node that was told to join must not found a second directory beside that of these nodes.
+        let join = self.node.gate.tuning().join.iter();
+        adopt.raft_addresses.extend(join.map(ToString::to_string));
+        let own = (self.node.about.node, self.own_address(&request.host)?);
+        let found = self
+            .find_nodes(vec![own], &adopt, self.node.about.incarnation)
+            .await?;
+        let adoption = self.examine(&found, request.is_dry_run)?;
+        let records = founding::found(rand::random(), &request, self.id(), adoption.nodes.clone())?;
+        if request.is_dry_run {
+            return Ok(adoption);
+        }
+        let enrolling = self.enrolling.lock().await;
+        if !self.is_enrolled() {
+            self.enrol(records).await?;
+        }
+        drop(enrolling);
+        // The leader tells the nodes, and the order returns when they have reported.
+        self.submit(Order::Adopt(AdoptRequest::default())).await?;
+        let groups = found.iter().flat_map(|node| &node.groups);
+        self.await_records(&groups.map(|group| group.group_id).collect::<Vec<_>>())
+            .await;
+        Ok(adoption)
+    }
+
+    /// Where peers reach this node: as it advertises, as its groups know it, or at the host that its client has used.
+    pub(super) fn own_address(&self, host: &str) -> Result<PeerAddress, Status> {
+        let (about, events) = (&self.node.about, &self.node.events);
+        let in_groups = || {
+            let mut groups = events.groups().into_iter();
+            groups.find_map(|group| {
+                Some(
+                    events
+                        .membership(group)?
+                        .members
+                        .get(&about.node)?
+                        .address
+                        .clone(),
+                )
+            })
+        };
+        let guessed = || {
+            let (host, port) = (
+                host.trim_matches(['[', ']']).to_owned(),
+                address(&about.raft_address)?.port,
+            );
+            address(&specific(&PeerAddress { host, port }.to_string()))
+        };
+        let own = address(&specific(&about.raft_address))
+            .or_else(in_groups)
+            .or_else(guessed);
+        own.ok_or_else(|| {
+            refused("this node listens on all addresses: start it with --raft-advertise")
+        })
+    }
+
+    /// Founds the next generation of the directory on this node.
+    pub async fn recover(&self, request: RecoverRequest) -> Result<Changed, Status> {
+        let (cluster, lost) = (self.cluster()?, request.lost_nodes);
+        if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
+            return Err(refused("the directory has a leader, and needs no recovery"));
+        }
+        let mut copies = BTreeMap::from([(self.id(), self.records().read().since(0))]);
+        // A newer copy may list nodes that this one lacks.
+        let newest = loop {
+            let newest = copies
+                .values()
+                .max_by_key(|copy| copy.cluster.as_ref().map(position));
+            let newest = newest.cloned().unwrap_or_default();
+            let unasked = newest.nodes.iter().find(|node| {
+                node.wish() != Wish::Retired
+                    && !lost.contains(&node.node_id)
+                    && !copies.contains_key(&node.node_id)
+            });
+            let Some(node) = unasked else {
+                break newest;
+            };
+            let copy = self.copy_of(node).await;
+            let copy = copy.filter(|copy| {
+                copy.cluster
+                    .is_some_and(|other| other.directory_id == cluster.directory_id)
+            });
+            let id = node.node_id;
+            copies.insert(
+                id,
+                copy.ok_or_else(|| {
+                    refused(format!(
+                        "node {id} does not answer with its records: start it, or name it in --lost"
+                    ))
+                })?,
+            );
+        };
+        for id in &lost {
+            let node = newest.nodes.iter().find(|node| node.node_id == *id);
+            let node = node.ok_or_else(|| refused(format!("the cluster has no node {id}")))?;
+            if *id == self.id() || self.copy_of(node).await.is_some() {
+                return Err(refused(format!("node {id} answers, so it is not lost")));
+            }
+        }
+        let records = founding::recover(newest, self.id(), &lost);
+        self.store(&records).await?;
+        self.absorb(records);
+        let outcome = self.submit(Order::Adopt(AdoptRequest::default())).await?;
+        Ok(outcome.changed.unwrap_or_default())
+    }
+
+    async fn copy_of(&self, node: &NodeRecord) -> Option<Records> {
+        let question = DescribeRequest {
+            wants_records: true,
+            claim: 0,
+        };
+        let (id, address) = (NodeId::new(node.node_id)?, address(&node.raft_address)?);
+        let description = self.describe_peer(id, address, question).await.ok()?;
+        description.records.filter(|_| {
+            description
+                .node
+                .is_some_and(|it| it.incarnation == node.incarnation)
+        })
+    }
+}

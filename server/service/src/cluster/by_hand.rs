@@ -1,0 +1,129 @@
+//! The directory's part in the calls by which an operator starts and changes groups by hand. Without a directory it has none.
+
+use std::time::Duration;
+
+use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::types::GroupId;
+use multiraft_proto::cluster::order::Order;
+use multiraft_proto::cluster::{DeleteGroupRequest, UpdateGroupRequest};
+use multiraft_server_cluster::{FIRST_GROUP_ID, is_live, list, members};
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::{Agent, steward};
+
+/// How long a call waits for the directory if it succeeds without it too.
+const COURTESY: Duration = Duration::from_secs(1);
+
+impl Agent {
+    fn check_not_joining(&self) -> Result<(), Status> {
+        if self.is_joining() {
+            return Err(Status::failed_precondition(
+                "this node was started with --join and is not enrolled yet, so it takes no group: its log says why",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether a group may be bootstrapped or imported here. Only the copy is asked.
+    pub fn check_new(&self, group: GroupId) -> Result<(), Status> {
+        if self.node.events.term(group).is_some() {
+            return Ok(()); // a repeated call
+        }
+        self.check_not_joining()?;
+        if self.is_enrolled() && group.0 >= FIRST_GROUP_ID {
+            return Err(Status::invalid_argument(format!(
+                "the directory gives out the group ids from {FIRST_GROUP_ID} on: choose a lower one, or create the group by name"
+            )));
+        }
+        match self.records().read().group(group.0) {
+            Some(record) if !is_live(record) => Err(Status::already_exists(format!(
+                "group {group} was deleted, and an id is never used again"
+            ))),
+            Some(record) if members(record).all(|node| node != self.id()) => {
+                Err(Status::already_exists(format!(
+                    "group {group} exists already, on the nodes {}",
+                    list(&record.nodes)
+                )))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Has groups that were started by hand registered soon.
+    pub fn note_new_groups(&self) {
+        self.new_replicas.notify_one();
+    }
+
+    /// Gives a group that was just bootstrapped its record at once, if the directory is there, so that every node routes it.
+    pub async fn note_new(&self, group: GroupId, membership: &Membership) {
+        let is_fresh = self
+            .node
+            .events
+            .membership(group)
+            .is_none_or(|now| now.index.0 == 0);
+        if is_fresh && self.current_leader().is_some() {
+            drop(timeout(COURTESY, self.register(group, membership)).await);
+        }
+        self.note_new_groups();
+    }
+
+    async fn register(&self, group: GroupId, membership: &Membership) -> Result<(), Status> {
+        if self.records().read().group(group.0).is_none() {
+            let sighting = steward::sighting(&self.node, group, membership);
+            self.submit(Order::Register(sighting)).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes the record of a group that has a replica here.
+    pub async fn update_local(
+        &self,
+        group: GroupId,
+        request: UpdateGroupRequest,
+    ) -> Result<(), Status> {
+        self.node.gate.barrier(group, false).await?;
+        let membership = self.node.events.membership(group).unwrap_or_default();
+        let sighting = steward::sighting(&self.node, group, &membership);
+        self.submit(Order::Register(sighting)).await?;
+        let group = group.to_string();
+        let request = UpdateGroupRequest { group, ..request };
+        self.submit(Order::UpdateGroup(request)).await.map(drop)
+    }
+
+    /// Takes a group from the planner before its members are changed by hand, so that the two never work against each other.
+    pub async fn pin(&self, group: GroupId) -> Result<(), Status> {
+        let is_managed =
+            (self.records().read().group(group.0)).is_some_and(|record| !record.is_pinned);
+        if is_managed {
+            let request = UpdateGroupRequest {
+                group: group.to_string(),
+                is_pinned: Some(true),
+                ..UpdateGroupRequest::default()
+            };
+            self.submit(Order::UpdateGroup(request)).await?;
+        }
+        Ok(())
+    }
+
+    /// The same before this node joins a group.
+    pub async fn pin_to_join(&self, group: GroupId) -> Result<(), Status> {
+        if self.node.events.term(group).is_none() {
+            self.check_not_joining()?;
+        }
+        self.pin(group).await
+    }
+
+    /// Ends the record of a group whose last member has left it. Without the directory, `group delete` does that later.
+    pub async fn note_end(&self, group: GroupId) {
+        let is_its = (self.records().read().group(group.0))
+            .is_some_and(|record| members(record).any(|node| node == self.id()));
+        if is_its {
+            let request = DeleteGroupRequest {
+                group: group.to_string(),
+                is_immediate: true,
+            };
+            drop(timeout(COURTESY, self.submit(Order::DeleteGroup(request))).await);
+        }
+    }
+}

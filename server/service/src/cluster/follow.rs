@@ -1,0 +1,181 @@
+//! The reports to the directory's leader, and the records that come back.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{ReportRequest, ReportResponse, Sighting};
+use rand::seq::IteratorRandom;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Agent, CURRENT, Contact};
+
+/// The pause between two searches for a leader grows from the first to the second.
+const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
+/// The least time between two reports of groups, which makes them share a write of the directory.
+const TELL_PAUSE: Duration = Duration::from_millis(20);
+/// How often the sizes of groups are compared with those that the leader has.
+const SIZE_PERIOD: Duration = Duration::from_secs(5);
+/// A smaller change of a group's size is not reported, nor is one of less than a tenth.
+const SIZE_STEP: u64 = 64 << 10;
+/// Nodes outside the directory that a search asks, for their records and for their idea of the leader.
+const FURTHER_PEERS: usize = 2;
+
+impl Agent {
+    /// Has the leader told of a group soon. A report may get lost, so the caller repeats it until the record changes.
+    pub(super) fn publish(&self, sighting: Sighting) {
+        self.outbox.0.lock().insert(sighting.group_id, sighting);
+        self.outbox.1.notify_one();
+    }
+
+    fn report(&self, is_urgent: bool) -> ReportRequest {
+        let disk = rustix::fs::statvfs(self.node.about.data_dir.as_str());
+        let (capacity_bytes, free_bytes) = disk.map_or((0, 0), |disk| {
+            (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize)
+        });
+        let mut node = self.own_record();
+        node.api_address = super::specific(&node.api_address);
+        ReportRequest {
+            node: Some(node),
+            copy: self.records().cluster(),
+            capacity_bytes,
+            used_bytes: capacity_bytes.saturating_sub(free_bytes),
+            leaders: u32::try_from(self.node.events.led().len()).unwrap_or(u32::MAX),
+            is_urgent,
+            has_failed: self.node.host.metrics().fenced.get() != 0,
+            ..ReportRequest::default()
+        }
+    }
+
+    /// Sends a report, and takes the records of the response.
+    async fn exchange(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
+        // A copy that is far behind takes a while. The tunnel's pings notice a peer that has gone.
+        let patience = if report.is_urgent {
+            8 * CURRENT
+        } else {
+            CURRENT
+        };
+        let mut response = timeout(patience, self.report_to(peer, report))
+            .await
+            .ok()?
+            .ok()?;
+        if let Some(records) = response.records.take() {
+            self.absorb(records);
+        }
+        if response.term != 0 {
+            self.contact.send_replace(Some(Contact {
+                leader: peer,
+                term: response.term,
+                at: Instant::now(),
+            }));
+        }
+        Some(response)
+    }
+
+    /// Asks the directory's members and a few other nodes, and then each node that one of them names as the leader.
+    pub(crate) async fn search(&self) -> Option<NodeId> {
+        let mut asked: BTreeSet<u32> = {
+            let catalog = self.records().read();
+            let nodes = catalog.nodes().filter(|node| node.wish() != Wish::Retired);
+            let others = nodes
+                .map(|node| node.node_id)
+                .filter(|node| *node != self.id());
+            let further = others.choose_multiple(&mut rand::rng(), FURTHER_PEERS);
+            let members = catalog.directory()?.nodes.iter().copied();
+            members.chain(further).chain([self.id()]).collect()
+        };
+        let ask = async |peer: NodeId| (peer, self.exchange(peer, self.report(true)).await);
+        let peers = asked.iter().copied().filter_map(NodeId::new);
+        let mut asking: FuturesUnordered<_> = peers.map(ask).collect();
+        while let Some((peer, response)) = asking.next().await {
+            let response = response.unwrap_or_default();
+            if response.term != 0 {
+                return Some(peer);
+            }
+            let named = NodeId::new(response.leader).filter(|node| asked.insert(node.get()));
+            asking.extend(named.map(ask));
+        }
+        None
+    }
+
+    /// Keeps the copy current. The leader holds each report for up to a second, so the next one also shows that the node is up.
+    pub(super) async fn follow(self: Arc<Self>) {
+        let mut pause = SEARCH_PAUSES[0];
+        // A peer that hangs must not hide a leader that is elected meanwhile, so searches overlap.
+        let mut searches = FuturesUnordered::new();
+        loop {
+            searches.push(self.search());
+            let found = async {
+                while let Some(found) = searches.next().await {
+                    if let Some(leader) = found {
+                        return leader;
+                    }
+                }
+                std::future::pending().await
+            };
+            let Ok(leader) = timeout(pause, found).await else {
+                pause = (2 * pause).min(SEARCH_PAUSES[1]);
+                continue;
+            };
+            searches.clear();
+            pause = SEARCH_PAUSES[0];
+            let leads = |response: ReportResponse| response.term != 0;
+            while self
+                .exchange(leader, self.report(false))
+                .await
+                .is_some_and(leads)
+            {}
+        }
+    }
+
+    /// Sends what is published, and the sizes of the groups that this node leads.
+    pub(super) async fn tell(self: Arc<Self>) {
+        let (mut told, mut told_to, mut due) = (HashMap::new(), None, Instant::now());
+        loop {
+            drop(tokio::time::timeout_at(due, self.outbox.1.notified()).await);
+            sleep(TELL_PAUSE).await;
+            let groups = std::mem::take(&mut *self.outbox.0.lock());
+            let is_due = due <= Instant::now();
+            if is_due {
+                due = Instant::now() + SIZE_PERIOD;
+            }
+            let Some(Contact { leader, term, .. }) = self.current_leader() else {
+                continue;
+            };
+            if told_to.replace((leader, term)) != Some((leader, term)) {
+                told.clear();
+            }
+            let group_bytes = if is_due {
+                self.changed_sizes(&told)
+            } else {
+                HashMap::new()
+            };
+            if groups.is_empty() && group_bytes.is_empty() {
+                continue;
+            }
+            let report = ReportRequest {
+                groups: groups.into_values().collect(),
+                group_bytes: group_bytes.clone(),
+                ..self.report(true)
+            };
+            if self.exchange(leader, report).await.is_some() {
+                told.extend(group_bytes);
+            }
+        }
+    }
+
+    fn changed_sizes(&self, told: &HashMap<u32, u64>) -> HashMap<u32, u64> {
+        let machine = self.node.host.machine();
+        let sizes = self.node.events.led().into_iter();
+        let sizes = sizes.map(|group| (group.0, machine.bytes_now(group)));
+        let has_changed = |(group, bytes): &(u32, u64)| {
+            let known = told.get(group).copied().unwrap_or(0);
+            bytes.abs_diff(known) > SIZE_STEP.max(known / 10)
+        };
+        sizes.filter(has_changed).collect()
+    }
+}

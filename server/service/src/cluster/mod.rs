@@ -1,0 +1,260 @@
+//! This node's part in a cluster with a directory.
+//!
+//! ```text
+//!            ┌─ reports ──▶ leader: observes, plans, writes the directory's log ─┐
+//! every node ┤                                                                   │
+//!            └─ steward ◀── its copy of the records ◀── the leader, or any peer ◀┘
+//! ```
+//! The leader commands nobody. It writes records, and each node's [`steward`] makes its replicas agree with them.
+
+mod adoption;
+mod by_hand;
+mod follow;
+pub(crate) mod joining;
+mod leader;
+pub(crate) mod links;
+mod moves;
+mod peer;
+mod steward;
+mod storage;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::order::Order as Kind;
+use multiraft_proto::cluster::{
+    ClusterRecord, NodeRecord, Order, Outcome, Records, Sighting, SurveyRequest, SurveyResponse,
+};
+use multiraft_server_client::NOT_ENROLLED;
+use multiraft_server_cluster::{address, position};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use self::leader::Leader;
+use self::links::Links;
+use crate::groups::records::LocalRecords;
+use crate::groups::{Backend, NodeParts};
+
+/// A leader answers each node at least once a second. A copy counts as current for this long after that.
+const CURRENT: Duration = Duration::from_millis(2500);
+/// How long an order waits for a leader.
+const LEADER_PATIENCE: Duration = Duration::from_secs(8);
+/// How long a read waits for the leader's answer, and a copy for the records that the leader has named.
+const READ_PATIENCE: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The directory's leader, as it last answered.
+#[derive(Debug, Clone, Copy)]
+struct Contact {
+    leader: NodeId,
+    term: u64,
+    at: Instant,
+}
+
+/// See the module's documentation.
+pub(crate) struct Agent {
+    node: NodeParts,
+    pub links: Links,
+    contact: watch::Sender<Option<Contact>>,
+    /// Set while this node leads the directory.
+    leading: Mutex<Option<Arc<Leader>>>,
+    /// What the leader is to be told of groups, and the signal that there is something.
+    outbox: (Mutex<BTreeMap<u32, Sighting>>, Notify),
+    /// Wakes the steward for replicas that were started by hand.
+    new_replicas: Notify,
+    /// When the last confirmation of the copy began, and its result.
+    confirmed: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
+    /// Held while the node enrols, founds or recovers. It has who last claimed the node for an adoption, and when.
+    enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
+}
+
+/// The refusal of a node without a directory.
+fn not_enrolled() -> Status {
+    let mut status = Status::failed_precondition(
+        "this node is not enrolled in a directory: run `multiraft cluster init`, or start the node with --join",
+    );
+    let mark = MetadataValue::from_static("1");
+    status.metadata_mut().insert(NOT_ENROLLED, mark);
+    status
+}
+
+fn no_leader() -> Status {
+    Status::unavailable(
+        "multiraft: the cluster's directory has no leader that this node reaches: existing groups are served, but nothing can be \
+         created, changed or ruled out (see `multiraft node list`)",
+    )
+}
+
+/// An address that others can dial, or else nothing.
+fn specific(text: &str) -> String {
+    let is_open = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    let address = address(text).filter(|address| !is_open(&address.host));
+    address
+        .map(|address| address.to_string())
+        .unwrap_or_default()
+}
+
+impl Agent {
+    pub fn new(node: NodeParts) -> Arc<Self> {
+        Arc::new(Self {
+            links: Links::new(Arc::clone(&node.transport)),
+            node,
+            contact: watch::Sender::default(),
+            leading: Mutex::default(),
+            outbox: Default::default(),
+            new_replicas: Notify::new(),
+            confirmed: tokio::sync::Mutex::default(),
+            enrolling: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Adds the node's tasks. They sleep until it is enrolled.
+    pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
+        tasks.spawn(Arc::clone(self.records()).keep_saved());
+        let agent = Arc::clone(self);
+        tasks.spawn(async move {
+            agent.join().await;
+            agent.until(|| agent.is_enrolled()).await;
+            let mut tasks = JoinSet::new();
+            tasks.spawn(Arc::clone(&agent).follow());
+            tasks.spawn(Arc::clone(&agent).tell());
+            tasks.spawn(Arc::clone(&agent).lead());
+            tasks.spawn(agent.steward());
+            tasks.join_all().await;
+        });
+    }
+
+    fn records(&self) -> &Arc<LocalRecords> {
+        self.node.gate.backend().records()
+    }
+
+    pub fn is_enrolled(&self) -> bool {
+        self.records().is_enrolled()
+    }
+
+    /// The cluster's record, or the refusal of a node that is not enrolled.
+    pub fn cluster(&self) -> Result<ClusterRecord, Status> {
+        self.records().cluster().ok_or_else(not_enrolled)
+    }
+
+    fn id(&self) -> u32 {
+        self.node.about.node.get()
+    }
+
+    /// What this node says of itself.
+    fn own_record(&self) -> NodeRecord {
+        let about = &self.node.about;
+        NodeRecord {
+            node_id: self.id(),
+            incarnation: about.incarnation,
+            raft_address: specific(&about.raft_address),
+            api_address: about.api_address.clone(),
+            zone: self.node.gate.tuning().zone.clone(),
+            ..NodeRecord::default()
+        }
+    }
+
+    /// Takes records into the copy of an enrolled node.
+    fn absorb(&self, records: Records) {
+        let has_nodes = !records.nodes.is_empty();
+        if self.records().apply(records) && has_nodes {
+            self.records().admit_peers(&self.node.transport);
+        }
+    }
+
+    /// Waits until a change of the copy makes something true.
+    async fn until(&self, is_so: impl Fn() -> bool) {
+        let mut changes = self.records().changes();
+        while !is_so() && changes.changed().await.is_ok() {}
+    }
+
+    /// The time since the directory's leader last answered.
+    pub fn contact_age(&self) -> Option<Duration> {
+        self.contact.borrow().map(|contact| contact.at.elapsed())
+    }
+
+    /// The leader, if the copy is current.
+    fn current_leader(&self) -> Option<Contact> {
+        (*self.contact.borrow()).filter(|contact| contact.at.elapsed() < CURRENT)
+    }
+
+    /// The directory's group.
+    fn directory(&self) -> Option<GroupId> {
+        Some(GroupId(self.records().read().directory()?.group_id))
+    }
+
+    /// Has the directory's leader carry out an order. Returns when the copy here has the result.
+    pub async fn submit(&self, order: Kind) -> Result<Outcome, Status> {
+        self.cluster()?;
+        let (order, began) = (Order { order: Some(order) }, Instant::now());
+        let outcome = loop {
+            let submitted = match self.current_leader() {
+                Some(contact) => self.submit_to(contact.leader, order.clone()).await,
+                None => Err(no_leader()),
+            };
+            match submitted {
+                Err(status) if status.code() == Code::Unavailable => {
+                    if began.elapsed() > LEADER_PATIENCE {
+                        return Err(status);
+                    }
+                    sleep(RETRY_PAUSE).await;
+                }
+                submitted => break submitted?,
+            }
+        };
+        let named = outcome.changed.as_ref().and_then(|changed| changed.cluster);
+        let named = position(&named.unwrap_or_default());
+        let has_it = || self.cluster().is_ok_and(|own| position(&own) >= named);
+        timeout(READ_PATIENCE, self.until(has_it)).await.map_err(|_| {
+            Status::unavailable("the directory has done it, but this node has not received the records yet: try again")
+        })?;
+        Ok(outcome)
+    }
+
+    /// As [`Self::submit`] for an order that changes nothing. It does not wait for a directory that has long been silent.
+    async fn read(&self, order: Kind) -> Result<Outcome, Status> {
+        self.cluster()?;
+        if self.contact_age().is_some_and(|age| age > 2 * CURRENT) {
+            return Err(no_leader());
+        }
+        let read = timeout(READ_PATIENCE, self.submit(order)).await;
+        read.unwrap_or_else(|_| Err(no_leader()))
+    }
+
+    /// Returns when the copy has every change that was acknowledged before the call. Callers that wait together share one read.
+    pub async fn confirm(&self) -> Result<(), Status> {
+        let asked = Instant::now();
+        let mut last = self.confirmed.lock().await;
+        if let Some((_, result)) = last.as_ref().filter(|(began, _)| *began > asked) {
+            return result.clone();
+        }
+        let began = Instant::now();
+        let result = self.read(Kind::Barrier(SurveyRequest {})).await.map(drop);
+        *last = Some((began, result.clone()));
+        result
+    }
+
+    /// The cluster as the directory's leader sees it, or else as the copy has it.
+    pub async fn survey(&self) -> Result<SurveyResponse, Status> {
+        self.cluster()?;
+        let outcome = self.read(Kind::Survey(SurveyRequest {})).await;
+        let survey = outcome.ok().and_then(|outcome| outcome.survey);
+        Ok(survey.unwrap_or_else(|| self.records().read().survey()))
+    }
+
+    /// The same without a call, if this node is the leader.
+    pub fn leader_survey(&self) -> Option<SurveyResponse> {
+        Some(self.leader()?.survey())
+    }
+
+    fn leader(&self) -> Option<Arc<Leader>> {
+        self.leading.lock().clone()
+    }
+}

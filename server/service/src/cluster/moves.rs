@@ -1,0 +1,188 @@
+//! A move, as the leader of its group carries it out.
+//!
+//! ```text
+//! the new node joins as a learner ─▶ it keeps up ─▶ the leader hands over if it is to go ─▶ one joint change swaps both
+//! ```
+//! A fourth voter, even briefly, would not survive the loss of the zone that has two. The Raft core refuses the swap unless a
+//! majority of both configurations answers. Each step follows from the membership and the record, so a new leader goes on.
+
+use std::time::Duration;
+
+use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
+use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::raft::progress::ProgressState;
+use multiraft_engine::shard::{FollowerStatus, GroupStatus};
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::r#move::Reason;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{GroupRecord, Move, Sighting};
+
+use super::{Agent, CURRENT};
+
+/// Entries that a learner may lack when it gets its vote.
+const MOST_LAG: u64 = 200;
+/// The share of a move that is the copy of the state, in percent.
+const COPY_PERCENT: u64 = 90;
+
+/// What the leader does next.
+enum Next {
+    Change(Vec<Change>),
+    HandOver(NodeId),
+    Wait(u64, String),
+}
+
+fn follower(status: &GroupStatus, node: NodeId) -> Option<&FollowerStatus> {
+    status
+        .followers
+        .iter()
+        .find(|follower| follower.node == node)
+}
+
+impl Agent {
+    /// A member of a managed group whose node has another address now.
+    pub(super) fn moved_member(
+        &self,
+        record: &GroupRecord,
+        membership: &Membership,
+    ) -> Option<(NodeId, PeerAddress)> {
+        let catalog = self.records().read();
+        let members = membership.members.iter().filter(|_| !record.is_pinned);
+        let mut moved = members.filter(|(node, member)| {
+            catalog
+                .node(node.get())
+                .is_some_and(|node| node.raft_address != member.address.to_string())
+        });
+        let is_free = |address: &PeerAddress| {
+            membership
+                .members
+                .values()
+                .all(|member| member.address != *address)
+        };
+        moved.find_map(|(node, _)| Some((*node, self.address_of(node.get()).filter(is_free)?)))
+    }
+
+    /// Takes one step for a managed group, and notes the progress in `seen`. Returns whether that may be reported.
+    pub(super) async fn advance(
+        &self,
+        record: &GroupRecord,
+        status: &GroupStatus,
+        seen: &mut Sighting,
+        waited: Duration,
+    ) -> Result<bool, String> {
+        let step = record.r#move.filter(|step| !step.is_undone);
+        let mut strays = seen
+            .other_members
+            .iter()
+            .filter(|node| step.is_none_or(|step| step.to != **node));
+        let mut change = ConfChange {
+            expected: Some(status.membership.index),
+            ..ConfChange::new(Transition::Auto, Vec::new())
+        };
+        if let Some(stray) = strays.next().copied() {
+            // Its node may have a record that is still on its way here.
+            if waited < CURRENT && record.r#move.is_none_or(|step| step.to != stray) {
+                return Ok(false);
+            }
+            change
+                .changes
+                .extend(NodeId::new(stray).map(Change::Remove));
+        } else if let Some((node, address)) = self.moved_member(record, &status.membership) {
+            change.changes.push(Change::Update(node));
+            change.addresses.insert(node, address);
+        } else if let Some(step) = step.filter(|_| seen.nodes == record.nodes) {
+            match self.next(step, status) {
+                Next::Change(changes) => change.changes = changes,
+                Next::HandOver(heir) => self.node.host.transfer_leadership(status.group, heir),
+                Next::Wait(percent, what) => {
+                    (seen.percent, seen.waits_for) = (u32::try_from(percent).unwrap_or(0), what);
+                }
+            }
+        }
+        if change.changes.is_empty() {
+            return Ok(true);
+        }
+        let changed = tokio::time::timeout(
+            2 * CURRENT,
+            self.node.host.change_membership(status.group, change),
+        )
+        .await;
+        if changed.map_err(|error| error.to_string())?.is_ok() {
+            return Ok(false);
+        }
+        "a majority of the old and of the new voters".clone_into(&mut seen.waits_for);
+        Ok(step.is_some())
+    }
+
+    fn next(&self, step: Move, status: &GroupStatus) -> Next {
+        let membership = &status.membership;
+        let from = NodeId::new(step.from).filter(|node| membership.members.contains_key(node));
+        let to = NodeId::new(step.to);
+        if let Some(to) = to.filter(|to| !membership.members.contains_key(to)) {
+            // A group refuses two members at one address. The former one cannot answer, so its removal costs no quorum.
+            let address = self.address_of(to.get());
+            return match from
+                .filter(|from| Some(&membership.members[from].address) == address.as_ref())
+            {
+                Some(former) => Next::Change(vec![Change::Remove(former)]),
+                None => Next::Wait(0, format!("node {to} to join")),
+            };
+        }
+        if let Some(wait) = to.and_then(|to| self.catching_up(status, to)) {
+            return wait;
+        }
+        let me = self.node.about.node;
+        let connected = self.node.events.connected();
+        // It has acknowledged the last membership change, so it is more than a connection.
+        let answers = |node: NodeId| {
+            node == me
+                || (connected.contains(&node)
+                    && follower(status, node).is_some_and(|it| it.matched >= membership.index))
+        };
+        let is_retired = |node: NodeId| {
+            (self.records().read().node(node.get()))
+                .is_some_and(|node| node.wish() == Wish::Retired)
+        };
+        if let Some(from) = from
+            .filter(|from| step.reason() == Reason::Heal && answers(*from) && !is_retired(*from))
+        {
+            let what = format!(
+                "node {from} to fail: the directory takes it for dead, but the group's leader reaches it"
+            );
+            return Next::Wait(COPY_PERCENT, what);
+        }
+        if from == Some(me) {
+            let heirs = membership.members.keys().copied();
+            let heirs = heirs.filter(|node| *node != me && Some(*node) != to && answers(*node));
+            if let Some(heir) =
+                heirs.max_by_key(|node| follower(status, *node).map(|it| it.matched))
+            {
+                return Next::HandOver(heir);
+            }
+        }
+        Next::Change(
+            to.map(Change::Voter)
+                .into_iter()
+                .chain(from.map(Change::Remove))
+                .collect(),
+        )
+    }
+
+    /// `None`: the learner keeps up.
+    fn catching_up(&self, status: &GroupStatus, learner: NodeId) -> Option<Next> {
+        let progress = follower(status, learner);
+        let replicated = progress.filter(|progress| progress.state == ProgressState::Replicate);
+        if let Some(progress) =
+            replicated.filter(|progress| progress.matched >= status.membership.index)
+        {
+            let lacks = status.commit.0.saturating_sub(progress.matched.0);
+            let what = format!("node {learner} to catch up");
+            return (lacks > MOST_LAG).then_some(Next::Wait(COPY_PERCENT, what));
+        }
+        let mut transfers = self.node.transport.transfers().into_iter();
+        let transfer = transfers.find(|(it, _)| (it.group, it.to) == (status.group, learner));
+        let (sent, all) = transfer.map_or((0, 1), |(_, bytes)| bytes);
+        let what = format!("the copy of the group's state to node {learner}");
+        Some(Next::Wait(COPY_PERCENT * sent / all.max(1), what))
+    }
+}

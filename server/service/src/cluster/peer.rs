@@ -1,0 +1,124 @@
+//! Both ends of the service `Peer`. A call to this node itself takes no tunnel.
+
+use std::sync::Arc;
+
+use axum::Router;
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::peer_client::PeerClient;
+use multiraft_proto::cluster::peer_server::{Peer, PeerServer};
+use multiraft_proto::cluster::{
+    DescribeRequest, Description, NotifyResponse, Order, Outcome, Records, ReportRequest,
+    ReportResponse,
+};
+use multiraft_server_client::ANSWER_BYTES;
+use multiraft_server_cluster::address;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use super::links::Channel;
+use super::{Agent, no_leader};
+
+impl Agent {
+    /// The service, for tunnels.
+    pub fn peer_service(self: &Arc<Self>) -> Router {
+        let service = PeerServer::from_arc(Arc::clone(self));
+        Routes::new(service.max_decoding_message_size(ANSWER_BYTES)).into_axum_router()
+    }
+
+    pub(super) fn peer_at(&self, peer: NodeId, address: PeerAddress) -> PeerClient<Channel> {
+        PeerClient::new(self.links.channel(peer, address)).max_decoding_message_size(ANSWER_BYTES)
+    }
+
+    /// The Raft address in a node's record.
+    pub fn address_of(&self, node: u32) -> Option<PeerAddress> {
+        address(&self.records().read().node(node)?.raft_address)
+    }
+
+    pub(super) fn peer(&self, peer: NodeId) -> Result<PeerClient<Channel>, Status> {
+        let address = self.address_of(peer.get()).ok_or_else(no_leader)?;
+        Ok(self.peer_at(peer, address))
+    }
+
+    pub(super) async fn report_to(
+        &self,
+        peer: NodeId,
+        report: ReportRequest,
+    ) -> Result<ReportResponse, Status> {
+        let response = if peer == self.node.about.node {
+            Peer::report(self, Request::new(report)).await
+        } else {
+            self.peer(peer)?.report(report).await
+        };
+        Ok(response?.into_inner())
+    }
+
+    pub(super) async fn submit_to(&self, peer: NodeId, order: Order) -> Result<Outcome, Status> {
+        let outcome = if peer == self.node.about.node {
+            Peer::submit(self, Request::new(order)).await
+        } else {
+            self.peer(peer)?.submit(order).await
+        };
+        match outcome {
+            Ok(outcome) => Ok(outcome.into_inner()),
+            // The tunnel has failed, and not the order.
+            Err(status) if std::error::Error::source(&status).is_some() => Err(no_leader()),
+            Err(status) => Err(Status::new(status.code(), status.message())),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Peer for Agent {
+    async fn report(
+        &self,
+        request: Request<ReportRequest>,
+    ) -> Result<Response<ReportResponse>, Status> {
+        let report = request.into_inner();
+        let copy = report.copy.unwrap_or_default();
+        if self.cluster()?.directory_id != copy.directory_id {
+            return Err(Status::failed_precondition(
+                "the node belongs to another directory",
+            ));
+        }
+        let term = match self.leader() {
+            Some(leader) => leader.take_report(report).await,
+            None => 0,
+        };
+        let own = self
+            .directory()
+            .and_then(|group| self.node.events.leader(group));
+        let leader = own.or(self.current_leader().map(|contact| contact.leader));
+        Ok(Response::new(ReportResponse {
+            records: self.records().read().news_for(&copy),
+            leader: leader.map_or(0, NodeId::get),
+            term,
+        }))
+    }
+
+    async fn submit(&self, request: Request<Order>) -> Result<Response<Outcome>, Status> {
+        let order = request.into_inner().order;
+        let order = order.ok_or_else(|| {
+            Status::unimplemented(
+                "the directory's leader has an older version, which does not know this request",
+            )
+        })?;
+        let leader = self.leader().ok_or_else(no_leader)?;
+        leader.carry_out(order).await.map(Response::new)
+    }
+
+    async fn describe(
+        &self,
+        request: Request<DescribeRequest>,
+    ) -> Result<Response<Description>, Status> {
+        self.description(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn notify(&self, request: Request<Records>) -> Result<Response<NotifyResponse>, Status> {
+        let _enrolling = self.enrolling.lock().await;
+        self.enrol(request.into_inner()).await?;
+        Ok(Response::new(NotifyResponse {}))
+    }
+}

@@ -1,0 +1,152 @@
+//! The directory's records as keys of its group.
+//!
+//! ```text
+//! fence      written by each leader before it reads; all its writes are conditional on this key's revision
+//! cluster    node/0000000003    group/1000000007
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use multiraft_engine::host::Host;
+use multiraft_engine::types::GroupId;
+use multiraft_kv::command::{Request, encode_command};
+use multiraft_kv::{KvMachine, Response};
+use multiraft_proto::cluster::Records;
+use multiraft_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use multiraft_proto::etcdserverpb::{
+    CompactionRequest, Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
+};
+use prost::Message;
+use tonic::Status;
+
+const FENCE: &str = "fence";
+const CLUSTER: &str = "cluster";
+const PATIENCE: Duration = Duration::from_secs(5);
+/// History is compacted at every so many revisions. Nobody reads it.
+const COMPACTION_STEP: i64 = 256;
+/// Records of one transaction while a directory is filled.
+const SEED_RECORDS: usize = 120;
+
+fn failed(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!(
+        "multiraft: the directory could not be written or read: {error}"
+    ))
+}
+
+fn put(key: impl Into<Bytes>, record: &impl Message) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: record.encode_to_vec().into(),
+        ..PutRequest::default()
+    }
+}
+
+/// The cluster's record comes last: a directory that has it is complete.
+fn puts(records: &Records) -> Vec<PutRequest> {
+    let nodes = records.nodes.iter();
+    let nodes = nodes.map(|node| put(format!("node/{:010}", node.node_id), node));
+    let groups = records.groups.iter();
+    let groups = groups.map(|group| put(format!("group/{:010}", group.group_id), group));
+    let cluster = records.cluster.iter().map(|cluster| put(CLUSTER, cluster));
+    nodes.chain(groups).chain(cluster).collect()
+}
+
+/// One leader's access to the directory's group.
+pub(super) struct Storage {
+    host: Arc<Host<KvMachine>>,
+    group: GroupId,
+    fence: i64,
+}
+
+impl Storage {
+    /// Makes the writes of all earlier leaders fail.
+    pub async fn fence(host: Arc<Host<KvMachine>>, group: GroupId) -> Result<Self, Status> {
+        let mut storage = Self {
+            host,
+            group,
+            fence: 0,
+        };
+        storage.host.machine().load(group).map_err(failed)?;
+        match storage.propose(Request::Put(put(FENCE, &()))).await? {
+            Response::Put(response) => storage.fence = response.header.unwrap_or_default().revision,
+            _ => return Err(failed("the outcome is unknown")),
+        }
+        Ok(storage)
+    }
+
+    async fn propose(&self, request: Request) -> Result<Response, Status> {
+        let command = encode_command(request).map_err(failed)?;
+        let outcome = self
+            .host
+            .propose_timed(self.group, command, PATIENCE, None)
+            .await;
+        outcome.map_err(failed)?.result.map_err(failed)
+    }
+
+    /// All records. A new directory has no cluster's record.
+    pub async fn read(&self) -> Result<Records, Status> {
+        let (host, group) = (Arc::clone(&self.host), self.group);
+        let all = RangeRequest {
+            key: Bytes::from_static(&[0]),
+            range_end: Bytes::from_static(&[0]),
+            ..RangeRequest::default()
+        };
+        let read = tokio::task::spawn_blocking(move || host.machine().range(group, &all));
+        let mut records = Records::default();
+        for row in read.await.map_err(failed)?.map_err(failed)?.kvs {
+            if row.key.starts_with(b"node/") {
+                records
+                    .nodes
+                    .push(Message::decode(row.value).map_err(failed)?);
+            } else if row.key.starts_with(b"group/") {
+                records
+                    .groups
+                    .push(Message::decode(row.value).map_err(failed)?);
+            } else if row.key == CLUSTER {
+                records.cluster = Some(Message::decode(row.value).map_err(failed)?);
+            }
+        }
+        Ok(records)
+    }
+
+    /// Fills a new directory.
+    pub async fn seed(&self, records: &Records) -> Result<(), Status> {
+        for puts in puts(records).chunks(SEED_RECORDS) {
+            self.transact(puts.to_vec()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes one batch, unless there has been another leader.
+    pub async fn write(&self, batch: &Records) -> Result<(), Status> {
+        self.transact(puts(batch)).await
+    }
+
+    async fn transact(&self, puts: Vec<PutRequest>) -> Result<(), Status> {
+        let operation = |put| RequestOp {
+            request: Some(request_op::Request::RequestPut(put)),
+        };
+        let txn = TxnRequest {
+            compare: vec![Compare {
+                key: FENCE.into(),
+                target: CompareTarget::Mod.into(),
+                target_union: Some(TargetUnion::ModRevision(self.fence)),
+                ..Compare::default()
+            }],
+            success: puts.into_iter().map(operation).collect(),
+            failure: Vec::new(),
+        };
+        let revision = match self.propose(Request::Txn(txn)).await? {
+            Response::Txn(txn) if txn.succeeded => txn.header.unwrap_or_default().revision,
+            _ => return Err(failed("its leader has changed")),
+        };
+        if revision % COMPACTION_STEP == 0 {
+            let physical = false;
+            let compaction = Request::Compact(CompactionRequest { revision, physical });
+            drop(self.propose(compaction).await); // the next one makes up for it
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,50 @@
+//! The arguments of `serve` about the node's place in a cluster with a directory.
+
+use clap::Args;
+use multiraft_engine::traits::PeerAddress;
+use multiraft_server_client::address::parse_host;
+use multiraft_transport::credentials::SEAT_STRIDE;
+
+use super::RAFT_PORT;
+use super::args::heading;
+
+/// The longest name of a zone, as that of a label in Kubernetes.
+const ZONE_BYTES: usize = 63;
+
+#[derive(Debug, Clone, Args)]
+pub(super) struct ClusterArgs {
+    /// The failure domain of this node, such as a rack or an availability zone.
+    ///
+    /// The planner spreads the voters of each group over zones.
+    #[arg(long, env = "MULTIRAFT_ZONE", value_name = "ZONE", value_parser = parse_zone, help_heading = heading::CLUSTER)]
+    pub zone: Option<String>,
+    /// The Raft addresses of nodes of the cluster to join, separated by commas.
+    ///
+    /// The cluster's directory binds this node's id to its data directory for ever. The node takes no new group until then.
+    /// An enrolled node ignores the flag.
+    #[arg(long, env = "MULTIRAFT_JOIN", value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = parse_peer,
+        help_heading = heading::CLUSTER)]
+    pub join: Vec<PeerAddress>,
+    /// A number in place of --node, for a machine that keeps its name when it loses its disk.
+    ///
+    /// With --join, each empty data directory in seat 3 gets the next free id of 3, 10003, 20003 and so on.
+    #[arg(long, env = "MULTIRAFT_SEAT", value_name = "SEAT", value_parser = clap::value_parser!(u32).range(1..i64::from(SEAT_STRIDE)),
+        help_heading = heading::CLUSTER)]
+    pub seat: Option<u32>,
+}
+
+fn parse_zone(text: &str) -> Result<String, String> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let zone = text.trim();
+    (zone.len() <= ZONE_BYTES && zone.chars().all(is_plain))
+        .then(|| zone.to_owned())
+        .ok_or_else(|| {
+            format!("write at most {ZONE_BYTES} letters, digits, dots, hyphens and underscores")
+        })
+}
+
+fn parse_peer(text: &str) -> Result<PeerAddress, String> {
+    let (host, port) = parse_host(text.trim())?;
+    let port = port.unwrap_or(RAFT_PORT);
+    Ok(PeerAddress { host, port })
+}

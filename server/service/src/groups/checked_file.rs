@@ -1,0 +1,28 @@
+//! A small file of the data directory: one protobuf message, then its CRC-32.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+
+use prost::Message;
+
+pub(super) fn read<M: Message + Default>(path: &Path) -> io::Result<M> {
+    let bytes = std::fs::read(path)?;
+    let (message, _) = (bytes.split_last_chunk())
+        .filter(|(message, crc)| crc32fast::hash(message).to_le_bytes() == **crc)
+        .ok_or_else(|| io::Error::other("the checksum does not match"))?;
+    Ok(M::decode(message)?)
+}
+
+/// Replaces the file atomically and durably.
+pub(super) fn write(path: &Path, message: &impl Message) -> io::Result<()> {
+    let mut bytes = message.encode_to_vec();
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    let new = path.with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(&bytes)?;
+    file.sync_all()?;
+    std::fs::rename(new, path)?;
+    path.parent()
+        .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+}

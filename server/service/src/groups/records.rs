@@ -1,0 +1,233 @@
+//! This node's copy of the directory's records, and its file.
+//!
+//! Routes, policies and credentials are read from here, so no request of a tenant waits for the directory.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
+use multiraft_server_cluster::{Catalog, is_live, members};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::checked_file;
+use crate::access::certificate::TenantClaim;
+use crate::error::BackendError;
+
+/// The file in the data directory. A node that has it is enrolled.
+pub const FILE: &str = "cluster";
+/// The pause between two writes of the file: at least this long, and twenty times as long as the last write took.
+const SAVE_PAUSE: Duration = Duration::from_millis(250);
+
+/// See the module's documentation. It is empty on a node that is not enrolled.
+#[derive(Debug, Default)]
+pub struct LocalRecords {
+    catalog: RwLock<Catalog>,
+    changes: watch::Sender<()>,
+    /// Only the changes that can end a tenant's right. Each of its connections waits for these.
+    revocations: watch::Sender<()>,
+    /// Locked while it is written.
+    path: Mutex<PathBuf>,
+}
+
+impl LocalRecords {
+    pub(crate) fn open(data_dir: &Path) -> io::Result<Self> {
+        let path = data_dir.join(FILE);
+        let mut catalog = Catalog::default();
+        match checked_file::read(&path) {
+            Ok(records) => drop(catalog.apply(records)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        Ok(Self {
+            catalog: catalog.into(),
+            path: path.into(),
+            ..Self::default()
+        })
+    }
+
+    /// The records. A holder may call this again.
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Catalog> {
+        self.catalog.read_recursive()
+    }
+
+    pub(crate) fn cluster(&self) -> Option<ClusterRecord> {
+        self.read().cluster().copied()
+    }
+
+    pub(crate) fn is_enrolled(&self) -> bool {
+        self.cluster().is_some()
+    }
+
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    /// Returns whether the records were news.
+    pub(crate) fn apply(&self, records: Records) -> bool {
+        let mut catalog = self.catalog.write();
+        let rights = |group: &GroupRecord| {
+            let policy = group.policy.unwrap_or_default();
+            (is_live(group), policy.oldest_credential_generation)
+        };
+        let revokes = records.groups.iter().any(|new| {
+            let old = catalog.group(new.group_id);
+            old.is_some_and(|old| rights(old) != rights(new))
+        });
+        let is_news = catalog.apply(records);
+        drop(catalog);
+        if is_news {
+            self.changes.send_replace(());
+            self.revocations.send_if_modified(|()| revokes);
+        }
+        is_news
+    }
+
+    /// Has the transport refuse the peers that are not enrolled, if this node is.
+    pub(crate) fn admit_peers(&self, transport: &multiraft_transport::TcpTransport) {
+        let catalog = self.read(); // held, so that an older roster cannot overwrite a newer one
+        if let Some(roster) = catalog.roster() {
+            transport.set_roster(roster);
+        }
+    }
+
+    /// Writes these records, or else the present ones, to the file. Blocks.
+    pub(crate) fn save(&self, records: Option<&Records>) -> io::Result<()> {
+        let path = self.path.lock();
+        if let Some(records) = records {
+            return checked_file::write(&path, records);
+        }
+        let records = self.read().since(0);
+        checked_file::write(&path, &records)
+    }
+
+    /// Keeps the file up to date, until it is dropped. An older copy is as valid, so nothing waits for a write.
+    pub(crate) async fn keep_saved(self: std::sync::Arc<Self>) {
+        let (mut changes, mut is_saved) = (self.changes(), true);
+        while !is_saved || changes.changed().await.is_ok() {
+            let (records, began) = (std::sync::Arc::clone(&self), Instant::now());
+            let saved = tokio::task::spawn_blocking(move || records.save(None)).await;
+            let saved = saved.unwrap_or_else(|error| Err(error.into()));
+            if let (Err(error), true) = (&saved, is_saved) {
+                tracing::warn!(%error, "the copy of the directory's records is not saved");
+            }
+            is_saved = saved.is_ok();
+            tokio::time::sleep(SAVE_PAUSE.max(20 * began.elapsed())).await;
+        }
+    }
+
+    pub(crate) fn policy(&self, group: GroupId) -> Policy {
+        let catalog = self.read();
+        let policy = catalog.group(group.0).and_then(|group| group.policy);
+        policy.unwrap_or_default()
+    }
+
+    /// Looks at the record of a replica on `node`. A group that was bootstrapped by hand may have the id of another one.
+    fn of_replica<T>(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        look: fn(&GroupRecord) -> T,
+    ) -> Option<T> {
+        let is_its = |record: &&GroupRecord| {
+            !record.is_pinned || members(record).any(|member| member == node.get())
+        };
+        self.read().group(group.0).filter(is_its).map(look)
+    }
+
+    /// Whether a replica on `node` belongs to a deleted group.
+    pub(crate) fn is_sealed(&self, group: GroupId, node: NodeId) -> bool {
+        self.of_replica(group, node, is_live) == Some(false)
+    }
+
+    /// The groups that a name can mean on `node`, whose replicas `local` have it in their logs.
+    ///
+    /// A record overrides a replica's name. Where several groups have the name, one that is on this node comes first.
+    pub(crate) fn named(&self, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
+        let catalog = self.read();
+        let recorded = catalog.named(name);
+        local.retain(|group| {
+            recorded.contains(&group.0) || self.of_replica(*group, node, |_| ()).is_none()
+        });
+        if local.is_empty() {
+            local.extend(recorded.iter().copied().map(GroupId));
+        }
+        local
+    }
+
+    /// The ports that `node` serves, by the same rules. `local` has those in the logs of its replicas.
+    pub(crate) fn ports(
+        &self,
+        node: NodeId,
+        mut local: BTreeMap<GroupId, u16>,
+    ) -> BTreeMap<GroupId, u16> {
+        let catalog = self.read();
+        local.retain(|group, _| self.of_replica(*group, node, |_| ()).is_none());
+        for (port, groups) in catalog.ports() {
+            let is_served = |group: &GroupId| {
+                groups.len() == 1 || self.of_replica(*group, node, |_| ()).is_some()
+            };
+            for group in groups.iter().copied().map(GroupId).filter(is_served) {
+                local.entry(group).or_insert(*port);
+            }
+        }
+        local
+    }
+
+    /// The group that a tenant's certificate opens.
+    pub(crate) fn group_of_tenant(
+        &self,
+        claim: TenantClaim,
+        cluster_id: u64,
+    ) -> Result<GroupId, Status> {
+        let (catalog, tenant) = (self.read(), claim.tenant);
+        let refuse = |why: String| {
+            Err(Status::permission_denied(format!(
+                "the client's certificate {why}"
+            )))
+        };
+        if claim.cluster_id != cluster_id {
+            return refuse(format!(
+                "is for cluster {}, and this is cluster {cluster_id}",
+                claim.cluster_id
+            ));
+        }
+        if catalog.cluster().is_none() {
+            let why = "this node is not enrolled, and knows no tenants: ask another node";
+            return Err(BackendError::Unavailable(why.to_owned()).into());
+        }
+        let record = catalog
+            .group(tenant)
+            .filter(|record| record.tenant_id == tenant && is_live(record));
+        let Some(record) = record else {
+            return Err(Status::not_found(format!(
+                "the client's certificate is for tenant {tenant}, which does not exist or was deleted"
+            )));
+        };
+        if claim.generation
+            < record
+                .policy
+                .unwrap_or_default()
+                .oldest_credential_generation
+        {
+            return refuse("is revoked: `multiraft group credentials` issues a new one".to_owned());
+        }
+        Ok(GroupId(record.group_id))
+    }
+
+    /// Returns when a tenant's certificate that has opened its group no longer does.
+    pub(crate) async fn revoked(&self, claim: TenantClaim, cluster_id: u64) {
+        let mut revocations = self.revocations.subscribe();
+        while revocations.changed().await.is_ok() {
+            let is_known = self.read().group(claim.tenant).is_some();
+            if is_known && self.group_of_tenant(claim, cluster_id).is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! What a forwarded call says of its client. These headers are read only from a tunnel, and a client's own are not passed on.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
+use multiraft_server_client::{GROUP_METADATA, GroupRef};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tonic::Status;
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+use crate::groups::route::{Authority, PortGroup};
+use crate::methods::is_group_page;
+
+/// The headers in which clients send tokens.
+const TOKENS: [&str; 2] = ["authorization", "token"];
+/// One certificate of the client's chain, as DER.
+pub(super) const CERTIFICATE: &str = "multiraft-certificate-bin";
+/// The client's address.
+const CLIENT: &str = "multiraft-client";
+/// The host name that the client has used.
+pub(super) const AUTHORITY: &str = "multiraft-authority";
+/// The client has connected to the group's own port.
+pub(super) const OWN_PORT: &str = "multiraft-own-port";
+
+/// What identifies a client beside the headers of its request.
+pub(crate) struct Credentials {
+    pub chain: Arc<[CertificateDer<'static>]>,
+    /// The `authorization` header as it was sent. A request loses it if it has a token of this node.
+    pub bearer: Option<HeaderValue>,
+    pub from: SocketAddr,
+}
+
+impl Credentials {
+    /// The headers of a forwarded call. All others of the client are dropped.
+    pub(super) fn headers(
+        &self,
+        head: &Parts,
+        group: Option<&GroupRef>,
+    ) -> Result<HeaderMap, Status> {
+        let mut headers = HeaderMap::with_capacity(12);
+        for name in ["content-type", "grpc-timeout", "grpc-encoding", "hasleader"] {
+            if let Some(value) = head.headers.get(name) {
+                headers.insert(name, value.clone());
+            }
+        }
+        for (name, value) in TOKENS
+            .into_iter()
+            .zip([self.bearer.as_ref(), head.headers.get("token")])
+        {
+            if let Some(mut value) = value.cloned() {
+                value.set_sensitive(true); // clients share the tunnel's HPACK table, which must not hold their secrets
+                headers.insert(name, value);
+            }
+        }
+        let authority = head.extensions.get().map(|Authority(name)| name.clone());
+        let port = head.extensions.get().map(|PortGroup(_)| "1".to_owned());
+        for (name, text) in [
+            (GROUP_METADATA, group.map(ToString::to_string)),
+            (CLIENT, Some(self.from.to_string())),
+            (AUTHORITY, authority),
+            (OWN_PORT, port),
+        ] {
+            if let Some(text) = text {
+                let value = text.try_into();
+                headers.insert(
+                    name,
+                    value.map_err(|_| Status::invalid_argument(format!("{name} is not text")))?,
+                );
+            }
+        }
+        let mut metadata = MetadataMap::from_headers(headers);
+        for certificate in self.chain.iter() {
+            metadata.append_bin(CERTIFICATE, MetadataValue::from_bytes(certificate));
+        }
+        Ok(metadata.into_headers())
+    }
+}
+
+pub(super) fn has_token(headers: &HeaderMap) -> bool {
+    TOKENS.iter().any(|name| headers.contains_key(*name))
+}
+
+/// The address of a forwarded call's client.
+pub(crate) fn client_address(headers: &HeaderMap) -> Option<SocketAddr> {
+    headers.get(CLIENT)?.to_str().ok()?.parse().ok()
+}
+
+/// The head of a forwarded call. A page reads its group from the query.
+pub(super) fn outgoing(
+    head: &Parts,
+    mut headers: HeaderMap,
+    group: Option<&GroupRef>,
+) -> Result<Parts, Status> {
+    let (path, uri) = (
+        head.uri.path(),
+        Uri::builder().scheme("http").authority("peer"),
+    );
+    let uri = match group.filter(|_| is_group_page(path)) {
+        Some(group) => {
+            headers.remove(header::CONTENT_TYPE);
+            let query = head.uri.query().unwrap_or_default();
+            uri.path_and_query(format!("{path}?group={group}&{query}"))
+        }
+        None => uri.path_and_query(path),
+    };
+    let (mut outgoing, ()) = Request::new(()).into_parts();
+    outgoing.uri = uri
+        .build()
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    (outgoing.method, outgoing.headers) = (head.method.clone(), headers);
+    Ok(outgoing)
+}

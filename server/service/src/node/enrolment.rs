@@ -1,0 +1,102 @@
+//! The steps of a start that concern the cluster's directory.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::types::NodeId;
+use multiraft_logdb::{LogDb, stored_identity};
+use multiraft_transport::credentials::SEAT_STRIDE;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
+
+use super::{NodeError, authentication};
+use crate::cluster::Agent;
+use crate::cluster::joining::{id_for_seat, is_final};
+use crate::config::{Config, Tuning};
+use crate::groups::records::{FILE, LocalRecords};
+
+/// How long an empty data directory in a seat waits for its id, and a node for an id that seems to be in use.
+const ID_PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long a start waits for its enrolment, or for a current copy of the records. The node serves afterwards in any case.
+const START_PATIENCE: Duration = Duration::from_secs(2);
+
+fn refused(status: &Status) -> NodeError {
+    NodeError::Enrolment(status.message().to_owned())
+}
+
+/// The configuration with the id that the data directory has in its seat, or that the cluster gives it.
+pub(super) async fn take_seat(config: &Config, tuning: &Tuning) -> Result<Config, NodeError> {
+    let (mut config, seat) = (config.clone(), config.node);
+    let stored = if tuning.is_seat {
+        stored_identity(&config.log_dir())?
+    } else {
+        None
+    };
+    if let Some(stored) = stored.filter(|stored| stored.node.get() % SEAT_STRIDE == seat.get()) {
+        config.node = stored.node;
+    } else if tuning.is_seat && stored.is_none() && !tuning.join.is_empty() {
+        let own = multiraft_transport::Config {
+            authentication: authentication(&config.peers)?,
+            port: config.raft_port,
+            ..multiraft_transport::Config::new(config.cluster_id, seat, u64::MAX)
+        };
+        let began = Instant::now();
+        let id = loop {
+            match timeout(ID_PATIENCE, id_for_seat(&own, &tuning.join)).await {
+                Ok(Ok(id)) => break id,
+                Ok(Err(status)) if is_final(&status) || began.elapsed() > ID_PATIENCE => {
+                    return Err(refused(&status));
+                }
+                Ok(Err(_)) => sleep(RETRY_PAUSE).await,
+                Err(_) => break 0,
+            }
+        };
+        config.node = NodeId::new(id).ok_or_else(|| {
+            NodeError::Enrolment(format!("the cluster's directory has given seat {seat} no id: start again when it has a leader"))
+        })?;
+    }
+    Ok(config)
+}
+
+/// The copy of the records. It must belong to this log.
+pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalRecords>, NodeError> {
+    let path = config.data_dir.join(FILE);
+    let records = LocalRecords::open(&config.data_dir).map_err(|error| {
+        NodeError::Enrolment(format!(
+            "{}: {error}; it is a copy of the directory's records: delete it, and start with --join",
+            path.display()
+        ))
+    })?;
+    let bound = records
+        .read()
+        .node(config.node.get())
+        .map(|node| node.incarnation);
+    if records.is_enrolled() && bound != Some(log.incarnation()) {
+        return Err(NodeError::Enrolment(format!(
+            "{} has enrolled another log than that in {}: restore that log, or start with a new --node and an empty data directory",
+            path.display(),
+            config.log_dir().display()
+        )));
+    }
+    Ok(Arc::new(records))
+}
+
+/// Enrols a node without groups, and brings the copy up to date, as far as that is quick. Fails if the node can never be enrolled.
+pub(super) async fn meet_cluster(agent: &Agent, has_groups: bool) -> Result<(), NodeError> {
+    let began = Instant::now();
+    while agent.is_joining() && !has_groups {
+        match timeout(START_PATIENCE, agent.try_to_join()).await {
+            Ok(Err(status)) if status.code() == Code::Aborted && began.elapsed() < ID_PATIENCE => {
+                sleep(RETRY_PAUSE).await
+            }
+            Ok(Err(status)) if is_final(&status) || status.code() == Code::Aborted => {
+                return Err(refused(&status));
+            }
+            Ok(_) | Err(_) => break,
+        }
+    }
+    // Else a node that was down would route by names and accept credentials that are long gone.
+    drop(timeout(START_PATIENCE, agent.search()).await);
+    Ok(())
+}
