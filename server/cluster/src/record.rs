@@ -41,7 +41,6 @@ pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
 pub fn same_group(record: &GroupRecord, replica: &Sighting) -> bool {
     let mut seen = replica.nodes.iter().chain(&replica.other_members);
     record.group_id >= FIRST_GROUP_ID
-        || !record.is_pinned
         || seen.any(|node| members(record).any(|member| member == *node))
 }
 

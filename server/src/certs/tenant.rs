@@ -57,14 +57,14 @@ impl TenantAuthority {
     pub fn sign(
         &self,
         name: &str,
-        tenant_id: u32,
+        (directory_id, tenant_id): (u64, u32),
         generation: u32,
         days: u16,
     ) -> Result<KeyAndCertificate, Failure> {
         let mut params = params(name, days)?;
         for uri in [
             TENANT_URI.to_owned(),
-            tenant_uri(self.authority.cluster, tenant_id, generation),
+            tenant_uri(directory_id, tenant_id, generation),
         ] {
             params
                 .subject_alt_names

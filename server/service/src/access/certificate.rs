@@ -10,17 +10,17 @@ use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Cert
 /// A certificate with this URI among its names is for one group. A node that finds no group in its host names refuses it.
 pub const TENANT_URI: &str = "multiraft://tenant";
 
-/// The URI by which a certificate names a tenant and a generation of its credentials, such as `multiraft://1/tenant/1000000000/0`.
+/// The URI by which a certificate names a tenant and a generation of its credentials: `multiraft://DIRECTORY/tenant/ID/GENERATION`.
 ///
-/// Unlike a group's name, a tenant's id is never given to another one.
-pub fn tenant_uri(cluster_id: u64, tenant_id: u32, generation: u32) -> String {
-    format!("multiraft://{cluster_id}/tenant/{tenant_id}/{generation}")
+/// A directory never gives a tenant's id to another one. Each new directory counts from the same id, so the URI names it.
+pub fn tenant_uri(directory_id: u64, tenant_id: u32, generation: u32) -> String {
+    format!("multiraft://{directory_id}/tenant/{tenant_id}/{generation}")
 }
 
 /// What a [`tenant_uri`] says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TenantClaim {
-    pub cluster_id: u64,
+    pub directory_id: u64,
     pub tenant: u32,
     pub generation: u32,
 }
@@ -31,7 +31,7 @@ impl TenantClaim {
         let (cluster, rest) = uri.strip_prefix("multiraft://")?.split_once("/tenant/")?;
         let claim = rest.split_once('/').and_then(|(tenant, generation)| {
             Some(Self {
-                cluster_id: cluster.parse().ok()?,
+                directory_id: cluster.parse().ok()?,
                 tenant: tenant.parse().ok()?,
                 generation: generation.parse().ok()?,
             })

@@ -108,8 +108,10 @@ impl Node for NodeService {
             .events
             .membership(group)
             .map(|membership| membership.members.len());
+        let mut is_last = false;
         if let Some(agent) = self.agent.as_ref().filter(|_| members.is_some()) {
             agent.pin(group).await?;
+            is_last = members == Some(1) && agent.is_last_member(group).await;
         }
         let leaving = tokio::time::timeout(patience, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
@@ -119,7 +121,7 @@ impl Node for NodeService {
             ))
         })?;
         left.map_err(|error| convert::leave_status(&error))?;
-        if let Some(agent) = self.agent.as_ref().filter(|_| members == Some(1)) {
+        if let Some(agent) = self.agent.as_ref().filter(|_| is_last) {
             agent.note_end(group).await;
         }
         Ok(Response::new(LeaveResponse {}))

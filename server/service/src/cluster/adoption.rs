@@ -100,10 +100,6 @@ impl Agent {
             node: Some(self.own_record()),
             ..Description::default()
         };
-        if request.wants_records {
-            description.records = Some(self.records().read().since(0));
-            return Ok(description);
-        }
         if self.node.gate.tuning().etcd.is_some() {
             return Err(refused(
                 "a node that stands in for an etcd member cannot be enrolled",
@@ -111,12 +107,12 @@ impl Agent {
         }
         let mut claimed = self.enrolling.lock().await;
         description.directory_id = self.cluster().map_or(0, |cluster| cluster.directory_id);
-        if request.claim != 0 && description.directory_id == 0 {
+        if request.claim != 0 && (description.directory_id == 0 || request.wants_records) {
             if claimed
                 .is_some_and(|(other, at)| other != request.claim && at.elapsed() < CLAIM_TIME)
             {
                 return Err(refused(format!(
-                    "another `cluster init` or `cluster adopt` has just claimed node {}: try again in {CLAIM_TIME:?}",
+                    "another `cluster init`, `adopt` or `recover` has just claimed node {}: try again in {CLAIM_TIME:?}",
                     self.id()
                 )));
             }
@@ -124,6 +120,10 @@ impl Agent {
             self.fix_incarnation().await?;
         }
         drop(claimed);
+        if request.wants_records {
+            description.records = Some(self.records().read().since(0));
+            return Ok(description);
+        }
         for replica in self.node.host.status(&[]).await {
             let membership = &replica.membership;
             let mut sighting = steward::sighting(&self.node, replica.group, membership);
@@ -301,7 +301,16 @@ impl Agent {
         if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
             return Err(refused("the directory has a leader, and needs no recovery"));
         }
-        let mut copies = BTreeMap::from([(self.id(), self.records().read().since(0))]);
+        // Each survivor grants one claim at a time, so two recoveries cannot found the same generation.
+        let claim = self.node.about.incarnation;
+        let wants_records = true;
+        let own = self
+            .description(DescribeRequest {
+                wants_records,
+                claim,
+            })
+            .await?;
+        let mut copies = BTreeMap::from([(self.id(), own.records.unwrap_or_default())]);
         // A newer copy may list nodes that this one lacks.
         let newest = loop {
             let newest = copies
@@ -316,7 +325,7 @@ impl Agent {
             let Some(node) = unasked else {
                 break newest;
             };
-            let copy = self.copy_of(node).await;
+            let copy = self.copy_of(node, claim).await;
             let copy = copy.filter(|copy| {
                 copy.cluster
                     .is_some_and(|other| other.directory_id == cluster.directory_id)
@@ -326,7 +335,7 @@ impl Agent {
                 id,
                 copy.ok_or_else(|| {
                     refused(format!(
-                        "node {id} does not answer with its records: start it, or name it in --lost"
+                        "node {id} does not answer, or another recovery has claimed it: start it, or name it in --lost"
                     ))
                 })?,
             );
@@ -334,7 +343,7 @@ impl Agent {
         for id in &lost {
             let node = newest.nodes.iter().find(|node| node.node_id == *id);
             let node = node.ok_or_else(|| refused(format!("the cluster has no node {id}")))?;
-            if *id == self.id() || self.copy_of(node).await.is_some() {
+            if *id == self.id() || self.copy_of(node, 0).await.is_some() {
                 return Err(refused(format!("node {id} answers, so it is not lost")));
             }
         }
@@ -345,10 +354,10 @@ impl Agent {
         Ok(outcome.changed.unwrap_or_default())
     }
 
-    async fn copy_of(&self, node: &NodeRecord) -> Option<Records> {
+    async fn copy_of(&self, node: &NodeRecord, claim: u64) -> Option<Records> {
         let question = DescribeRequest {
             wants_records: true,
-            claim: 0,
+            claim,
         };
         let (id, address) = (NodeId::new(node.node_id)?, address(&node.raft_address)?);
         let description = self.describe_peer(id, address, question).await.ok()?;

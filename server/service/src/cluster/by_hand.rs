@@ -114,16 +114,25 @@ impl Agent {
         self.pin(group).await
     }
 
+    /// Whether the record too has this node as a group's only member. It may be a moment behind the last removal.
+    pub async fn is_last_member(&self, group: GroupId) -> bool {
+        let is_alone = || {
+            let catalog = self.records().read();
+            catalog
+                .group(group.0)
+                .map(|record| members(record).eq([self.id()]))
+        };
+        self.note_new_groups();
+        drop(timeout(COURTESY, self.until(|| is_alone() != Some(false))).await);
+        is_alone() == Some(true)
+    }
+
     /// Ends the record of a group whose last member has left it. Without the directory, `group delete` does that later.
     pub async fn note_end(&self, group: GroupId) {
-        let is_its = (self.records().read().group(group.0))
-            .is_some_and(|record| members(record).any(|node| node == self.id()));
-        if is_its {
-            let request = DeleteGroupRequest {
-                group: group.to_string(),
-                is_immediate: true,
-            };
-            drop(timeout(COURTESY, self.submit(Order::DeleteGroup(request))).await);
-        }
+        let request = DeleteGroupRequest {
+            group: group.to_string(),
+            is_immediate: true,
+        };
+        drop(timeout(COURTESY, self.submit(Order::DeleteGroup(request))).await);
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
-use multiraft_server_cluster::{Catalog, is_live, members};
+use multiraft_server_cluster::{Catalog, FIRST_GROUP_ID, is_live, members};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -108,7 +108,7 @@ impl LocalRecords {
 
     /// Keeps the file up to date, until it is dropped. An older copy is as valid, so nothing waits for a write.
     pub(crate) async fn keep_saved(self: std::sync::Arc<Self>) {
-        let (mut changes, mut is_saved) = (self.changes(), true);
+        let (mut changes, mut is_saved) = (self.changes(), !self.is_enrolled());
         while !is_saved || changes.changed().await.is_ok() {
             let (records, began) = (std::sync::Arc::clone(&self), Instant::now());
             let saved = tokio::task::spawn_blocking(move || records.save(None)).await;
@@ -135,7 +135,7 @@ impl LocalRecords {
         look: fn(&GroupRecord) -> T,
     ) -> Option<T> {
         let is_its = |record: &&GroupRecord| {
-            !record.is_pinned || members(record).any(|member| member == node.get())
+            record.group_id >= FIRST_GROUP_ID || members(record).any(|member| member == node.get())
         };
         self.read().group(group.0).filter(is_its).map(look)
     }
@@ -180,26 +180,19 @@ impl LocalRecords {
     }
 
     /// The group that a tenant's certificate opens.
-    pub(crate) fn group_of_tenant(
-        &self,
-        claim: TenantClaim,
-        cluster_id: u64,
-    ) -> Result<GroupId, Status> {
+    pub(crate) fn group_of_tenant(&self, claim: TenantClaim) -> Result<GroupId, Status> {
         let (catalog, tenant) = (self.read(), claim.tenant);
         let refuse = |why: String| {
             Err(Status::permission_denied(format!(
                 "the client's certificate {why}"
             )))
         };
-        if claim.cluster_id != cluster_id {
-            return refuse(format!(
-                "is for cluster {}, and this is cluster {cluster_id}",
-                claim.cluster_id
-            ));
-        }
-        if catalog.cluster().is_none() {
+        let Some(cluster) = catalog.cluster() else {
             let why = "this node is not enrolled, and knows no tenants: ask another node";
             return Err(BackendError::Unavailable(why.to_owned()).into());
+        };
+        if claim.directory_id != cluster.directory_id {
+            return refuse("is for a tenant of another cluster's directory".to_owned());
         }
         let record = catalog
             .group(tenant)
@@ -221,11 +214,11 @@ impl LocalRecords {
     }
 
     /// Returns when a tenant's certificate that has opened its group no longer does.
-    pub(crate) async fn revoked(&self, claim: TenantClaim, cluster_id: u64) {
+    pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {
             let is_known = self.read().group(claim.tenant).is_some();
-            if is_known && self.group_of_tenant(claim, cluster_id).is_err() {
+            if is_known && self.group_of_tenant(claim).is_err() {
                 return;
             }
         }

@@ -97,20 +97,7 @@ where
     ) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
-        // The budgets and the audit of a forwarded call are those of its client's address, and not of the peer's.
-        let origin = client
-            .is_tunnel
-            .then(|| forward::client_address(request.headers()))
-            .flatten();
-        let open = match origin {
-            Some(from) => self
-                .admission
-                .connections
-                .account(holder(from.ip()))
-                .open(method),
-            None => client.account.open(method),
-        };
-        let from = origin.unwrap_or(client.from);
+        let (open, from) = client.open(method, request.headers());
         let known = self.identify(&mut request, method, client, from);
         let is_call = is_grpc(&request);
         let call = is_call
@@ -366,6 +353,18 @@ struct Client<K> {
     is_tunnel: bool,
 }
 
+impl<K> Client<K> {
+    /// Opens a call, and returns its client's address. A forwarded call counts for that address, and not for the peer's.
+    fn open(&self, method: Method, headers: &HeaderMap) -> (Arc<OpenCall>, SocketAddr) {
+        let origin = self.is_tunnel.then(|| forward::client_address(headers));
+        let Some(from) = origin.flatten() else {
+            return (self.account.open(method), self.from);
+        };
+        let connections = &self.dispatcher.admission.connections;
+        (connections.account(holder(from.ip())).open(method), from)
+    }
+}
+
 impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
 where
     K: Service<
@@ -427,6 +426,7 @@ fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
         .http2()
         .max_concurrent_streams(u32::MAX)
         .initial_connection_window_size(u32::MAX >> 1)
+        .initial_stream_window_size(2 * crate::cluster::links::STREAM_WINDOW_BYTES)
         .max_local_error_reset_streams(None);
     [builder, for_tunnels]
 }

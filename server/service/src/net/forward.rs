@@ -137,9 +137,9 @@ impl Forwarder {
         &self,
         certificate: &ClientCertificate,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let (claim, cluster_id) = (certificate.tenant()?, self.node.about.cluster_id);
+        let claim = certificate.tenant()?;
         let records = Arc::clone(self.node.gate.backend().records());
-        Some(async move { records.revoked(claim, cluster_id).await })
+        Some(async move { records.revoked(claim).await })
     }
 
     fn serves(&self, group: GroupId) -> bool {
@@ -161,7 +161,10 @@ impl Forwarder {
         let (began, mut target, mut is_confirmed) = (Instant::now(), Some(target), false);
         while let Some(present) = &target {
             match present {
-                ForwardTarget::Unknown if is_confirmed => break,
+                ForwardTarget::Unknown if is_confirmed => {
+                    self.check_all_recorded()?;
+                    break;
+                }
                 ForwardTarget::Unknown => {
                     self.agent.confirm().await?;
                     is_confirmed = true;
@@ -171,7 +174,10 @@ impl Forwarder {
                     routed,
                     members,
                 } => {
-                    let headers = client.headers(&head, group.as_ref())?;
+                    let mut headers = client.headers(&head, group.as_ref())?;
+                    if let Ok(cluster) = self.agent.cluster() {
+                        headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
+                    }
                     let is_secret = method.kind == Kind::Auth || envelope::has_token(&headers);
                     let may_leave = self.has_peer_tls || !(is_secret && self.node.about.has_tls);
                     let outgoing = envelope::outgoing(&head, headers, group.as_ref())?;

@@ -88,7 +88,7 @@ pub(super) async fn meet_cluster(agent: &Agent, has_groups: bool) -> Result<(), 
     while agent.is_joining() && !has_groups {
         match timeout(START_PATIENCE, agent.try_to_join()).await {
             Ok(Err(status)) if status.code() == Code::Aborted && began.elapsed() < ID_PATIENCE => {
-                sleep(RETRY_PAUSE).await
+                sleep(RETRY_PAUSE).await;
             }
             Ok(Err(status)) if is_final(&status) || status.code() == Code::Aborted => {
                 return Err(refused(&status));

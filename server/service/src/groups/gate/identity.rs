@@ -184,11 +184,10 @@ impl<B: Backend> Gate<B> {
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
         let groups = hosts.map(|host| self.backend.routes().in_host(host));
         let claim = extensions.get().and_then(ClientCertificate::tenant);
-        let cluster_id = self.backend.header_info().cluster_id;
         let of_tenant = claim.map(|claim| {
             self.backend
                 .records()
-                .group_of_tenant(claim, cluster_id)
+                .group_of_tenant(claim)
                 .map(GroupRef::Id)
         });
         groups

@@ -21,6 +21,8 @@ pub(super) const CERTIFICATE: &str = "multiraft-certificate-bin";
 const CLIENT: &str = "multiraft-client";
 /// The host name that the client has used.
 pub(super) const AUTHORITY: &str = "multiraft-authority";
+/// The id of the directory whose records have chosen the receiver.
+pub(super) const DIRECTORY: &str = "multiraft-directory";
 /// The client has connected to the group's own port.
 pub(super) const OWN_PORT: &str = "multiraft-own-port";
 

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tonic::Status;
 
-use super::envelope::{AUTHORITY, CERTIFICATE, OWN_PORT};
+use super::envelope::{AUTHORITY, CERTIFICATE, DIRECTORY, OWN_PORT};
 use super::{DECLINED, Forwarder, LEADERLESS, marked, with_metadata};
 use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
@@ -56,6 +56,17 @@ impl Forwarder {
     }
 
     fn check_forwarded<B>(&self, request: &mut Request<B>, method: Method) -> Result<(), Status> {
+        // A tunnel opens to any node with the expected id, also to one that was wiped and has groups of its own now.
+        let own = || Some(HeaderValue::from(self.agent.cluster().ok()?.directory_id));
+        if request
+            .headers()
+            .get(DIRECTORY)
+            .is_some_and(|sent| Some(sent) != own().as_ref())
+        {
+            return Err(Status::unavailable(
+                "this node belongs to another directory, or to none",
+            ));
+        }
         let is_page = is_group_page(request.uri().path());
         let is_routed = method.is_etcds() || method.role().is_some() || is_page;
         if !(method.is_forwardable() || (is_routed && self.agent.is_enrolled())) {

@@ -223,6 +223,17 @@ impl Forwarder {
         }
     }
 
+    /// Refuses to rule a name out while a replica here lacks both its state and its record, as a witness does during an adoption.
+    pub(super) fn check_all_recorded(&self) -> Result<(), Status> {
+        let (events, catalog) = (&self.node.events, self.node.gate.backend().catalog());
+        let is_unknown = |group: &GroupId| catalog.group(group.0).is_none() && !self.serves(*group);
+        if events.groups().iter().any(is_unknown) {
+            let why = "this node has replicas whose names it does not know yet: ask another node";
+            return Err(BackendError::Unavailable(why.to_owned()).into());
+        }
+        Ok(())
+    }
+
     fn of_any_group(&self) -> Members {
         let mut list = self.of_any_group.lock();
         list.take_if(|(made, _)| made.elapsed() > LIST_TIME);
