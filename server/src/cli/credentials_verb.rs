@@ -206,7 +206,7 @@ async fn prepare(
         .common_name
         .clone()
         .unwrap_or(format!("tenant-{}", group.tenant_id));
-    let cluster = directory.survey.await?.cluster.unwrap_or_default();
+    let cluster = directory.survey.cluster.unwrap_or_default();
     let tenant = (cluster.directory_id, group.tenant_id);
     let sign = |generation| authority.sign(&common_name, tenant, generation, args.days);
     let present = group.policy.unwrap_or_default().credential_generation;
