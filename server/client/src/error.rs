@@ -97,8 +97,10 @@ pub enum Warning {
         "{cause}; it keeps trying, and nodes that share an address need `serve --group-port-offset`"
     )]
     PortNotServed { cause: String },
-    #[error("node {node} is silent: its replicas are not shown")]
+    #[error("warning: node {node} is silent: its replicas are not shown")]
     NodeSilent { node: u32 },
+    #[error("warning: {0}; its replicas are not shown")]
+    NodeUnasked(Error),
     #[error(
         "node {node} is not enrolled, and is adopted first: its disk cannot go back to an earlier release then"
     )]

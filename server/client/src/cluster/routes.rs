@@ -106,7 +106,7 @@ impl Directory {
         for answer in calls.join_all().await {
             match answer {
                 Ok(status) => statuses.push(status),
-                Err(failure) => self.options.warn(Warning::Skipped(failure)),
+                Err(failure) => self.options.warn(Warning::NodeUnasked(failure)),
             }
         }
         statuses.sort_by_key(|status| status.node_id);
