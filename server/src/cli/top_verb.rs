@@ -1,16 +1,19 @@
 //! `multiraft top`: the console's first screen in a terminal.
 
+mod directory;
+
 use std::io::{IsTerminal, Write, stdout};
 use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::Args;
 use crossterm::{cursor, execute, queue, terminal};
+use multiraft_proto::cluster::{SurveyRequest, SurveyResponse};
 use multiraft_proto::console::{
     Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
 use multiraft_server_client::Client;
-use multiraft_server_service::api::console::merge::unpack;
+use multiraft_server_service::api::console::merge::{is_directory, unpack};
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
 use super::output::print_answer;
@@ -43,13 +46,20 @@ pub struct TopArgs {
     pub connection: ConnectionArgs,
 }
 
+/// What one screen shows.
+struct Seen {
+    overview: OverviewResponse,
+    /// A node that is not enrolled has none.
+    survey: Option<SurveyResponse>,
+}
+
 pub(super) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Failure> {
     let first = look(connection).await?;
     if *once || connection.json || !stdout().is_terminal() {
         return print_answer(
             "top",
             connection.json,
-            &first,
+            &first.overview,
             &screen(&first, 100).join("\n"),
         );
     }
@@ -80,18 +90,23 @@ pub(super) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
     ended
 }
 
-async fn look(args: &ConnectionArgs) -> Result<OverviewResponse, Failure> {
+async fn look(args: &ConnectionArgs) -> Result<Seen, Failure> {
     let client = Client::connect_any(&args.options()).await?;
-    let mut console = client.console();
-    Ok(client
-        .answer("top", console.overview(OverviewRequest {}))
-        .await?)
+    let (mut console, mut directory) = (client.console(), client.directory());
+    let (overview, survey) = tokio::join!(
+        client.answer("top", console.overview(OverviewRequest {})),
+        client.answer("top", directory.survey(SurveyRequest {}))
+    );
+    Ok(Seen {
+        overview: overview?,
+        survey: survey.ok(),
+    })
 }
 
-fn draw(seen: &Result<OverviewResponse, Failure>) -> Result<(), Failure> {
+fn draw(seen: &Result<Seen, Failure>) -> Result<(), Failure> {
     let (width, height) = terminal::size()?;
     let lines = match seen {
-        Ok(overview) => screen(overview, usize::from(width).max(40)),
+        Ok(seen) => screen(seen, usize::from(width).max(40)),
         Err(failure) => vec![
             paint(Health::NoLeader, "No node answers. Trying again."),
             failure.to_string(),
@@ -125,14 +140,26 @@ fn plain(text: &str) -> String {
     escape(text.as_bytes())
 }
 
-fn screen(overview: &OverviewResponse, width: usize) -> Vec<String> {
+fn group_name(id: u32, name: &str) -> String {
+    if is_directory(id) {
+        "directory".to_owned()
+    } else if name.is_empty() {
+        format!("g{id}")
+    } else {
+        plain(name)
+    }
+}
+
+fn screen(Seen { overview, survey }: &Seen, width: usize) -> Vec<String> {
     let mut lines = problems(&overview.problems, width);
     lines.push(String::new());
-    lines.push(
-        "NODE  STATE     GROUPS   LEADS    CPU      MEMORY         LOG   DISK FREE  CERT"
-            .to_owned(),
-    );
-    lines.extend(overview.nodes.iter().map(node_line));
+    if let Some(survey) = survey {
+        lines.extend(directory::nodes(survey, &overview.nodes));
+        lines.extend(directory::moves(survey));
+    } else {
+        lines.push(node_head(""));
+        lines.extend(overview.nodes.iter().map(|node| node_line(node, "")));
+    }
     lines.push(String::new());
     let groups: Vec<_> = overview
         .groups
@@ -182,18 +209,25 @@ fn problems(problems: &[Problem], width: usize) -> Vec<String> {
     lines
 }
 
-fn node_line(node: &Node) -> String {
+fn node_head(columns: &str) -> String {
+    format!(
+        "NODE  {columns}STATE     GROUPS   LEADS    CPU      MEMORY         LOG   DISK FREE  CERT"
+    )
+}
+
+/// The `columns` stand after the node's id.
+fn node_line(node: &Node, columns: &str) -> String {
     if !node.silence.is_empty() {
         return paint(
             Health::NoLeader,
-            &format!("{:>4}  no answer: {}", node.node_id, node.silence),
+            &format!("{:>4}  {columns}no answer: {}", node.node_id, node.silence),
         );
     }
     let log = node.log.unwrap_or_default();
     let [memory, file, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
         .map(|bytes| ByteSize(bytes).to_string());
     format!(
-        "{:>4}  {:<9}{:>7}{:>8}{:>6.0}%{memory:>12}{file:>12}{free:>12}  {}",
+        "{:>4}  {columns}{:<9}{:>7}{:>8}{:>6.0}%{memory:>12}{file:>12}{free:>12}  {}",
         node.node_id,
         node.condition().as_str_name().to_lowercase(),
         node.groups,
@@ -262,11 +296,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         )
     }));
     let busiest = activity.busiest.iter().map(|load| {
-        let group = if load.name.is_empty() {
-            format!("g{}", load.group_id)
-        } else {
-            plain(&load.name)
-        };
+        let group = group_name(load.group_id, &load.name);
         format!(
             "{group} {:.0}{}",
             load.units,
@@ -287,6 +317,8 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
     lines.extend(activity.events.iter().take(12).map(|event| {
         let group = if event.group_id == 0 {
             String::new()
+        } else if is_directory(event.group_id) {
+            "directory, ".to_owned()
         } else {
             format!("group {}, ", event.group_id)
         };

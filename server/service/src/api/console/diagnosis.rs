@@ -2,15 +2,19 @@
 
 mod conflict;
 mod group;
+mod planner;
 
 use std::cmp::Reverse;
 
 use bytesize::ByteSize;
 use multiraft_proto::admin::NodeCondition;
+use multiraft_proto::cluster::NodeState;
 use multiraft_proto::console::{Health, Node, Problem, Remedy};
+use multiraft_server_cluster::is_directory;
 
 pub(super) use self::conflict::add_conflicts;
 pub(super) use self::group::of_group;
+use super::directory::Directory;
 use crate::groups::route::host_of;
 
 /// A member that lacks so many entries lags.
@@ -56,6 +60,19 @@ pub(super) fn is_down(node: &Node) -> bool {
     !node.silence.is_empty() && !node.is_connected
 }
 
+pub(super) fn is_up(id: u32, nodes: &[Node]) -> bool {
+    nodes
+        .iter()
+        .any(|node| node.node_id == id && !is_down(node))
+}
+
+/// A command that any enrolled node takes.
+fn command(verb: &str, nodes: &[Node]) -> String {
+    let first = nodes.iter().find(|node| node.silence.is_empty());
+    let reach = endpoints(nodes, |id| first.is_some_and(|first| first.node_id == id));
+    format!("multiraft {verb} {reach}")
+}
+
 /// The flag that reaches some of the nodes.
 fn endpoints(nodes: &[Node], is_wanted: impl Fn(u32) -> bool) -> String {
     let wanted = nodes
@@ -99,7 +116,9 @@ fn title(id: u32, name: &str, health: Health) -> String {
 }
 
 fn label(id: u32, name: &str) -> String {
-    if name.is_empty() {
+    if is_directory(id) {
+        "The directory".to_owned()
+    } else if name.is_empty() {
         format!("Group {id}")
     } else {
         format!("Group {name} (id {id})")
@@ -107,7 +126,11 @@ fn label(id: u32, name: &str) -> String {
 }
 
 /// A console on the small side of a partition sees the same as one whose peers are down.
-fn partition(nodes: &[Node]) -> Option<Problem> {
+/// A node that the directory's leader answers is not on that side.
+fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
+    if directory.is_some_and(|directory| directory.survey.leader != 0) {
+        return None;
+    }
     let (all, up) = (
         nodes.len(),
         nodes.iter().filter(|node| !is_down(node)).count(),
@@ -130,13 +153,14 @@ pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
     name: impl Fn(u32) -> Option<String>,
+    directory: Option<&Directory>,
 ) -> Vec<Problem> {
     let mut problems: Vec<_> = nodes
         .iter()
         .filter_map(|node| {
             Some(Problem {
                 node_id: node.node_id,
-                ..of_node(node, nodes)?
+                ..of_node(node, nodes, directory)?
             })
         })
         .collect();
@@ -176,11 +200,17 @@ pub(super) fn of_cluster(
             )
         }));
     }
+    if let Some(directory) = directory {
+        problems.extend(planner::of_survey(directory, nodes));
+    }
     problems.sort_by_key(|problem| (Reverse(problem.health), problem.node_id));
-    partition(nodes).into_iter().chain(problems).collect()
+    partition(nodes, directory)
+        .into_iter()
+        .chain(problems)
+        .collect()
 }
 
-fn of_silent_node(node: &Node, nodes: &[Node]) -> Problem {
+fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Problem {
     let Node {
         node_id: id,
         silence,
@@ -194,6 +224,14 @@ fn of_silent_node(node: &Node, nodes: &[Node]) -> Problem {
             format!("Node {id} does not answer the console"),
             cause,
             Vec::new(),
+        );
+    }
+    if let Some((health, outlook)) = state.map(planner::outlook) {
+        return problem(
+            health,
+            format!("Node {id} is down"),
+            format!("{outlook} It does not answer at {raft_address}: {silence}."),
+            vec![start(*id, nodes), planner::retirement(*id, nodes)],
         );
     }
     let mut cause = format!(
@@ -221,11 +259,12 @@ fn of_silent_node(node: &Node, nodes: &[Node]) -> Problem {
     )
 }
 
-fn of_node(node: &Node, nodes: &[Node]) -> Option<Problem> {
-    if !node.silence.is_empty() {
-        return Some(of_silent_node(node, nodes));
-    }
+fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     let id = node.node_id;
+    let state = directory.and_then(|directory| directory.state(id));
+    if !node.silence.is_empty() {
+        return Some(of_silent_node(node, nodes, state));
+    }
     let found = |health, state: &str, cause: &str, remedies| {
         Some(problem(
             health,
@@ -287,6 +326,6 @@ fn of_node(node: &Node, nodes: &[Node]) -> Option<Problem> {
             &format!("{} are free.", ByteSize(free)),
             make_room(),
         ),
-        (NodeCondition::Serving, ..) => None,
+        (NodeCondition::Serving, ..) => planner::unheard(id, state?),
     }
 }

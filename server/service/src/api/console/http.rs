@@ -20,7 +20,7 @@ use crate::groups::{Backend, NodeParts};
 use crate::methods::console_paths;
 
 const SCRIPT: &str = "text/javascript";
-const FILES: [(&str, &str, &str); 11] = [
+const FILES: [(&str, &str, &str); 12] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -37,6 +37,11 @@ const FILES: [(&str, &str, &str); 11] = [
         include_str!("page/actions.js"),
     ),
     ("/console/api.js", SCRIPT, include_str!("page/api.js")),
+    (
+        "/console/directory.js",
+        SCRIPT,
+        include_str!("page/directory.js"),
+    ),
     ("/console/dom.js", SCRIPT, include_str!("page/dom.js")),
     ("/console/group.js", SCRIPT, include_str!("page/group.js")),
     ("/console/keys.js", SCRIPT, include_str!("page/keys.js")),

@@ -7,7 +7,10 @@ use multiraft_proto::console::{
     Activity, GroupLoad, GroupMap, Health, Node, OverviewResponse, Report,
 };
 
+pub use multiraft_server_cluster::is_directory;
+
 use super::diagnosis;
+use super::directory::Directory;
 use super::history::SAMPLES;
 use super::identity::Conflict;
 
@@ -42,7 +45,11 @@ pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     }))
 }
 
-pub(super) fn overview(node_id: u32, reports: &BTreeMap<u32, Report>) -> OverviewResponse {
+pub(super) fn overview(
+    node_id: u32,
+    reports: &BTreeMap<u32, Report>,
+    directory: Option<&Directory>,
+) -> OverviewResponse {
     let mut nodes: Vec<Node> = reports
         .values()
         .filter_map(|report| report.node.clone())
@@ -59,16 +66,21 @@ pub(super) fn overview(node_id: u32, reports: &BTreeMap<u32, Report>) -> Overvie
         node.api_address
             .retain(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
     }
-    let groups = groups(reports, &nodes);
+    let mut groups = groups(reports, &nodes);
+    if let Some(directory) = directory {
+        groups = directory.correct(groups, &nodes);
+    }
     let name = |id| {
-        reports
-            .values()
-            .find_map(|report| report.names.get(&id).cloned())
+        let recorded = directory.and_then(|directory| Some(&directory.catalog.group(id)?.name));
+        let reported = || reports.values().find_map(|report| report.names.get(&id));
+        recorded.or_else(reported).cloned()
     };
+    let problems = diagnosis::of_cluster(&nodes, &groups, name, directory);
+    groups.retain(|(id, _)| directory.is_none() || !is_directory(*id));
     OverviewResponse {
         node_id,
         role: String::new(),
-        problems: diagnosis::of_cluster(&nodes, &groups, name),
+        problems,
         groups: Some(pack(&groups)),
         activity: Some(activity(
             reports
@@ -204,7 +216,9 @@ mod tests {
                 &[(1, Lagging), (7, Healthy), (u32::MAX, Healthy)],
             ),
         ];
-        let merged = overview(1, &reports.into()).groups.unwrap_or_default();
+        let merged = overview(1, &reports.into(), None)
+            .groups
+            .unwrap_or_default();
         assert_eq!(merged.runs, [1, 3, 7, 1, u32::MAX, 1]);
         let want = [
             (1, Healthy),

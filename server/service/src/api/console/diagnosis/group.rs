@@ -5,19 +5,30 @@ use std::cmp::Reverse;
 use bytesize::ByteSize;
 use multiraft_proto::admin::follower_status::State;
 use multiraft_proto::admin::{GroupStatus, NodeCondition};
+use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::console::{Health, Node, Problem, Remedy, Replica};
 use multiraft_proto::node::member_config::Role;
+use multiraft_server_cluster::is_directory;
 
 use super::{
-    LAG_ENTRIES, endpoints, is_down, last_resort, list, partition, problem, remedy, start, title,
+    LAG_ENTRIES, command, endpoints, is_down, is_up, last_resort, list, partition, planner,
+    problem, remedy, start, title,
 };
+use crate::api::console::directory::Directory;
 use crate::config::is_near_quota;
 
 /// The first replica is the best informed.
-pub fn of_group(replicas: &[Replica], nodes: &[Node]) -> Vec<Problem> {
+pub fn of_group(
+    replicas: &[Replica],
+    nodes: &[Node],
+    directory: Option<&Directory>,
+) -> Vec<Problem> {
     let Some(best) = replicas.first().and_then(|replica| replica.status.as_ref()) else {
         return Vec::new();
     };
+    if directory.is_some_and(|directory| directory.is_gone(best.group_id)) {
+        return Vec::new();
+    }
     let reach = endpoints(nodes, |id| {
         replicas.iter().any(|replica| replica.node_id == id)
     });
@@ -25,6 +36,7 @@ pub fn of_group(replicas: &[Replica], nodes: &[Node]) -> Vec<Problem> {
         best,
         replicas,
         nodes,
+        directory,
         reach,
     };
     let mut problems: Vec<_> = match group.leader() {
@@ -42,13 +54,17 @@ pub fn of_group(replicas: &[Replica], nodes: &[Node]) -> Vec<Problem> {
             .chain(group.quota()),
     );
     problems.sort_by_key(|problem| Reverse(problem.health));
-    partition(nodes).into_iter().chain(problems).collect()
+    partition(nodes, directory)
+        .into_iter()
+        .chain(problems)
+        .collect()
 }
 
 struct Group<'a> {
     best: &'a GroupStatus,
     replicas: &'a [Replica],
     nodes: &'a [Node],
+    directory: Option<&'a Directory>,
     /// The flag that reaches the replicas.
     reach: String,
 }
@@ -67,6 +83,51 @@ impl Group<'_> {
         }
     }
 
+    fn record(&self) -> Option<&GroupRecord> {
+        self.directory?.catalog.group(self.best.group_id)
+    }
+
+    /// The advice that has the planner replace a member. A retired member of a managed group needs none.
+    fn replacement(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
+        let id = record.group_id;
+        let (text, verb) = if record.is_pinned {
+            (
+                format!(
+                    "{when}: hand the group to the planner, which replaces dead and retired members."
+                ),
+                format!("group manage {id}"),
+            )
+        } else if is_up(node, self.nodes) {
+            let others = record
+                .nodes
+                .iter()
+                .filter(|voter| **voter != node)
+                .map(ToString::to_string);
+            let voters = list(others.chain(["NEW-NODE".to_owned()]), ",");
+            (
+                format!("{when}: move its replica to another node."),
+                format!("group move {id} --to {voters}"),
+            )
+        } else if self.is_retired(node) {
+            return None;
+        } else {
+            return Some(planner::retirement(node, self.nodes));
+        };
+        Some(remedy(text, command(&verb, self.nodes)))
+    }
+
+    fn is_retired(&self, node: u32) -> bool {
+        self.directory
+            .is_some_and(|directory| directory.is_retired(node))
+    }
+
+    fn plan(&self) -> Remedy {
+        remedy(
+            "The plan shows the group's next move, or what blocks it.",
+            command("cluster plan", self.nodes),
+        )
+    }
+
     fn status(&self, node: u32) -> Option<&GroupStatus> {
         self.replicas
             .iter()
@@ -77,6 +138,9 @@ impl Group<'_> {
 
     /// Why a member takes no part, and what brings it back.
     fn absence(&self, id: u32) -> Option<(String, Remedy)> {
+        if self.is_retired(id) {
+            return Some((format!("node {id} is retired"), self.plan()));
+        }
         let Some(node) = self
             .nodes
             .iter()
@@ -88,12 +152,16 @@ impl Group<'_> {
             return Some((format!("node {id} has failed"), start(id, self.nodes)));
         }
         (node.silence.is_empty() && self.status(id).is_none()).then(|| {
+            let cause = format!("node {id} tells of no replica of it");
+            if self.record().is_some_and(|record| !record.is_pinned) {
+                return (cause, self.plan());
+            }
             let command = format!(
                 "multiraft group add {} --new {} {}",
                 self.best.group_id, node.api_address, self.reach
             );
             (
-                format!("node {id} tells of no replica of it"),
+                cause,
                 remedy(
                     format!("Have node {id} join again, once the group has a leader."),
                     command,
@@ -104,6 +172,10 @@ impl Group<'_> {
 
     fn leader(&self) -> Option<Problem> {
         let (id, reach) = (self.best.group_id, &self.reach);
+        if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
+            return (directory.survey.leader == 0)
+                .then(|| planner::without_leader(directory, self.nodes));
+        }
         let voters = self
             .best
             .members
@@ -152,6 +224,15 @@ impl Group<'_> {
         Some(self.problem(Health::NoLeader, cause, remedies))
     }
 
+    /// The first remedy, and the one for a member that it does not bring back.
+    fn remedies(&self, first: Remedy, node: u32, when: &str) -> Vec<Remedy> {
+        let second = match self.record() {
+            Some(record) => self.replacement(record, node, when),
+            None => Some(self.removal(node, when)),
+        };
+        std::iter::once(first).chain(second).collect()
+    }
+
     fn removal(&self, node: u32, when: &str) -> Remedy {
         last_resort(
             format!("{when}: take it out of the group."),
@@ -163,11 +244,17 @@ impl Group<'_> {
     }
 
     fn member(&self, node: u32) -> Option<Problem> {
+        // A move shows the progress of its new replica.
+        if self
+            .record()
+            .and_then(|record| record.r#move)
+            .is_some_and(|step| step.to == node)
+        {
+            return None;
+        }
         if let Some((cause, back)) = self.absence(node) {
-            let remedies = vec![
-                back,
-                self.removal(node, &format!("Only if node {node} is lost for good")),
-            ];
+            let remedies =
+                self.remedies(back, node, &format!("Only if node {node} is lost for good"));
             return Some(self.problem(
                 Health::Degraded,
                 format!("It serves, but {cause}."),
@@ -215,10 +302,11 @@ impl Group<'_> {
         Some(self.problem(
             health,
             cause,
-            vec![
+            self.remedies(
                 remedy(advice, ""),
-                self.removal(node, &format!("Only if node {node} never catches up")),
-            ],
+                node,
+                &format!("Only if node {node} never catches up"),
+            ),
         ))
     }
 
@@ -240,10 +328,11 @@ impl Group<'_> {
         Some(self.problem(
             Health::Damaged,
             cause,
-            vec![
+            self.remedies(
                 remedy(advice, ""),
-                self.removal(node, &format!("If node {node} stays so")),
-            ],
+                node,
+                &format!("If node {node} stays so"),
+            ),
         ))
     }
 
@@ -253,14 +342,22 @@ impl Group<'_> {
             .iter()
             .find(|replica| is_near_quota(replica.bytes, replica.quota))?;
         let (id, reach) = (self.best.group_id, &self.reach);
-        let remedies = vec![
+        let double = (quota >> 19).max(1);
+        let raise = if self.record().is_some() {
+            remedy(
+                "Raise it.",
+                command(&format!("group set {id} --quota {double}MiB"), self.nodes),
+            )
+        } else {
             remedy(
                 format!(
-                    "Raise it: add {id}={}MiB to group-quota-of in each node's configuration file, and reload.",
-                    (quota >> 19).max(1)
+                    "Raise it: add {id}={double}MiB to group-quota-of in each node's configuration file, and reload."
                 ),
                 "systemctl reload multiraft",
-            ),
+            )
+        };
+        let remedies = vec![
+            raise,
             last_resort(
                 "Forget its history. The newest value of each key stays.",
                 format!("multiraft kv compact --group {id} {reach}"),
@@ -315,6 +412,7 @@ mod tests {
                 ..replica
             }],
             &nodes,
+            None,
         );
         found.into_iter().map(|problem| problem.title).collect()
     }

@@ -80,7 +80,8 @@ export function memberActions(cluster, group, member, own) {
   if (cluster.role === 'reader') return null;
   const [{ groupId }, { nodeId }] = [group, member];
   const others = group.members.filter(other => other !== member && other.role !== 'OBSERVER');
-  const mayChange = cluster.role === 'operator' && isLed(group);
+  // A change by hand would pin a group that the planner manages.
+  const mayChange = cluster.role === 'operator' && isLed(group) && !group.isManaged;
   const change = (verb, method) => ({
     verb: `group ${verb} ${groupId} --node ${nodeId}`, endpoint: address(cluster, group.replicas[0].nodeId), instead: referral(cluster, group),
     run: async () => `The members are the nodes ${(await call(`${ADMIN}/${method}`, { groupId, nodeId }, WORK)).members.map(left => left.nodeId).join(', ')}.`,

@@ -1,6 +1,7 @@
 // Calls of the node that has served this page. Numbers of 64 bits come as text, bytes as base64.
 
 export const CONSOLE = 'multiraft.console.v1.Console';
+export const DIRECTORY = 'multiraft.cluster.v1.Directory';
 export const ADMIN = 'multiraft.admin.v1.Admin';
 
 /** The node's response. An error has its `status`, unless the node did not answer. */

@@ -44,7 +44,9 @@ function update(old, fresh) {
 
 export const card = (title, ...children) => h('section', h('h2', title), children);
 export const soft = (...children) => h('span.soft', children);
-export const groupLink = (id, name) => h('a', { href: `#/group/${id}` }, name ? `${name} (id ${id})` : `group ${id}`);
+export const isDirectory = id => id >= 4_294_900_000;
+export const groupName = (id, name) => isDirectory(id) ? 'directory' : name ? `${name} (id ${id})` : `group ${id}`;
+export const groupLink = (id, name) => h('a', { href: `#/group/${id}` }, groupName(id, name));
 export const field = (label, attributes) => h('label', label, h('input', attributes));
 export const toggle = (label, isOn, onclick) => h('button', { 'aria-pressed': isOn, onclick }, label);
 

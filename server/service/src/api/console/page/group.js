@@ -2,37 +2,43 @@
 
 import { backup, memberActions } from './actions.js';
 import { CONSOLE, call, fromBase64, toText } from './api.js';
-import { card, fill, groupLink, h, number, remedies, size, soft, table, time } from './dom.js';
+import { deletion, findRecord, recordCards, zoneOf } from './directory.js';
+import { card, fill, groupLink, h, isDirectory, number, remedies, size, soft, table, time } from './dom.js';
 import { nodeState } from './overview.js';
 import { slowList } from './slow.js';
 
 const ROLES = { MEMBER: 'voter', LEARNER: 'observer', PRE_CANDIDATE: 'candidate' };
 
-/** The group as its best informed replica knows it, with all replicas and problems. Says so in `element` if there is none. */
-export async function findGroup(element, group) {
+/** The group as its best informed replica knows it, with all replicas and problems. Says so in `element` if there is none, with what is `known` of it. */
+export async function findGroup(element, group, known) {
   try {
     const found = await call(`${CONSOLE}/Group`, { group });
     return { ...found.replicas[0].status, ...found };
   } catch (error) {
     if (![400, 404].includes(error.status)) throw error;
-    fill(element, h('h1', `Group ${group} was not found`), h('p', `The node says: ${error.message}.`),
-      h('a', { href: '#/nodes' }, 'See whether its nodes are down'));
+    fill(element, h('h1', known?.title ?? `Group ${group} was not found`), h('p', `The node says: ${error.message}.`),
+      h('a', { href: '#/nodes' }, 'See whether its nodes are down'), known?.cards);
   }
 }
 
-export const groupTitle = ({ name, groupId }) => name ? `Group ${name} (id ${groupId})` : `Group ${groupId}`;
+export const groupTitle = ({ name, groupId }) => isDirectory(groupId) ? 'The directory' : name ? `Group ${name} (id ${groupId})` : `Group ${groupId}`;
 
 export function groupView(main, name) {
   const element = main.appendChild(h('div.stack'));
   return async cluster => {
-    const group = await findGroup(element, name);
+    const record = cluster.survey && await findRecord(name);
+    const deleted = deletion(record);
+    if (deleted) return fill(element, h('h1', groupTitle(record)), deleted);
+    const cards = record && recordCards(cluster.survey, record);
+    const group = await findGroup(element, name, record && { title: `${groupTitle(record)} does not answer`, cards });
     if (!group) return;
+    group.isManaged = record?.isPinned === false;
     fill(element,
       h('div.row', h('h1', groupTitle(group)), !group.problems.length && h('span.toned.HEALTHY', 'is well'),
-        cluster.role === 'operator' && h('a', { href: `#/group/${group.groupId}/keys` }, 'Browse keys'), backup(cluster, group)),
+        !(record && isDirectory(group.groupId)) && [cluster.role === 'operator' && h('a', { href: `#/group/${group.groupId}/keys` }, 'Browse keys'), backup(cluster, group)]),
       h('div.columns', group.problems.map(problem => h(`section.problem.${problem.health}`, h('h2.toned', problem.title),
         h('p', h('b', 'Cause: '), problem.cause), problem.remedies.length > 0 && [h('h3', 'How to fix it'), remedies(problem)]))),
-      card('Members', members(cluster, group), transfers(group)),
+      cards, card('Members', members(cluster, group), transfers(group)),
       h('div.columns', card('Size', quota(group), logs(cluster, group)), card('Leaders', leaders(group))),
       h('div.columns', cluster.role === 'operator' && [card('Busiest watches', watches(group)), card('Leases with the most keys', leases(group))]),
       card('Slow requests', slowList(cluster.activity.slow.filter(slow => slow.groupId === group.groupId).slice(0, 5))));
@@ -42,13 +48,14 @@ export function groupView(main, name) {
 const nodeOf = (cluster, id) => cluster.nodes.find(node => node.nodeId === id);
 
 function members(cluster, group) {
-  const heads = ['Node', 'State', 'Role', 'Term', 'Commit index', 'Commit lag', 'Applied lag', 'Actions'];
+  const { survey } = cluster;
+  const heads = ['Node', ...survey ? ['Zone'] : [], 'State', 'Role', 'Term', 'Commit index', 'Commit lag', 'Applied lag', 'Actions'];
   return table('Members', heads, group.members.map(member => {
     const own = group.replicas.find(replica => replica.nodeId === member.nodeId)?.status;
     const { role } = own ?? member;
     const figures = own && [own.term, own.commitIndex, group.commitIndex - own.commitIndex, own.commitIndex - own.appliedIndex];
     return [
-      member.nodeId, nodeState(nodeOf(cluster, member.nodeId)), ROLES[role] ?? `${role}`.toLowerCase(),
+      member.nodeId, ...survey ? [zoneOf(survey, member.nodeId)] : [], nodeState(nodeOf(cluster, member.nodeId)), ROLES[role] ?? `${role}`.toLowerCase(),
       ...figures?.map(figure => number(Math.max(0, figure))) ?? Array(4), memberActions(cluster, group, member, own),
     ];
   }));

@@ -3,6 +3,7 @@
 // A view is a function of the main element and of its group. It returns a function that shows the newest overview.
 
 import { CONSOLE, call, elsewhere } from './api.js';
+import { findSurvey } from './directory.js';
 import { field, fill, h, submit, time } from './dom.js';
 import { groupView } from './group.js';
 import { keysView } from './keys.js';
@@ -32,9 +33,9 @@ async function refresh() {
   clearTimeout(timer);
   if (document.hidden) return;
   try {
-    const fresh = await call(`${CONSOLE}/Overview`, {});
+    const [fresh, survey] = await Promise.all([call(`${CONSOLE}/Overview`, {}), findSurvey()]);
     if (own !== round) return;
-    [cluster, seenAt] = [fresh, Date.now()];
+    [cluster, seenAt] = [{ ...fresh, survey }, Date.now()];
     document.title = `${cluster.problems[0]?.title ?? 'All is well'} · multiraft`;
     fill($('#viewer'), `${cluster.role} at node ${cluster.nodeId}`);
     await show(cluster);

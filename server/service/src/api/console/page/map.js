@@ -9,6 +9,8 @@ const STATES = [
 ];
 const FIRST_BAD = 2;
 const MOST_RINGS = 30;
+/** A cell has room only for the last digits of such an id. */
+const LONG_ID = 1e6;
 const RING = 9;
 const MARGIN = RING;
 const USUAL_HEIGHT = 200;
@@ -91,7 +93,8 @@ export class GroupMap {
     const hasLabels = step >= 28;
     for (const [at, { id, state }] of hasLabels ? groups.entries() : []) {
       pen.fillStyle = state < FIRST_BAD ? ink : paper;
-      pen.fillText(state < FIRST_BAD ? id : `${id}!`, ...this.centre(at), step - 4);
+      const label = id < LONG_ID ? id : `…${id % 1000}`;
+      pen.fillText(state < FIRST_BAD ? label : `${label}!`, ...this.centre(at), step - 4);
     }
     const bad = hasLabels ? [] : [...groups.keys()].filter(at => groups[at].state >= FIRST_BAD);
     this.ringed = bad.length > MOST_RINGS ? [] : bad;

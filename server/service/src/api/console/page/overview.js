@@ -1,7 +1,8 @@
 // The first screen.
 
 import { drain } from './actions.js';
-import { counted, fill, groupLink, h, number, remedies, size, soft, table, time } from './dom.js';
+import { directoryLine, plannerCards, zones } from './directory.js';
+import { counted, fill, groupLink, groupName, h, number, remedies, size, soft, table, time } from './dom.js';
 import { GroupMap } from './map.js';
 
 const CONDITIONS = { SERVING: ['HEALTHY', 'up'], DISK_FULL: ['QUOTA', 'disk full'], FAILED: ['DAMAGED', 'failed'], STUCK: ['DAMAGED', 'stuck'] };
@@ -13,10 +14,13 @@ export function clusterView(main) {
   const [problems, tiles, busiest] = [h('div.columns'), h('div.columns.tiles'), h('section', { id: 'load' })];
   const [nodes, events, map] = [h('section', { id: 'nodes' }), h('section', { id: 'events' }), new GroupMap()];
   const filter = {};
-  main.append(verdict, problems, map.element, tiles, nodes, h('div.columns', events, busiest));
+  const placement = h('div.stack', { id: 'zones' });
+  main.append(verdict, problems, placement, map.element, tiles, nodes, h('div.columns', events, busiest));
   return cluster => {
     fill(verdict, headline(cluster));
     fill(problems, cluster.problems.map(problem));
+    const { survey } = cluster;
+    fill(placement, survey && [directoryLine(survey), h('div.columns.zones', zones(survey)), plannerCards(survey)]);
     fill(tiles, charts(cluster.activity.series));
     fill(nodes, h('h2', 'Nodes'), nodeTable(cluster));
     fill(busiest, h('h2', 'Busiest groups'), table('Busiest groups', ['Group', 'Request units/s', 'Rate limit'],
@@ -82,9 +86,9 @@ function nodeTable(cluster) {
 function showEvents(element, events, filter) {
   const chosen = Object.keys(filter).filter(key => filter[key]);
   const choose = changes => () => showEvents(element, events, Object.assign(filter, changes));
-  const cell = (event, key, word) => event[key] ? h('button.plain', { onclick: choose({ [key]: event[key] }) }, word + event[key]) : null;
+  const cell = (event, key, text) => event[key] ? h('button.plain', { onclick: choose({ [key]: event[key] }) }, text) : null;
   const rows = events.filter(event => chosen.every(key => event[key] === filter[key])).map(event =>
-    [time(event.time), cell(event, 'nodeId', 'node '), cell(event, 'groupId', 'group '), cell(event, 'kind', ''), event.text]);
+    [time(event.time), cell(event, 'nodeId', `node ${event.nodeId}`), cell(event, 'groupId', groupName(event.groupId)), cell(event, 'kind', event.kind), event.text]);
   fill(element,
     h('div.row.spread', h('h2', 'Latest events'), chosen.length
       ? h('button', { onclick: choose({ nodeId: 0, groupId: 0, kind: '' }) }, 'Show all events')

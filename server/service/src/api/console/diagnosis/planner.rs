@@ -1,0 +1,220 @@
+//! What is wrong with the directory, with its planner, or with a node that it has enrolled.
+
+use std::collections::BTreeMap;
+
+use multiraft_proto::cluster::r#move::Reason;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::node_state::Health as Observed;
+use multiraft_proto::cluster::{Blocked, NodeRecord, NodeState, SurveyResponse};
+use multiraft_proto::console::{Health, Node, Problem, Remedy};
+use multiraft_server_client::text::groups;
+
+use super::{MOST_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
+use crate::api::console::directory::Directory;
+
+/// The problems that a survey shows.
+pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
+    let survey = &directory.survey;
+    let mut problems = Vec::new();
+    if survey.leader == 0 {
+        problems.push(without_leader(directory, nodes));
+    }
+    if !survey.guarded_cells.is_empty() {
+        problems.push(mass_failure(nodes));
+    }
+    if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
+        problems.push(problem(
+            Health::Degraded,
+            "The planner is paused".to_owned(),
+            "It starts no move, so a dead node is not replaced.",
+            vec![remedy("Resume it.", command("cluster resume", nodes))],
+        ));
+    }
+    problems.extend(blocked(survey, nodes));
+    problems.extend(survey.conflicts.iter().take(MOST_LISTED).map(|conflict| {
+        problem(
+            Health::Damaged,
+            "Several groups have one name or port".to_owned(),
+            format!("Such a group is served on its own nodes only. The directory reports that {conflict}."),
+            vec![remedy("List the groups with their nodes.", command("group list", nodes))],
+        )
+    }));
+    problems
+}
+
+pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
+    let voters = directory
+        .catalog
+        .directory()
+        .map_or(&[][..], |own| &own.nodes);
+    let down: Vec<_> = voters
+        .iter()
+        .filter(|voter| !is_up(**voter, nodes))
+        .collect();
+    let startable = down.iter().filter(|voter| !directory.is_retired(***voter));
+    let mut remedies: Vec<_> = startable.map(|voter| start(**voter, nodes)).collect();
+    let mut cause = "Tenants are served, but nothing is created, moved or healed.".to_owned();
+    if 2 * down.len() >= voters.len().max(1) {
+        cause = format!(
+            "{cause} Of its voters {}, these are down: {}.",
+            list(voters, ", "),
+            list(&down, ", ")
+        );
+        let lost = nodes
+            .iter()
+            .map(|node| node.node_id)
+            .filter(|node| !is_up(*node, nodes));
+        remedies.push(last_resort(
+            "Only if the nodes that are down are lost for good: retire them, and found the directory anew from the newest copy of its records.",
+            command(&format!("cluster recover --lost {}", list(lost, ",")), nodes),
+        ));
+    } else {
+        remedies.push(remedy(
+            "An election takes a few seconds. If it takes longer, check that the nodes reach each other.",
+            command("node status", nodes),
+        ));
+    }
+    problem(
+        Health::NoLeader,
+        "The directory has no leader".to_owned(),
+        cause,
+        remedies,
+    )
+}
+
+fn mass_failure(nodes: &[Node]) -> Problem {
+    problem(
+        Health::NoLeader,
+        "A mass failure has stopped the planner".to_owned(),
+        "Many nodes are silent at once. A partition or a lost zone is the likely cause, and healing would fill the other nodes. \
+         The planner continues when the silent nodes return.",
+        vec![remedy(
+            "If the silent nodes have failed for good, confirm that. Their replicas are then replaced.",
+            command("cluster confirm", nodes),
+        )],
+    )
+}
+
+/// One problem for each obstacle. Groups that wait to be healed are counted apart.
+fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
+    let mut kinds = BTreeMap::<_, Vec<&Blocked>>::new();
+    for group in &survey.blocked {
+        let is_healing = group
+            .r#move
+            .is_some_and(|step| step.reason() == Reason::Heal);
+        kinds
+            .entry((is_healing, &group.obstacle))
+            .or_default()
+            .push(group);
+    }
+    let is_cut = survey.blocked_count as usize > survey.blocked.len();
+    let describe = |((is_healing, obstacle), these): (_, Vec<&Blocked>)| {
+        let (health, verb) = if is_healing {
+            (Health::Lagging, "be healed")
+        } else {
+            (Health::Degraded, "move")
+        };
+        let subject = match these[..] {
+            [only] => label(only.group_id, &only.name),
+            _ if is_cut => format!("At least {}", groups(these.len())),
+            _ => groups(these.len()),
+        };
+        problem(
+            health,
+            format!("{subject} cannot {verb}"),
+            format!("The planner reports: {obstacle}."),
+            vec![remedy(
+                "List the blocked groups.",
+                command("cluster plan", nodes),
+            )],
+        )
+    };
+    kinds.into_iter().map(describe).collect()
+}
+
+/// The advice for a node that is lost for good.
+pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
+    last_resort(
+        format!(
+            "Only if node {id} is lost for good: retire it. Its replicas are replaced at once, and its id cannot be used again."
+        ),
+        command(&format!("node retire {id}"), nodes),
+    )
+}
+
+/// How bad it is that an enrolled node is down, and what the planner does about it.
+pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
+    let wish = state.record.as_ref().map(NodeRecord::wish);
+    match (state.replicas, wish, state.health()) {
+        (0, ..) => (Health::Degraded, "It has no replicas left."),
+        (_, Some(Wish::Maintenance), _) => (
+            Health::Degraded,
+            "It is in maintenance, and keeps its replicas until that ends.",
+        ),
+        (.., Observed::Dead) => (
+            Health::NoLeader,
+            "It counts as dead, so its replicas are due to be replaced.",
+        ),
+        (.., Observed::Up | Observed::Silent | Observed::Unknown) => (
+            Health::NoLeader,
+            "Its groups are missing a member. Its replicas are replaced once it counts as dead.",
+        ),
+    }
+}
+
+/// A node that answers the console, and that the directory's leader does not hear.
+pub(super) fn unheard(id: u32, state: &NodeState) -> Option<Problem> {
+    matches!(state.health(), Observed::Silent | Observed::Dead).then(|| {
+        problem(
+            Health::Degraded,
+            format!("Node {id} does not report to the directory"),
+            "It answers the console, but the directory's leader does not hear it. It gets no new replicas.",
+            vec![remedy("Check the network between the two nodes, and their certificates.", "")],
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::cluster::Move;
+
+    use super::*;
+
+    #[test]
+    fn blocked_groups_are_counted_by_obstacle_and_conflicts_are_problems() {
+        let group = |group_id, reason: Reason, obstacle: &str| Blocked {
+            group_id,
+            r#move: Some(Move {
+                reason: reason.into(),
+                ..Move::default()
+            }),
+            obstacle: obstacle.to_owned(),
+            ..Blocked::default()
+        };
+        let mut directory = Directory::default();
+        directory.survey.leader = 1;
+        assert_eq!(of_survey(&directory, &[]), []);
+        directory.survey.blocked = vec![
+            group(1, Reason::Heal, "no node"),
+            group(2, Reason::Drain, "no node"),
+            group(3, Reason::Heal, "no node"),
+            group(u32::MAX, Reason::Heal, "no quorum"),
+        ];
+        directory.survey.conflicts = vec!["groups 1 and 2 have the port 2379".to_owned()];
+        let titles = |directory: &_| {
+            of_survey(directory, &[])
+                .into_iter()
+                .map(|problem| problem.title)
+                .collect::<Vec<_>>()
+        };
+        let want = [
+            "Group 2 cannot move",
+            "2 groups cannot be healed",
+            "The directory cannot be healed",
+            "Several groups have one name or port",
+        ];
+        assert_eq!(titles(&directory), want);
+        directory.survey.blocked_count = 5;
+        assert_eq!(titles(&directory)[1], "At least 2 groups cannot be healed");
+    }
+}

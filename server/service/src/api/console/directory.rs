@@ -1,0 +1,137 @@
+//! What the directory knows, for one round of reports on an enrolled node.
+
+use std::collections::BTreeMap;
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{NodeState, SurveyResponse};
+use multiraft_proto::console::{Health, Node};
+use multiraft_server_cluster::{Catalog, is_directory, is_live};
+
+use super::diagnosis::is_up;
+use crate::groups::NodeParts;
+
+/// This node's copy of the records, and the leader's observations.
+#[derive(Default)]
+pub(super) struct Directory {
+    pub catalog: Catalog,
+    pub survey: SurveyResponse,
+}
+
+impl Directory {
+    /// The copy of an enrolled node, with the survey that it gives alone.
+    pub fn copy(node: &NodeParts) -> Option<Self> {
+        let catalog = node.gate.backend().catalog();
+        catalog.cluster()?;
+        Some(Self {
+            catalog: catalog.clone(),
+            survey: catalog.survey(),
+        })
+    }
+
+    pub fn is_retired(&self, node: u32) -> bool {
+        self.catalog
+            .node(node)
+            .is_some_and(|node| node.wish() == Wish::Retired)
+    }
+
+    pub fn state(&self, node: u32) -> Option<&NodeState> {
+        let mut states = self.survey.nodes.iter();
+        states.find(|state| {
+            state
+                .record
+                .as_ref()
+                .is_some_and(|record| record.node_id == node)
+        })
+    }
+
+    /// A deleted group is gone, and so is a directory that a recovery has replaced.
+    pub fn is_gone(&self, group: u32) -> bool {
+        if is_directory(group) {
+            return self
+                .catalog
+                .directory()
+                .is_none_or(|own| own.group_id != group);
+        }
+        self.catalog
+            .group(group)
+            .is_some_and(|record| !is_live(record))
+    }
+
+    /// Corrects the reported states of groups by their records.
+    ///
+    /// - A group that is gone is left out.
+    /// - A group whose voters are all down has no leader, although no node reports it.
+    /// - A group whose voters are all up is well while a move fills its new replica.
+    /// - The survey, not the reports, tells whether the directory has a leader.
+    pub fn correct(&self, reported: Vec<(u32, Health)>, nodes: &[Node]) -> Vec<(u32, Health)> {
+        let mut groups: BTreeMap<_, _> = reported.into_iter().collect();
+        for record in self.catalog.groups() {
+            let id = record.group_id;
+            let up = record
+                .nodes
+                .iter()
+                .filter(|voter| is_up(**voter, nodes))
+                .count();
+            if up == 0 && record.state() == State::Active {
+                groups.entry(id).or_insert(Health::NoLeader);
+            } else if up == record.nodes.len()
+                && record.r#move.is_some()
+                && let Some(health @ (Health::Degraded | Health::Lagging)) = groups.get_mut(&id)
+            {
+                *health = Health::Healthy;
+            }
+        }
+        groups.retain(|&id, health| {
+            !(self.is_gone(id) || is_directory(id) && *health == Health::NoLeader)
+        });
+        groups.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Move, Records};
+
+    use super::Health::{Damaged, Degraded, Healthy, Lagging, NoLeader};
+    use super::State::{Active, Deleted};
+    use super::*;
+
+    #[test]
+    fn records_correct_the_reported_states() {
+        let nodes = [Node {
+            node_id: 1,
+            ..Node::default()
+        }];
+        let (moving, own) = (Some(Move::default()), u32::MAX);
+        for (id, state, voters, step, reported, want) in [
+            (7, Deleted, &[1][..], None, Some(NoLeader), None),
+            (7, Active, &[2], None, None, Some(NoLeader)),
+            (7, Active, &[1], None, None, None), // newer than the reports
+            (7, Active, &[1], moving, Some(Lagging), Some(Healthy)),
+            (7, Active, &[1, 2], moving, Some(Degraded), Some(Degraded)),
+            (7, Active, &[1], moving, Some(Damaged), Some(Damaged)),
+            (own, Active, &[1], None, Some(Damaged), Some(Damaged)),
+            (own, Active, &[1], None, Some(NoLeader), None),
+            (own - 2, Active, &[1], None, Some(Damaged), None),
+        ] {
+            let case = format!("{id} {state:?} {voters:?} {reported:?}");
+            let mut directory = Directory::default();
+            let record = GroupRecord {
+                group_id: id,
+                state: state.into(),
+                nodes: voters.to_vec(),
+                r#move: step,
+                ..GroupRecord::default()
+            };
+            assert!(directory.catalog.apply(Records {
+                cluster: Some(ClusterRecord::default()),
+                groups: vec![record],
+                ..Records::default()
+            }));
+            let [reported, want] =
+                [reported, want].map(|health| Vec::from_iter(health.map(|health| (id, health))));
+            assert_eq!(directory.correct(reported, &nodes), want, "{case}");
+        }
+    }
+}

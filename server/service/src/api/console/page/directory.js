@@ -1,0 +1,165 @@
+// What a cluster's directory knows: zones, the planner's moves and a group's record. The overview has the problems that follow from it.
+
+import { DIRECTORY, call } from './api.js';
+import { card, counted, groupLink, h, number, size, soft, table, time } from './dom.js';
+
+/**
+ * The parts of `multiraft.cluster.v1` that the page shows.
+ * @typedef {{ from: number, to: number, reason: string, isUndone: boolean }} Move
+ * @typedef {{ groupId: number, name: string, move: Move, percent: number, waitsFor: string, bytes: string }} MoveState
+ * @typedef {{ groupId: number, name: string, move: Move, obstacle: string }} Blocked
+ * @typedef {{ nodeId: number, zone: string, wish: string, maintenanceEndMillis: string }} NodeRecord
+ * @typedef {{ record: NodeRecord, health: string, silenceMillis: string, replicas: number, capacityBytes: string, usedBytes: string }} NodeState
+ * @typedef {{ quotaBytes?: string, rate?: number, retentionMillis?: string, retentionRevisions?: string, port?: number }} Policy
+ * @typedef {{ groupId: number, name: string, state: string, voters: number, nodes: number[], destination: number[], isPinned: boolean,
+ *   labels: Record<string, string>, policy?: Policy, purgeAtMillis: string }} GroupRecord
+ * @typedef {{ cluster: { isPaused: boolean, deadAfterMillis: string }, leader: number, directory?: GroupRecord, nodes: NodeState[],
+ *   moves: MoveState[], blocked: Blocked[], moveCount: number, blockedCount: number, guardedCells: number[] }} Survey
+ */
+
+const MOST_ROWS = 20;
+/** @type {Record<string, string>} */
+const TONES = { UP: 'HEALTHY', SILENT: 'LAGGING', DEAD: 'NO_LEADER' };
+/** @type {[string, number][]} */
+const UNITS = [['d', 86400e3], ['h', 3600e3], ['min', 60e3]];
+
+/**
+ * The directory's state. A node that is not enrolled refuses the call, and the page then shows the overview alone.
+ * @returns {Promise<Survey | undefined>}
+ */
+export const findSurvey = () => call(`${DIRECTORY}/Survey`, {}).catch(() => undefined);
+
+/**
+ * @param {string} group A name or an id.
+ * @returns {Promise<GroupRecord | undefined>}
+ */
+export const findRecord = group => call(`${DIRECTORY}/ListGroups`, { groups: [group] }).then(({ groups }) => groups[0], () => undefined);
+
+/** @param {string} millis */
+function duration(millis) {
+  const [unit, length] = UNITS.find(([, length]) => +millis >= length) ?? ['s', 1000];
+  return `${number(+millis / length)} ${unit}`;
+}
+
+/** @param {number} id */
+const nodeName = id => id ? `node ${id}` : null;
+
+/** @param {NodeState} node */
+const isRetired = node => node.record.wish === 'RETIRED';
+
+/**
+ * A node's zone, for a table of members.
+ * @param {Survey} survey
+ * @param {number} id
+ */
+export const zoneOf = (survey, id) => survey.nodes.find(node => node.record.nodeId === id)?.record.zone || null;
+
+/**
+ * The directory's leader and the planner's state.
+ * @param {Survey} survey
+ */
+export function directoryLine({ cluster, leader, directory, guardedCells, nodes }) {
+  const retired = nodes.filter(isRetired).map(node => node.record.nodeId);
+  const [tone, planner] = !leader ? ['NO_LEADER', 'stopped'] : guardedCells.length ? ['NO_LEADER', 'stopped by a mass failure']
+    : cluster.isPaused ? ['DEGRADED', 'paused'] : ['HEALTHY', 'running'];
+  return h('div.row',
+    h('span', h('a', { href: `#/group/${directory?.groupId}` }, 'Directory'), ': ',
+      leader ? h('span.toned.HEALTHY', `led by node ${leader}`) : h('span.toned.NO_LEADER', 'no leader')),
+    h('span', 'Planner: ', h(`span.toned.${tone}`, planner)),
+    soft(`A node is dead after ${duration(cluster.deadAfterMillis)} of silence.`),
+    retired.length > 0 && soft(`Retired nodes: ${retired.join(', ')}`));
+}
+
+/**
+ * One card for each zone.
+ * @param {Survey} survey
+ */
+export function zones(survey) {
+  const nodes = survey.nodes.filter(node => !isRetired(node));
+  return [...new Set(nodes.map(node => node.record.zone))].sort().map(zone => {
+    const title = zone ? `Zone ${zone}` : 'Without a zone';
+    return card(title, table(title, ['Node', 'Health', 'Wish', 'Replicas', 'Disk'], nodes.filter(node => node.record.zone === zone).map(nodeRow)));
+  });
+}
+
+/** @param {NodeState} node */
+function nodeRow({ record, health, silenceMillis, replicas, capacityBytes, usedBytes }) {
+  const wish = record.wish.toLowerCase();
+  return [
+    record.nodeId,
+    [h(health in TONES ? `span.toned.${TONES[health]}` : 'span.soft', health.toLowerCase()),
+      ['SILENT', 'DEAD'].includes(health) && soft(` ${duration(silenceMillis)}`)],
+    wish === 'active' ? wish : [h('span.toned.DEGRADED', wish), wish === 'maintenance' && h('div.soft', `until ${time(+record.maintenanceEndMillis)}`)],
+    number(replicas), +capacityBytes ? `${Math.round(100 * +usedBytes / +capacityBytes)} %` : null,
+  ];
+}
+
+/** @param {MoveState[]} moves */
+function moveTable(moves) {
+  return table('Moves', ['Group', 'From', 'To', 'Reason', 'Size', 'Progress', 'Waits for'],
+    moves.map(({ groupId, name, move, percent, waitsFor, bytes }) => [
+      groupLink(groupId, name), nodeName(move.from), nodeName(move.to), move.reason.toLowerCase() + (move.isUndone ? ', being undone' : ''), size(bytes),
+      [h('progress', { value: percent, max: 100, 'aria-label': `Move of group ${groupId}` }), ` ${percent} %`], waitsFor ? h('span.prose', waitsFor) : null,
+    ]));
+}
+
+/** @param {Blocked[]} blocked */
+function blockedTable(blocked) {
+  return table('Blocked groups', ['Group', 'From', 'Reason', 'Obstacle'], blocked.map(({ groupId, name, move, obstacle }) => [
+    groupLink(groupId, name), nodeName(move.from), move.reason.toLowerCase(),
+    h('span.prose', obstacle.split('`').map((part, at) => at % 2 ? h('code', part) : part)),
+  ]));
+}
+
+/**
+ * The moves under way and the blocked groups, if there are any.
+ * @param {Survey} survey
+ */
+export function plannerCards({ moves, moveCount, blocked, blockedCount }) {
+  /** @param {number} count */
+  const rest = count => count > MOST_ROWS && soft(`${number(count - MOST_ROWS)} more are not shown. `, h('code', 'multiraft cluster plan'), ' lists them.');
+  return [
+    moveCount > 0 && card(`${counted(moveCount, 'move')} under way`, moveTable(moves.slice(0, MOST_ROWS)), rest(moveCount)),
+    blockedCount > 0 && card(counted(blockedCount, 'blocked group'), blockedTable(blocked.slice(0, MOST_ROWS)), rest(blockedCount)),
+  ];
+}
+
+/**
+ * A setting of a policy. One that is not set follows the flags of `serve`.
+ * @template T
+ * @param {T | undefined} value
+ * @param {(value: T) => string} show
+ */
+const setting = (value, show) => value === undefined ? soft('the node’s default') : Number(value) ? show(value) : 'no limit';
+
+/**
+ * A group's placement and policy, with its move or what blocks that.
+ * @param {Survey} survey
+ * @param {GroupRecord} record
+ */
+export function recordCards(survey, { groupId, voters, nodes, destination, isPinned, labels, policy }) {
+  const { quotaBytes, rate, retentionMillis, retentionRevisions, port } = policy ?? {};
+  const moves = survey.moves.filter(move => move.groupId === groupId);
+  const blocked = survey.blocked.filter(group => group.groupId === groupId);
+  return [
+    card('Placement and policy', table('Policy', ['Placement', 'Voters', 'Quota', 'Rate', 'History', 'Port', 'Labels'], [[
+      isPinned ? h('span.toned.DEGRADED', 'pinned') : 'managed',
+      `${voters} wanted, on nodes ${nodes.join(', ')}${destination.length ? `, moving to ${destination.join(', ')}` : ''}`,
+      setting(quotaBytes, size), setting(rate, units => `${number(units)} units/s`),
+      retentionRevisions ? setting(retentionRevisions, count => counted(count, 'revision')) : setting(retentionMillis, duration),
+      port || null, Object.entries(labels).map(label => label.join('=')).sort().join(', ') || null,
+    ]]), isPinned && soft('The planner does not move or heal a pinned group. ', h('code', `multiraft group manage ${groupId}`), ' hands it over.')),
+    moves.length > 0 && card('Move', moveTable(moves)),
+    blocked.length > 0 && card('Blocked', blockedTable(blocked)),
+  ];
+}
+
+/**
+ * What became of a deleted group; nothing for any other.
+ * @param {GroupRecord | undefined} record
+ */
+export function deletion(record) {
+  if (record?.state === 'PURGED') return h('p', 'It is deleted, and its data is gone.');
+  return record?.state === 'DELETED' && h('p', `It is deleted. Its data is kept until ${new Date(+record.purgeAtMillis).toLocaleString('en-GB')}, and `,
+    h('code', `multiraft group undelete ${record.groupId}`), ' brings it back.');
+}

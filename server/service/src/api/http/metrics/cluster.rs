@@ -1,0 +1,194 @@
+//! The series of an enrolled node, and those of the directory's leader. Their number does not depend on the cluster's size.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use multiraft_proto::cluster::r#move::Reason;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::node_state::Health;
+use multiraft_proto::cluster::{Move, MoveState, NodeRecord, SurveyResponse};
+use parking_lot::Mutex;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+
+use super::gauge;
+use crate::cluster::Agent;
+use crate::groups::NodeParts;
+
+/// The source of these series.
+pub(crate) struct ClusterMetrics {
+    agent: Arc<Agent>,
+    progress: Mutex<Progress>,
+}
+
+impl ClusterMetrics {
+    pub fn new(agent: Arc<Agent>) -> Self {
+        Self {
+            agent,
+            progress: Mutex::default(),
+        }
+    }
+
+    /// It is empty on a node that is not enrolled.
+    pub(super) fn registry(&self, node: &NodeParts) -> Registry {
+        let mut registry = Registry::with_prefix("multiraft");
+        let Some(cluster) = node.gate.backend().catalog().cluster().copied() else {
+            return registry;
+        };
+        registry.register(
+            "directory_revision",
+            "The revision of this node's copy of the directory",
+            gauge(cluster.revision),
+        );
+        let age = self.agent.contact_age();
+        registry.register(
+            "directory_contact_age_seconds",
+            "Time since the directory's leader last answered this node; infinite if it has not since the node's start",
+            ConstGauge::new(age.map_or(f64::INFINITY, |age| age.as_secs_f64())),
+        );
+        let survey = self.agent.leader_survey();
+        let moves = survey.as_ref().map_or(&[][..], |survey| &survey.moves);
+        let stall = self.progress.lock().longest_stall(moves, Instant::now());
+        if let Some(survey) = survey {
+            of_leader(registry.sub_registry_with_prefix("cluster"), &survey, stall);
+        }
+        registry
+    }
+}
+
+fn of_leader(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) {
+    let is_paused = survey.cluster.is_some_and(|cluster| cluster.is_paused);
+    for (name, help, value) in [
+        (
+            "groups",
+            "Groups that are neither deleted nor the directory",
+            survey.group_count.into(),
+        ),
+        ("moves", "Moves under way", survey.move_count.into()),
+        (
+            "move_stall_seconds",
+            "The longest time for which scrapes have seen a move without progress",
+            stall.as_secs(),
+        ),
+        (
+            "guarded_cells",
+            "Cells in which a mass failure has stopped the planner",
+            survey.guarded_cells.len() as u64,
+        ),
+        ("paused", "1 while the planner is paused", is_paused.into()),
+        (
+            "conflicts",
+            "Names and ports that several groups have",
+            survey.conflicts.len() as u64,
+        ),
+    ] {
+        registry.register(name, help, gauge(value));
+    }
+    registry.register("nodes", "Enrolled nodes", nodes(survey));
+    registry.register(
+        "blocked_groups",
+        "Groups that need a move and get none, by the reason for the move",
+        blocked(survey),
+    );
+}
+
+type Counts<const LABELS: usize> = Family<[(&'static str, String); LABELS], Gauge>;
+
+/// The values of a protobuf enum that counts from 0.
+fn variants<E: TryFrom<i32>>() -> impl Iterator<Item = E> {
+    (0..).map_while(|number| E::try_from(number).ok())
+}
+
+fn nodes(survey: &SurveyResponse) -> Counts<2> {
+    let counts = Counts::default();
+    let add = |health: Health, wish: Wish, count| {
+        let labels = [
+            ("health", health.as_str_name()),
+            ("wish", wish.as_str_name()),
+        ];
+        counts
+            .get_or_create(&labels.map(|(label, value)| (label, value.to_lowercase())))
+            .inc_by(count);
+    };
+    for health in variants() {
+        variants().for_each(|wish| add(health, wish, 0));
+    }
+    for node in &survey.nodes {
+        add(
+            node.health(),
+            node.record
+                .as_ref()
+                .map(NodeRecord::wish)
+                .unwrap_or_default(),
+            1,
+        );
+    }
+    counts
+}
+
+/// A survey lists a thousand blocked groups at most. The others count as `unlisted`.
+fn blocked(survey: &SurveyResponse) -> Counts<1> {
+    let counts = Counts::default();
+    let add = |reason: &str, count| {
+        counts
+            .get_or_create(&[("reason", reason.to_lowercase())])
+            .inc_by(count);
+    };
+    variants().for_each(|reason: Reason| add(reason.as_str_name(), 0));
+    add("unlisted", survey.blocked_count.into());
+    for group in &survey.blocked {
+        add(group.r#move.unwrap_or_default().reason().as_str_name(), 1);
+        add("unlisted", -1);
+    }
+    counts
+}
+
+/// Each group's move and percentage, with the time at which they were first seen.
+#[derive(Default)]
+struct Progress(BTreeMap<u32, ((Option<Move>, u32), Instant)>);
+
+impl Progress {
+    fn longest_stall(&mut self, moves: &[MoveState], now: Instant) -> Duration {
+        let seen = moves.iter().map(|state| {
+            let stage = (state.r#move, state.percent);
+            let same = self
+                .0
+                .get(&state.group_id)
+                .filter(|before| before.0 == stage);
+            (state.group_id, same.copied().unwrap_or((stage, now)))
+        });
+        self.0 = seen.collect();
+        let stalls = self.0.values().map(|(_, since)| now - *since);
+        stalls.max().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_ends_with_progress_and_with_its_move() {
+        let (mut progress, start) = (Progress::default(), Instant::now());
+        for (second, percents, want) in [
+            (0, &[10, 10][..], 0),
+            (5, &[10, 20], 5),
+            (7, &[11, 20], 2),
+            (8, &[], 0),
+            (9, &[11, 20], 0),
+        ] {
+            let moves = (1..).zip(percents).map(|(group_id, &percent)| MoveState {
+                group_id,
+                percent,
+                ..MoveState::default()
+            });
+            let stall = progress.longest_stall(
+                &moves.collect::<Vec<_>>(),
+                start + Duration::from_secs(second),
+            );
+            assert_eq!(stall.as_secs(), want, "second {second}");
+        }
+    }
+}
