@@ -12,6 +12,9 @@ from support import BASE_PORT, DEPLOY, PROGRAM, Node, attempt, fetch, main, manu
 RULES, PROMETHEUS = DEPLOY / "monitoring/alerts.yml", f"127.0.0.1:{BASE_PORT + 1}"
 CALLS = 'grpc_server_handled_total{grpc_type="unary",grpc_code="%s"}'
 SYNCS = 'multiraft_log_fsync_seconds_bucket{le="%s"}'
+NODES = 'multiraft_cluster_nodes{health="dead",wish="%s"}'
+BLOCKED = 'multiraft_cluster_blocked_groups{reason="%s"}'
+CONTACT = 'multiraft_directory_contact_age_seconds{node="%s"}'
 DAY = 86400
 # The series of each alert, with their values on a healthy and on a sick node. "0+5" grows by five a minute.
 CASES = {
@@ -34,6 +37,12 @@ CASES = {
     "FewFilesLeft": [("process_open_fds", 79, 81), ("process_max_fds", 100, 100)],
     "CallsFail": [(CALLS % "OK", "0+50", "0+94"), (CALLS % "NotFound", "0+46", 0), (CALLS % "Unavailable", "0+4", "0+6")],
     "MixedVersions": [('multiraft_build_info{version="1"}', "1 1 1 _", 1), ('multiraft_build_info{version="2"}', 1, 1)],
+    "DirectoryWithoutLeader": [(CONTACT % 1, "1 60 1", "0+60"), (CONTACT % 2, "0+60", "0+60")],
+    "NodeDead": [(NODES % "active", 0, 1), (NODES % "maintenance", 1, 0), (NODES % "retired", 1, 0)],
+    "HealingBlocked": [(BLOCKED % "heal", "0 9 9 0", 1), (BLOCKED % "zones", 5, 0)],
+    "MassFailure": [("multiraft_cluster_guarded_cells", "0 1 0", 1)],
+    "PlannerPaused": [("multiraft_cluster_paused", "1x50 0", 1)],
+    "MoveStuck": [("multiraft_cluster_move_stall_seconds", "0+60x3 0", "0+60x3 0x2 " * 5 + "0")],
 }
 
 
@@ -77,10 +86,17 @@ def check_query(query, text):
         assert label in result[0]["metric"], f"{query} has no label {label}"
 
 
+def check_rule(rule):
+    assert rule["annotations"]["runbook"].partition("#")[2] in manual(), rule
+    without_threshold = re.fullmatch(r"(.*) (?:<|>|==) [\d.]+", rule["query"], re.S)[1]
+    check_query(without_threshold, rule["annotations"]["summary"])
+
+
 def test():
     check_rules()
     one, two = start_nodes()
     run(PROGRAM, "group", "create", 1, "--endpoint", f"{one.api},{two.api}")
+    one.ask("cluster", "init")
     job = {"job_name": "multiraft", "static_configs": [{"targets": [one.metrics, two.metrics]}]}
     periods = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     Path("prometheus.yml").write_text(json.dumps({"global": periods, "rule_files": [str(RULES)], "scrape_configs": [job]}))
@@ -89,21 +105,25 @@ def test():
 
     until("the nodes replicate", lambda: one.ask("kv", "put", "a", "b"))
     for panel in json.loads((DEPLOY / "monitoring/dashboard.json").read_text())["panels"]:
-        for target in panel["targets"]:
+        for target in panel.get("targets", []):
             query = target["expr"].replace("$instance", ".*").replace("$__rate_interval", "5m")
             check_query(query, target.get("legendFormat", ""))
+
+    rules = until("the rules are loaded", lambda: ask("rules")["groups"])[0]["rules"]
+    assert {rule["name"] for rule in rules} == {f"Multiraft{alert}" for alert in CASES}
+    # The directory's leader may not outlast the loss of a node.
+    for rule in rules:
+        if "multiraft_cluster_" in rule["query"]:
+            check_rule(rule)
 
     # The series of a code appears with the first call that ends with it.
     two.kill()
     refused = lambda: attempt(PROGRAM, "kv", "put", "a", "b", "--endpoint", one.api, "--timeout", "60s").stderr
     until("a put fails for lack of a quorum", lambda: "UNAVAILABLE" in refused())
 
-    rules = until("the rules are loaded", lambda: ask("rules")["groups"])[0]["rules"]
-    assert {rule["name"] for rule in rules} == {f"Multiraft{alert}" for alert in CASES}
     for rule in rules:
-        assert rule["annotations"]["runbook"].partition("#")[2] in manual(), rule
-        without_threshold = re.fullmatch(r"(.*) (?:<|>|==) [\d.]+", rule["query"], re.S)[1]
-        check_query(without_threshold, rule["annotations"]["summary"])
+        if "multiraft_cluster_" not in rule["query"]:
+            check_rule(rule)
     for alert in ["NodeDown", "PeerUnreachable", "GroupWithoutLeader", "ApiCertificateExpires", "PeerCertificateExpires"]:
         check_query(f'ALERTS{{alertname="Multiraft{alert}"}}', "")
 

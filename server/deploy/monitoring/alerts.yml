@@ -131,3 +131,47 @@ groups:
         annotations:
           summary: "An upgrade is not finished."
           runbook: docs/operations/upgrade.md#upgrade
+      # Only the directory's leader has the series multiraft_cluster_*. These rules aggregate by job, so a change of leader restarts no timer.
+      - alert: MultiraftDirectoryWithoutLeader
+        expr: min by (job) (multiraft_directory_contact_age_seconds) > 30
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The directory has no leader. Tenants are served, but nothing is created, moved or healed."
+          runbook: docs/operations/recovery.md#the-directory-has-no-leader
+      - alert: MultiraftNodeDead
+        expr: max by (job) (multiraft_cluster_nodes{health="dead",wish=~"active|leaving"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes are dead. Start them, or retire them."
+          runbook: docs/operations/recovery.md#a-node-is-lost
+      - alert: MultiraftHealingBlocked
+        expr: max by (job) (multiraft_cluster_blocked_groups{reason="heal"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} groups have lost a voter and cannot replace it."
+          runbook: docs/operations/recovery.md#the-planner-is-blocked
+      - alert: MultiraftMassFailure
+        expr: max by (job) (multiraft_cluster_guarded_cells) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Many nodes are silent at once, so the planner heals nothing."
+          runbook: docs/operations/recovery.md#the-planner-is-blocked
+      - alert: MultiraftPlannerPaused
+        expr: max by (job) (multiraft_cluster_paused) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The planner has been paused for an hour, and replaces no dead node."
+          runbook: docs/operations/recovery.md#the-planner-is-blocked
+      # The planner undoes a move after three minutes without progress, and tries it again. A single such attempt fires no alert.
+      - alert: MultiraftMoveStuck
+        expr: max by (job) (max_over_time(multiraft_cluster_move_stall_seconds[10m])) > 90
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "Moves keep stalling. `multiraft cluster plan` shows what they wait for."
+          runbook: docs/operations/recovery.md#the-planner-is-blocked
