@@ -114,11 +114,15 @@ impl Directory {
         if !is_enrolled || copy.directory_id != self.cluster().directory_id {
             return false;
         }
+        let was_up = self.health(node.node_id) == Health::Up;
         let observed = self.observed.entry(node.node_id).or_default();
         observed.copy = position(copy);
         let counts = !report.has_failed;
         if counts {
             (observed.since, observed.report) = (self.now.led, Some(report));
+            if !was_up {
+                self.describe_nodes(); // an order that has waited for this report comes before the next tick
+            }
         }
         counts
     }

@@ -29,8 +29,6 @@ fn directory() -> Directory {
             ..ReportRequest::default()
         });
     }
-    let change = directory.tick(Now::default());
-    write(&mut directory, change);
     directory
 }
 

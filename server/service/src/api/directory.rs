@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use multiraft_proto::cluster::directory_server::Directory;
-use multiraft_proto::cluster::order::Order;
+use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
     AdoptRequest, AdoptResponse, Changed, CreateGroupsRequest, DeleteGroupRequest, GroupRecord,
     InitRequest, ListGroupsRequest, ListGroupsResponse, PlanRequest, PlanResponse, Policy,

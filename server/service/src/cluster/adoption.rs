@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use multiraft_engine::traits::{GroupWrite, PeerAddress};
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::node_record::Wish;
-use multiraft_proto::cluster::order::Order;
+use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
     AdoptRequest, AdoptResponse, Changed, DescribeRequest, Description, InitRequest, NodeRecord,
     Records, RecoverRequest, SurveyRequest,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::GroupId;
-use multiraft_proto::cluster::order::Order;
+use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{DeleteGroupRequest, UpdateGroupRequest};
 use multiraft_server_cluster::{FIRST_GROUP_ID, is_live, list, members};
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_proto::cluster::join_question::Question;
-use multiraft_proto::cluster::order::Order;
+use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{AdoptRequest, JoinAnswer, JoinQuestion};
 use multiraft_transport::credentials::SEAT_STRIDE;
 use multiraft_transport::inquiry::inquire_at;

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_proto::cluster::group_record::State;
-use multiraft_proto::cluster::order::Order;
+use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    AdoptRequest, AdoptResponse, Changed, CreateGroupsRequest, Outcome, ReportRequest,
-    SurveyResponse,
+    AdoptRequest, AdoptResponse, Changed, CreateGroupsRequest, NotifyRequest, Outcome,
+    ReportRequest, SurveyResponse,
 };
 use multiraft_server_cluster::{Change, Directory, Now, list, position};
 use parking_lot::Mutex;
@@ -200,9 +200,10 @@ impl Leader {
             if nodes.is_empty() {
                 return false;
             }
-            (directory.catalog().since(0), nodes)
+            (Some(directory.catalog().since(0)), nodes)
         };
-        let tell = async |node| self.agent.peer(node)?.notify(records.clone()).await;
+        let request = NotifyRequest { records };
+        let tell = async |node| self.agent.peer(node)?.notify(request.clone()).await;
         join_all(nodes.into_iter().map(tell)).await;
         true
     }

@@ -24,9 +24,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_proto::cluster::order::Order as Kind;
+use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    ClusterRecord, NodeRecord, Order, Outcome, Records, Sighting, SurveyRequest, SurveyResponse,
+    ClusterRecord, NodeRecord, Outcome, Records, Sighting, SubmitRequest, SurveyRequest,
+    SurveyResponse,
 };
 use multiraft_server_client::NOT_ENROLLED;
 use multiraft_server_cluster::{address, position};
@@ -191,9 +192,9 @@ impl Agent {
     }
 
     /// Has the directory's leader carry out an order. Returns when the copy here has the result.
-    pub async fn submit(&self, order: Kind) -> Result<Outcome, Status> {
+    pub async fn submit(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
-        let (order, began) = (Order { order: Some(order) }, Instant::now());
+        let (order, began) = (SubmitRequest { order: Some(order) }, Instant::now());
         let outcome = loop {
             let submitted = match self.current_leader() {
                 Some(contact) => self.submit_to(contact.leader, order.clone()).await,
@@ -219,7 +220,7 @@ impl Agent {
     }
 
     /// As [`Self::submit`] for an order that changes nothing. It does not wait for a directory that has long been silent.
-    async fn read(&self, order: Kind) -> Result<Outcome, Status> {
+    async fn read(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
         if self.contact_age().is_some_and(|age| age > 2 * CURRENT) {
             return Err(no_leader());
@@ -236,7 +237,7 @@ impl Agent {
             return result.clone();
         }
         let began = Instant::now();
-        let result = self.read(Kind::Barrier(SurveyRequest {})).await.map(drop);
+        let result = self.read(Order::Barrier(SurveyRequest {})).await.map(drop);
         *last = Some((began, result.clone()));
         result
     }
@@ -244,7 +245,7 @@ impl Agent {
     /// The cluster as the directory's leader sees it, or else as the copy has it.
     pub async fn survey(&self) -> Result<SurveyResponse, Status> {
         self.cluster()?;
-        let outcome = self.read(Kind::Survey(SurveyRequest {})).await;
+        let outcome = self.read(Order::Survey(SurveyRequest {})).await;
         let survey = outcome.ok().and_then(|outcome| outcome.survey);
         Ok(survey.unwrap_or_else(|| self.records().read().survey()))
     }

@@ -8,8 +8,8 @@ use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::peer_client::PeerClient;
 use multiraft_proto::cluster::peer_server::{Peer, PeerServer};
 use multiraft_proto::cluster::{
-    DescribeRequest, Description, NotifyResponse, Order, Outcome, Records, ReportRequest,
-    ReportResponse,
+    DescribeRequest, Description, NotifyRequest, NotifyResponse, Outcome, ReportRequest,
+    ReportResponse, SubmitRequest,
 };
 use multiraft_server_client::ANSWER_BYTES;
 use multiraft_server_cluster::address;
@@ -53,7 +53,11 @@ impl Agent {
         Ok(response?.into_inner())
     }
 
-    pub(super) async fn submit_to(&self, peer: NodeId, order: Order) -> Result<Outcome, Status> {
+    pub(super) async fn submit_to(
+        &self,
+        peer: NodeId,
+        order: SubmitRequest,
+    ) -> Result<Outcome, Status> {
         let outcome = if peer == self.node.about.node {
             Peer::submit(self, Request::new(order)).await
         } else {
@@ -96,7 +100,7 @@ impl Peer for Agent {
         }))
     }
 
-    async fn submit(&self, request: Request<Order>) -> Result<Response<Outcome>, Status> {
+    async fn submit(&self, request: Request<SubmitRequest>) -> Result<Response<Outcome>, Status> {
         let order = request.into_inner().order;
         let order = order.ok_or_else(|| {
             Status::unimplemented(
@@ -116,9 +120,13 @@ impl Peer for Agent {
             .map(Response::new)
     }
 
-    async fn notify(&self, request: Request<Records>) -> Result<Response<NotifyResponse>, Status> {
+    async fn notify(
+        &self,
+        request: Request<NotifyRequest>,
+    ) -> Result<Response<NotifyResponse>, Status> {
         let _enrolling = self.enrolling.lock().await;
-        self.enrol(request.into_inner()).await?;
+        self.enrol(request.into_inner().records.unwrap_or_default())
+            .await?;
         Ok(Response::new(NotifyResponse {}))
     }
 }
