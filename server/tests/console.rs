@@ -3,9 +3,11 @@
 //! A release build has 10,000 groups, and also measures frames and the node's processor time.
 
 mod conflicts;
+mod directory;
 
 use std::io::{Read, Write};
 use std::process::Command;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::support::cli::{done, multiraft, until};
@@ -16,6 +18,7 @@ use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use tokio::task::JoinSet;
+use tonic::transport::Channel;
 
 const IS_MEASURED: bool = !cfg!(debug_assertions);
 const GROUPS: u32 = if IS_MEASURED { 10_000 } else { 600 };
@@ -65,6 +68,19 @@ async fn fill_shop(node: &Process) {
     }
     for key in 10..70 {
         put(channel.clone(), SHOP, &format!("/users/{key}"), "")
+            .await
+            .unwrap();
+    }
+}
+
+/// Puts random digits, so that the group's snapshot stays large when it is compressed.
+async fn fill_with_noise(channel: Channel, group: u32, mebibytes: u32) {
+    for key in 0..mebibytes {
+        let value: String = (0..1 << 15)
+            .map(|_| format!("{:032x}", rand::random::<u128>()))
+            .collect::<Vec<_>>()
+            .concat();
+        put(channel.clone(), group, &key.to_string(), &value)
             .await
             .unwrap();
     }
@@ -120,7 +136,13 @@ async fn top_shows(node: &Process, texts: &[&str]) {
     .await;
 }
 
+/// Installs the driver once for all tests.
 fn install_driver() -> Result<(), String> {
+    static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();
+    INSTALLED.get_or_init(install).clone()
+}
+
+fn install() -> Result<(), String> {
     succeeds(Command::new("chromium").arg("--version"))?;
     std::fs::create_dir_all(output("console")).unwrap();
     for file in ["package.json", "package-lock.json", "browse.mjs"] {
@@ -149,7 +171,7 @@ fn browse(cluster: &Cluster, task: &str) {
     );
     assert!(
         driver.status().unwrap().success(),
-        "see failure.png in {}",
+        "see failure-{task}.png in {}",
         output("console").display()
     );
 }
@@ -164,15 +186,7 @@ async fn a_browser_finds_each_fault_with_its_cause_and_its_command() {
         browse(&cluster, "measure");
     }
     let channel = cluster.nodes[0].channel().await;
-    for key in 0..60 {
-        let value: String = (0..1 << 15)
-            .map(|_| format!("{:032x}", rand::random::<u128>()))
-            .collect::<Vec<_>>()
-            .concat();
-        put(channel.clone(), ORDERS, &key.to_string(), &value)
-            .await
-            .unwrap();
-    }
+    fill_with_noise(channel.clone(), ORDERS, 60).await;
     let mut clients = JoinSet::new();
     for group in 10..10 + GROUPS / 150 {
         let channel = channel.clone();

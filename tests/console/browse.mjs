@@ -1,6 +1,6 @@
 // Drives Chromium through the console of the cluster that server/tests/console.rs has made, and takes the pictures.
 //
-// node browse.mjs faults|measure PID-OF-NODE-1 ADDRESS…
+// node browse.mjs faults|measure|planner|leaderless PID-OF-NODE-1 ADDRESS…
 
 import assert from 'node:assert/strict';
 import { execSync } from 'node:child_process';
@@ -182,6 +182,51 @@ async function keepsToRoles() {
   assert.deepEqual(replicas.flatMap(replica => [...replica.watches, ...replica.leases]), []);
 }
 
+async function findsStoppedPlanner() {
+  await sees('Directory: led by node');
+  await sees('Planner: stopped by a mass failure');
+  assert.deepEqual(await card('Zone a').locator('td:first-child').allTextContents(), ['1', '4']);
+  await sees('up', row('Zone b', /^2/));
+  await sees('dead', row('Zone d', /^5/));
+  await row('Moves', /orders.*node 1node 4requested.*\d+ %.+/).waitFor();
+  await page.waitForFunction(() => document.querySelector('#zones progress')?.value > 0);
+  await row('Blocked groups', /group 7node 5heal.*multiraft cluster/).waitFor();
+  await sees('cannot be healed');
+  await sees('3 groups');
+  await picture('planner');
+  for (const [title, command] of [['A mass failure', 'cluster confirm'], ['The planner is paused', 'cluster resume'], ['Node 5 is down', 'node retire 5']]) {
+    for (const summary of await card(title).locator('summary').all()) await summary.click();
+    await sees(`multiraft ${command} --endpoint ${nodes[0]}`, card(title));
+  }
+
+  await find('orders');
+  await row('Policy', /^managed.*moving to 2, 3, 4.*1 GiB/).waitFor();
+  await row('Moves', 'requested').waitFor();
+  await sees(/^b$/, row('Members', /^2/));
+  assert.equal(await page.getByRole('button', { name: 'Remove' }).count(), 0);
+  await picture('moving');
+  await find('8'); // the page's node has no replica of it
+  await sees('pinned', row('Policy', 'wanted'));
+  await sees('multiraft group manage 8 --endpoint');
+  await row('Members', 'leader').waitFor();
+  await page.goto(`http://${nodes[0]}/#/group/1000000001`);
+  await sees('multiraft group undelete 1000000001');
+  await click('link', 'Cluster');
+  await click('link', /^Directory$/);
+  await page.getByRole('heading', { level: 1, name: 'The directory' }).waitFor();
+  await row('Members', 'leader').waitFor();
+}
+
+async function findsNoDirectory() {
+  await sees('Directory: no leader');
+  await sees('Tenants are served, but nothing is created', card('The directory has no leader'));
+  await sees('unknown', row('Zone a', /^1/));
+  await sees('Retired nodes: 5, 6');
+  await picture('leaderless');
+  for (const summary of await card('The directory has no leader').locator('summary').all()) await summary.click();
+  await sees('multiraft cluster recover --lost 2,3,4');
+}
+
 /** Percent of a core that the node takes in twenty seconds. */
 async function nodeLoad() {
   const threads = () => new Map(readdirSync(`/proc/${pid}/task`).map(id => [id, parseInt(readFileSync(`/proc/${pid}/task/${id}/schedstat`))]));
@@ -209,11 +254,12 @@ async function measure() {
 
 try {
   await page.goto(`http://${nodes[0]}/`);
-  for (const part of task === 'measure' ? [measure] : [findsFaults, browsesKeys, acts, keepsToRoles]) await part();
+  const faults = [findsFaults, browsesKeys, acts, keepsToRoles];
+  for (const part of { faults, measure: [measure], planner: [findsStoppedPlanner], leaderless: [findsNoDirectory] }[task]) await part();
   assert.deepEqual(mistakes, []);
 } catch (error) {
   console.error(mistakes);
-  await page.screenshot({ path: 'failure.png', fullPage: true });
+  await page.screenshot({ path: `failure-${task}.png`, fullPage: true });
   throw error;
 } finally {
   await browser.close();
