@@ -2,14 +2,14 @@
 
 use multiraft_proto::cluster::node_state::Health as Shown;
 use multiraft_proto::cluster::{
-    Blocked, Move, MoveState, PlanRequest, PlanResponse, SurveyResponse,
+    Blocked, GroupRecord, Move, MoveState, PlanRequest, PlanResponse, SurveyResponse,
 };
 use multiraft_server_planner::{self as planner, Health, Step, WhatIf};
 use tonic::Status;
 
 use super::Directory;
 use super::moves::recorded;
-use crate::record::label;
+use crate::record::{is_directory, label};
 
 /// The most moves, and the most blocked groups, of a survey.
 const MOST_SHOWN: usize = 1000;
@@ -78,7 +78,13 @@ impl Directory {
     }
 
     fn name(&self, group: u32) -> String {
-        self.catalog.group(group).map(label).unwrap_or_default()
+        let has_name =
+            |group: &&GroupRecord| is_directory(group.group_id) || !group.name.is_empty();
+        self.catalog
+            .group(group)
+            .filter(has_name)
+            .map(label)
+            .unwrap_or_default()
     }
 
     fn move_state(&self, group_id: u32, step: Move) -> MoveState {
