@@ -367,7 +367,7 @@ fn led(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
     (count(ready), count(has_leader.len()))
 }
 
-/// Begins groups on one node. One that it has left, or that was deleted, since an earlier run stays so.
+/// Begins groups on one node. A group that the node has left, or that is deleted, is skipped.
 async fn bootstrap(
     channel: Channel,
     groups: Vec<u32>,
