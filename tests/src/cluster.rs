@@ -7,10 +7,12 @@
 //!         clients ──┤ put, get, delete through every node ─▶ history ─▶ linearize, porcupine
 //!                   └ transactions, ranges, watches, leases ─▶ history ─▶ `mixed/judge`, by revisions
 //! ```
+//! With a directory, the nodes also forward calls, and the faults include wipes, retirements and moves.
 //! After each heal every group must take a write, and serve a read, through every node that has its data, in time.
 //! A violation is shown by the smallest part of the history that no order of its operations explains.
 
 mod clients;
+mod directory;
 mod disk;
 mod events;
 mod faults;
@@ -80,10 +82,13 @@ impl Cluster {
         let raft = plan
             .nodes()
             .map(|node| (node, process::raft_address(host(node))));
-        let (network, advertised) = Network::start(&raft.collect()).await?;
+        let (network, all_advertised) = Network::start(&raft.collect()).await?;
         let mut nodes = BTreeMap::new();
-        for (&id, &advertised) in &advertised {
-            let node = Node::new(id, program, host(id), advertised, dir)?;
+        for (&id, &advertised) in &all_advertised {
+            let mut node = Node::new(id, program, host(id), advertised, dir)?;
+            if plan.has_directory() {
+                node.join(all_advertised.values(), id <= plan.founders());
+            }
             nodes.insert(id, node);
         }
         let mut disks = BTreeMap::new();
@@ -112,22 +117,20 @@ impl Cluster {
         &self.nodes[&id]
     }
 
-    /// The members of every group.
+    /// The members of every group that is bootstrapped.
     fn members(&self) -> Vec<MemberConfig> {
-        let member = |node: &Node| {
-            let role = if node.id > self.plan.members {
+        let member = |id| {
+            let role = if id > self.plan.members {
                 Role::Witness
             } else {
                 Role::Member
             };
             MemberConfig {
-                node_id: node.id,
-                host: node.advertised().ip().to_string(),
-                port: i32::from(node.advertised().port()),
                 role: role.into(),
+                ..self.node(id).member(id)
             }
         };
-        self.nodes.values().map(member).collect()
+        (1..=self.plan.founders()).map(member).collect()
     }
 
     fn note(&self, what: impl std::fmt::Display) {

@@ -1,4 +1,4 @@
-//! Three short histories of real clusters. `cargo run --release -p multiraft-tests --bin cluster` runs longer ones, and
+//! Short histories of real clusters. `cargo run --release -p multiraft-tests --bin cluster` runs longer ones, and
 //! as many as one likes.
 #![cfg(target_os = "linux")] // each node has a loopback address of its own
 #![allow(
@@ -81,6 +81,11 @@ async fn what_operators_do_leaves_answers_right() {
         &[Fault::Drain, Fault::Transfer, Fault::Leave, Fault::Compact],
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_nodes_and_moving_groups_leave_answers_right() {
+    run(4, 0, &[Fault::Wipe, Fault::Move, Fault::Kill]).await;
 }
 
 /// Few operations that overlap, with few values, so that about half of the histories are sound.

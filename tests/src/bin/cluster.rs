@@ -43,6 +43,9 @@ struct Arguments {
     /// Kinds of faults to draw from, separated by commas. The default is all.
     #[arg(long, value_delimiter = ',', value_enum)]
     faults: Vec<Fault>,
+    /// Without --faults: the clusters have a directory, and their nodes are wiped, retired and added while groups move.
+    #[arg(long, conflicts_with = "faults")]
+    directory: bool,
     /// Times that faults overlap and are healed, in each history.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
@@ -82,11 +85,17 @@ fn main() -> ExitCode {
     }
     let mut arguments = Arguments::parse();
     if arguments.faults.is_empty() {
-        arguments.faults = Fault::value_variants().to_vec();
+        let all = Fault::value_variants().iter().copied();
+        arguments.faults = all.filter(|it| it.suits(arguments.directory)).collect();
         if let Err(error) = check_small_disks() {
             println!("no disk can be filled here: {error}");
             arguments.faults.retain(|&fault| fault != Fault::FullDisk);
         }
+    }
+    let has_directory = arguments.faults.iter().any(|it| it.needs_directory());
+    if let Some(&fault) = arguments.faults.iter().find(|it| !it.suits(has_directory)) {
+        println!("{} cannot hit a cluster with a directory", name(fault));
+        return ExitCode::FAILURE;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()

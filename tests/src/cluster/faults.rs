@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
+use multiraft_server_cluster::FIRST_GROUP_ID;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -42,6 +43,28 @@ pub enum Fault {
     Compact,
     /// The disks of some nodes are full for some seconds. Needs the right to mount a tmpfs.
     FullDisk,
+    /// A node loses its disk and bootstraps its groups again under its old id. A node with a new id then replaces it.
+    Wipe,
+    /// A node is emptied and retired, and a new one is added.
+    Decommission,
+    /// A group moves to other nodes.
+    Move,
+}
+
+impl Fault {
+    /// A history with such a fault has a directory.
+    pub fn needs_directory(self) -> bool {
+        matches!(self, Self::Wipe | Self::Decommission | Self::Move)
+    }
+
+    /// Whether a history with or without a directory can have it.
+    pub fn suits(self, has_directory: bool) -> bool {
+        if has_directory {
+            !matches!(self, Self::Leave | Self::FullDisk)
+        } else {
+            !self.needs_directory()
+        }
+    }
 }
 
 /// How a history is to be drawn.
@@ -51,7 +74,7 @@ pub struct Choice {
     pub faults: Vec<Fault>,
     /// Times that faults begin, overlap and are healed.
     pub rounds: u32,
-    /// Nodes without data, none or one; drawn if it is `None`.
+    /// Nodes without data, none or one; drawn if it is `None`. A cluster with a directory has none.
     pub witnesses: Option<u32>,
 }
 
@@ -64,7 +87,7 @@ pub struct Plan {
     pub members: u32,
     /// Nodes behind them that vote and have no data: none or one.
     pub witnesses: u32,
-    /// Groups, each on all nodes.
+    /// Groups. Without a directory, each is on all nodes.
     pub groups: u32,
     /// Keys of each group.
     pub keys: u32,
@@ -109,11 +132,15 @@ impl Plan {
         let nodes = rng.random_range(3..=5);
         let drawn = u32::from(rng.random_ratio(1, 3));
         let witnesses = choice.witnesses.unwrap_or(drawn).min(1);
-        let members = nodes - witnesses;
         let mut deck: Vec<Fault> = Vec::new();
         let rounds: Vec<Round> = (0..choice.rounds)
             .map(|_| round(&mut rng, choice, &mut deck))
             .collect();
+        let (members, witnesses) = if needs_directory(&rounds) {
+            (rng.random_range(4..=7), 0)
+        } else {
+            (nodes - witnesses, witnesses)
+        };
         let fills = |round: &Round| round.faults.iter().any(|f| f.fault == Fault::FullDisk);
         let small = if rounds.iter().any(fills) {
             rng.random_range(1..=members)
@@ -142,8 +169,36 @@ impl Plan {
 
     /// All group ids.
     pub fn group_ids(&self) -> std::ops::RangeInclusive<u32> {
-        1..=self.groups
+        if self.is_bootstrapped() {
+            1..=self.groups
+        } else {
+            FIRST_GROUP_ID..=FIRST_GROUP_ID + self.groups - 1
+        }
     }
+
+    /// Whether a directory places and routes the groups.
+    pub fn has_directory(&self) -> bool {
+        needs_directory(&self.rounds)
+    }
+
+    /// Whether the groups are bootstrapped by hand. With an odd seed, a directory adopts such groups.
+    pub fn is_bootstrapped(&self) -> bool {
+        !self.has_directory() || self.seed % 2 == 1
+    }
+
+    /// The nodes, from id 1 on, that start without `--join`.
+    pub fn founders(&self) -> u32 {
+        match (self.has_directory(), self.is_bootstrapped()) {
+            (false, _) => self.members + self.witnesses,
+            (true, true) => 3,
+            (true, false) => 1,
+        }
+    }
+}
+
+fn needs_directory(rounds: &[Round]) -> bool {
+    let mut faults = rounds.iter().flat_map(|round| &round.faults);
+    faults.any(|planned| planned.fault.needs_directory())
 }
 
 /// Deals from a deck with each kind once, so that no kind is rare.

@@ -1,5 +1,7 @@
 //! Faults: each begins, lasts until its time or the heal of its round, and is taken back.
 
+mod churn;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use tonic::{Code, Request, Status};
 
 use super::faults::{Fault, Planned};
 use super::network::Direction;
-use super::process::Stopped;
+use super::process::{Stopped, machine_of};
 use super::{Cluster, Problem};
 
 /// How long an operator's call may take.
@@ -89,6 +91,9 @@ impl Inflicted {
             Fault::Leave => self.leave().await?,
             Fault::Compact => self.compact().await,
             Fault::FullDisk => self.full_disk().await?,
+            Fault::Wipe => self.wipe().await?,
+            Fault::Decommission => self.decommission().await?,
+            Fault::Move => self.move_group().await,
         }
         Ok(())
     }
@@ -120,7 +125,10 @@ impl Inflicted {
 
     /// The leader of some group, as the node with the newest term knows it.
     async fn leader(&mut self) -> Option<u32> {
-        let group = self.any_group();
+        let mut group = self.any_group();
+        if self.cluster.plan.has_directory() && self.rng.random() {
+            group = multiraft_server_cluster::directory_group(0);
+        }
         let mut newest = (0, 0);
         for node in self.cluster.nodes.values() {
             let mut request = Request::new(StatusRequest {
@@ -136,7 +144,7 @@ impl Inflicted {
                 newest = told.chain([newest]).max()?;
             }
         }
-        Some(newest.1).filter(|&leader| leader != 0)
+        Some(machine_of(newest.1)).filter(|&leader| leader != 0)
     }
 
     /// These nodes and the others do not hear each other.
@@ -317,6 +325,7 @@ impl Inflicted {
 
     async fn transfer(&mut self) {
         let (asked, node_id, group_id) = (self.any_member(), self.any_member(), self.any_group());
+        let node_id = self.cluster.node(node_id).node_id();
         let mut client = AdminClient::new(self.cluster.node(asked).channel.clone());
         let request = TransferLeadershipRequest { group_id, node_id };
         let transferred = client.transfer_leadership(within(CALL, request)).await;

@@ -200,7 +200,7 @@ async fn carry(
         return;
     }
     let from = hello[DIALLER].try_into().map(u32::from_le_bytes);
-    let from = from.expect("the range has four bytes");
+    let from = super::process::machine_of(from.expect("the range has four bytes"));
     let (Some(there), Some(back)) = (links.get(&(from, to)), links.get(&(to, from))) else {
         panic!("a connection to node {to} does not begin with the transport's hello");
     };

@@ -5,8 +5,12 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use multiraft_proto::node::MemberConfig;
+use multiraft_proto::node::member_config::Role;
+use multiraft_transport::credentials::SEAT_STRIDE;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint};
@@ -20,8 +24,12 @@ const CONNECT: Duration = Duration::from_secs(1);
 
 /// A node, running or not.
 pub struct Node {
-    /// Its id.
+    /// The number of its machine, which is also its first id.
     pub id: u32,
+    /// Its present id.
+    present_id: AtomicU32,
+    /// The addresses for `--join`, if the cluster has a directory, and whether the next start names them.
+    join: (Option<String>, AtomicBool),
     /// The way to its API.
     pub channel: Channel,
     program: PathBuf,
@@ -64,6 +72,11 @@ pub fn host(cluster: u32, node: u32) -> Ipv4Addr {
     Ipv4Addr::new(127, 128 | high, low, cluster % 32 * 8 + node)
 }
 
+/// The machine on which a node runs or ran.
+pub fn machine_of(node_id: u32) -> u32 {
+    node_id % SEAT_STRIDE
+}
+
 /// Where a node listens for Raft.
 pub fn raft_address(host: Ipv4Addr) -> SocketAddr {
     (host, RAFT_PORT).into()
@@ -84,6 +97,8 @@ impl Node {
         let endpoint = Endpoint::from_shared(format!("http://{host}:{API_PORT}"))?;
         Ok(Self {
             id,
+            present_id: id.into(),
+            join: Default::default(),
             channel: endpoint.connect_timeout(CONNECT).connect_lazy(),
             program: program.to_owned(),
             host,
@@ -92,6 +107,36 @@ impl Node {
             log: dir.join(format!("node-{id}.log")),
             state: Mutex::new(State::Down),
         })
+    }
+
+    /// Makes it a node of a cluster with a directory. A founder is adopted, and the others ask these peers.
+    pub fn join<'a>(&mut self, peers: impl Iterator<Item = &'a SocketAddr>, is_founder: bool) {
+        let others = peers.filter(|peer| **peer != self.advertised);
+        let others: Vec<String> = others.map(ToString::to_string).collect();
+        self.join = (Some(others.join(",")), (!is_founder).into());
+    }
+
+    /// Its present id.
+    pub fn node_id(&self) -> u32 {
+        self.present_id.load(Ordering::Relaxed)
+    }
+
+    /// Starts it with an empty disk: under a new id that asks to be enrolled, or else under the old one that does not.
+    ///
+    /// # Errors
+    /// The data cannot be removed, or the program cannot be started.
+    pub fn wipe(&self, is_new: bool) -> io::Result<()> {
+        let mut state = self.state.lock();
+        end_any(std::mem::replace(&mut *state, State::Down));
+        if self.data_dir.exists() {
+            std::fs::remove_dir_all(&self.data_dir)?;
+        }
+        self.join.1.store(is_new, Ordering::Relaxed);
+        if is_new {
+            self.present_id.fetch_add(SEAT_STRIDE, Ordering::Relaxed);
+        }
+        drop(state);
+        self.start()
     }
 
     /// Starts it, unless it runs.
@@ -115,7 +160,7 @@ impl Node {
         let mut command = Command::new(&self.program);
         command
             .arg("serve")
-            .args(["--node", &self.id.to_string()])
+            .args(["--node", &self.node_id().to_string()])
             .args(["--api-host", &host, "--api-port", &API_PORT.to_string()])
             .args(["--raft-host", &host, "--raft-port", &RAFT_PORT.to_string()])
             .args(["--raft-advertise", &self.advertised.to_string()])
@@ -126,19 +171,18 @@ impl Node {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
+        if let (Some(peers), joins) = &self.join {
+            command.args(["--zone", &format!("zone-{}", self.id % 3)]);
+            if joins.load(Ordering::Relaxed) {
+                command.args(["--join", peers]);
+            }
+        }
         command
     }
 
     /// SIGKILL; returns whether there was a process.
     pub fn kill(&self) -> bool {
-        let state = std::mem::replace(&mut *self.state.lock(), State::Down);
-        match state {
-            State::Running(mut child) | State::Paused(mut child) | State::Stopping(mut child) => {
-                end(&mut child);
-                true
-            }
-            State::Down => false,
-        }
+        end_any(std::mem::replace(&mut *self.state.lock(), State::Down))
     }
 
     /// SIGTERM, if it runs; returns how the process ended. One that takes longer than `patience` is killed.
@@ -211,9 +255,14 @@ impl Node {
         Some(status)
     }
 
-    /// The address for members' lists.
-    pub fn advertised(&self) -> SocketAddr {
-        self.advertised
+    /// A voter with this id on its machine.
+    pub fn member(&self, node_id: u32) -> MemberConfig {
+        MemberConfig {
+            node_id,
+            host: self.advertised.ip().to_string(),
+            port: i32::from(self.advertised.port()),
+            role: Role::Member.into(),
+        }
     }
 }
 
@@ -224,10 +273,16 @@ fn signal(child: &Child, signal: Signal) {
     }
 }
 
-fn end(child: &mut Child) {
+/// Returns whether there was a process.
+fn end_any(state: State) -> bool {
+    let (State::Running(mut child) | State::Paused(mut child) | State::Stopping(mut child)) = state
+    else {
+        return false;
+    };
     if let Err(error) = child.kill().and_then(|()| child.wait().map(|_| ())) {
         eprintln!("process {}: {error}", child.id());
     }
+    true
 }
 
 impl Drop for Node {

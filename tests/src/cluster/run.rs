@@ -23,6 +23,8 @@ use super::{Cluster, Problem};
 
 /// How long the nodes may take to serve for the first time.
 const START: Duration = Duration::from_secs(60);
+/// How long the planner may take to end its moves. A replica that has missed its removal deletes itself after 30 s.
+const REST: Duration = Duration::from_secs(90);
 const RETRY: Duration = Duration::from_millis(20);
 /// How long the last reads may take, each.
 const LAST_READ: Duration = Duration::from_secs(10);
@@ -164,7 +166,12 @@ async fn live(
     recovery: Duration,
     heals: &mut Vec<Heal>,
 ) -> Result<(), Problem> {
-    bootstrap(cluster).await?;
+    if cluster.plan.is_bootstrapped() {
+        bootstrap(cluster).await?;
+    }
+    if cluster.plan.has_directory() {
+        cluster.form(START).await?;
+    }
     cluster.recovered(START).await?;
     let mut watching = watch_all(cluster);
     let (working, working_mixed) = (clients.start(cluster), mixed.start(cluster));
@@ -174,6 +181,9 @@ async fn live(
         if result.is_err() {
             break;
         }
+    }
+    if result.is_ok() && cluster.plan.has_directory() {
+        result = cluster.comes_to_rest(REST).await;
     }
     tokio::join!(clients.end(working), mixed.end(working_mixed));
     if result.is_ok() {
@@ -187,7 +197,7 @@ async fn live(
 async fn bootstrap(cluster: &Cluster) -> Result<(), Problem> {
     let began = Instant::now();
     for group_id in cluster.plan.group_ids() {
-        for node in cluster.nodes.values() {
+        for node in (1..=cluster.plan.founders()).map(|id| cluster.node(id)) {
             let group = Some(GroupConfig {
                 group_id,
                 members: cluster.members(),
