@@ -200,7 +200,7 @@ async function findsStoppedPlanner() {
   }
 
   await find('orders');
-  await row('Policy', /^managed.*moving to 2, 3, 4.*1 GiB/).waitFor();
+  await row('Policy', /^managed.*requested: 2, 3, 4.*1 GiB/).waitFor();
   await row('Moves', 'requested').waitFor();
   await sees(/^b$/, row('Members', /^2/));
   assert.equal(await page.getByRole('button', { name: 'Remove' }).count(), 0);

@@ -50,6 +50,8 @@ pub struct Directory {
     moves: BTreeMap<u32, Progress>,
     /// Groups whose move has stalled, with the time of the next try.
     stalled: BTreeMap<u32, Duration>,
+    /// The groups whose voters the operator has chosen.
+    requested: BTreeSet<u32>,
     /// The deleted groups, by the time of their purge.
     purges: BTreeSet<(u64, u32)>,
 }
@@ -66,6 +68,7 @@ impl Directory {
             sightings: BTreeMap::new(),
             moves: BTreeMap::new(),
             stalled: BTreeMap::new(),
+            requested: BTreeSet::new(),
             purges: BTreeSet::new(),
         };
         directory.apply(records);
@@ -135,6 +138,7 @@ impl Directory {
             groups.extend(record.map(|record| (id, groups::purged(record))));
         }
         self.size_directory(&mut groups);
+        self.end_requests(&mut groups);
         // The planner must know what has ended before it starts anything.
         for record in groups.values() {
             self.describe(record);

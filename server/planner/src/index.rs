@@ -39,15 +39,17 @@ impl Planner {
         self.count_zones();
     }
 
+    /// Whether a node keeps its replicas, although it may be down for now.
+    pub fn is_staying(&self, node: u32) -> bool {
+        self.hosts.get(&node).is_some_and(Host::is_staying)
+    }
+
     /// Adds a group, or replaces its description.
     pub fn set_group(&mut self, id: u32, mut group: Group) {
         group.voters.sort_unstable();
         group.voters.dedup();
         group.destination.sort_unstable();
         group.destination.dedup();
-        if group.destination == group.voters {
-            group.destination.clear();
-        }
         let Some(old) = self.groups.get(&id) else {
             return self.replace(
                 id,
@@ -134,8 +136,8 @@ impl Planner {
         let weigh = |value: &mut i128| *value += sign as i128 * i128::from(entry.group.bytes);
         let group = &entry.group;
         let voters = entry.planned().count();
-        let is_fixed =
-            group.is_essential || group.hold == Some(Hold::Pinned) || voters > MAX_SHARED_VOTERS;
+        let is_placed = group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
+        let is_fixed = group.is_essential || is_placed || voters > MAX_SHARED_VOTERS;
         let (preferred, sender) = (leader(id, group, None), sender(id, group));
         for node in entry.nodes() {
             let host = self.hosts.entry(node).or_insert_with(Host::unknown);

@@ -63,7 +63,7 @@ pub struct Group {
     pub voters: Vec<u32>,
     /// The move that is under way.
     pub moving: Option<Move>,
-    /// The voters that the operator has asked for. Empty: none in particular.
+    /// The voters that the operator has asked for. Balance, zones and disks do not move such a group. Empty: none in particular.
     pub destination: Vec<u32>,
     /// The size of its state.
     pub bytes: u64,
@@ -164,6 +164,11 @@ pub enum Obstacle {
     /// No node can take the replica.
     #[error("no other active node is up and has room: add a node")]
     NoNode,
+    /// A node that the operator has chosen cannot take the replica.
+    #[error(
+        "a requested node is down or has no room: start it, or change the request with `multiraft group move` or `group manage`"
+    )]
+    Destination,
     /// The group's voters share a zone, and no other zone can take one.
     #[error("no further zone has a node that is up and has room: add a node in another zone")]
     NoZone,

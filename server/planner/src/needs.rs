@@ -105,7 +105,7 @@ impl Case<'_> {
                 ..
             },
         ) = (Reason::Requested, self.group);
-        if destination.is_empty() {
+        if destination.is_empty() || destination == voters {
             return None;
         }
         let mut missing = destination

@@ -132,6 +132,8 @@ impl Case<'_> {
         };
         let lack = if reason == Reason::Zones {
             Obstacle::NoZone
+        } else if reason == Reason::Requested {
+            Obstacle::Destination
         } else {
             Obstacle::NoNode
         };

@@ -33,8 +33,8 @@ pub(crate) struct WaitArgs {
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "The planner replaces one voter at a time while the group serves. It continues if the subcommand is \
-    interrupted. A pinned group needs `group manage` first. The planner may move the group again later, unless \
-    `group pin` prevents that.\n\n\
+    interrupted. A pinned group needs `group manage` first. The group stays there until one of these nodes is \
+    dead, leaving or retired, or until `group manage` lets the planner choose again.\n\n\
     Example:\n  multiraft group move orders --to 4,5,6"
 )]
 pub(crate) struct MoveArgs {
@@ -54,7 +54,7 @@ pub(crate) struct MoveArgs {
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "A group is pinned if it was adopted, or if an operator has chosen or changed its members. The \
-    planner neither moves nor heals a pinned group.\n\n\
+    planner neither moves nor heals a pinned group. A named group also loses the place that `group move` has given it.\n\n\
     Examples:\n  multiraft group manage orders 7\n  multiraft group manage --all"
 )]
 pub(crate) struct ManageArgs {

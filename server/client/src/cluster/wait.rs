@@ -85,9 +85,9 @@ impl Directory {
                 .difference(&voters)
                 .count()
                 .max(voters.difference(destination).count());
-            match (record.destination.is_empty(), left) {
-                (true, 0) => Ok(Look::Done(record)),
-                (true, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
+            match (record.destination.iter().eq(destination), left) {
+                (_, 0) if record.r#move.is_none() => Ok(Look::Done(record)),
+                (false, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
                     "the move was given up, and group {group_id} runs on the nodes {}",
                     ids_text(&record.nodes)
                 ))),

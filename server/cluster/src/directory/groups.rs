@@ -267,7 +267,8 @@ impl Directory {
                     _ => 5,
                 };
             }
-            Some(false) | None => {}
+            Some(false) => group.destination.clear(),
+            None => {}
         }
         if request.voters == 0 && request.destination.is_empty() {
             return Ok(());
@@ -296,19 +297,17 @@ impl Directory {
                 active().count()
             ));
         }
-        let mut new = destination
-            .iter()
-            .filter(|node| !group.nodes.contains(node));
-        if let Some(node) = new.find(|id| active().all(|node| node.node_id != **id)) {
+        let may_stay = |id: u32| group.nodes.contains(&id) && self.planner.is_staying(id);
+        let mut new = destination.iter().filter(|id| !may_stay(**id));
+        if let Some(node) =
+            new.find(|id| !self.planner.is_staying(**id) || active().all(|it| it.node_id != **id))
+        {
             return refuse(format!(
-                "node {node} is no active node of the cluster: `multiraft node list` shows its nodes"
+                "node {node} is dead, or no active node of the cluster: `multiraft node list` shows its nodes"
             ));
         }
         group.voters = voters;
         group.destination = destination.into_iter().collect();
-        if group.destination == group.nodes && group.r#move.is_none() {
-            group.destination.clear();
-        }
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use multiraft_server_planner::{self as planner, Hold, Step};
 use tonic::Status;
 
 use super::Directory;
-use crate::{Change, FIRST_GROUP_ID, is_directory, same_group};
+use crate::{Change, FIRST_GROUP_ID, is_directory, members, same_group};
 
 /// A move without progress for so long is undone, and tried again after as long.
 const STALL: Duration = Duration::from_secs(180);
@@ -112,6 +112,11 @@ impl Directory {
         if seen.revision != old.revision || old.state() == State::Purged || !same_group(old, seen) {
             return None;
         }
+        // The members that a recovery has left behind may elect a leader among themselves.
+        let is_known = |node: &u32| members(old).any(|member| member == *node);
+        if seen.configuration < old.configuration && !seen.nodes.iter().all(is_known) {
+            return None;
+        }
         let mut new = old.clone();
         if old.state() == State::Creating {
             new.set_state(State::Active);
@@ -125,9 +130,6 @@ impl Directory {
             new.nodes.clone_from(&seen.nodes);
             new.other_members.clone_from(&seen.other_members);
             new.configuration = seen.configuration;
-        }
-        if new.r#move.is_none() && new.nodes == new.destination {
-            new.destination.clear();
         }
         if new.is_pinned {
             new.voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
@@ -158,6 +160,19 @@ impl Directory {
         if voters != old.voters {
             let record = changed.entry(old.group_id).or_insert_with(|| old.clone());
             record.voters = voters;
+        }
+    }
+
+    /// Hands a group back to the planner when a node that the operator has chosen for it is dead, leaving or retired.
+    pub(super) fn end_requests(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        let is_staying = |node: &u32| self.planner.is_staying(*node);
+        let groups = self
+            .requested
+            .iter()
+            .filter_map(|id| self.catalog.group(*id));
+        for old in groups.filter(|group| !group.destination.iter().all(is_staying)) {
+            let record = changed.entry(old.group_id).or_insert_with(|| old.clone());
+            record.destination.clear();
         }
     }
 
@@ -224,6 +239,11 @@ impl Directory {
                 ..Progress::default()
             };
             self.moves.insert(id, progress);
+        }
+        if group.destination.is_empty() {
+            self.requested.remove(&id);
+        } else {
+            self.requested.insert(id);
         }
         let hold = match group.state() {
             State::Purged => {

@@ -21,6 +21,8 @@ const ABSENT: Duration = Duration::from_secs(30);
 pub(super) struct Observed {
     /// The time of its last report, or at which this leader first knew of it.
     pub since: Duration,
+    /// The last time at which a mass failure of its cell began to end.
+    pub reprieve: Duration,
     /// Its last report, without groups.
     pub report: Option<ReportRequest>,
     pub copy: (u32, u64),
@@ -85,8 +87,16 @@ impl Directory {
     }
 
     pub(super) fn health(&self, node: u32) -> Health {
+        let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
+        let reprieve = self.observed.get(&node).map(|seen| seen.reprieve);
+        let is_confirmed = || {
+            self.catalog
+                .node(node)
+                .is_some_and(|it| it.is_confirmed_down)
+        };
+        let is_due = || reprieve.unwrap_or_default() + dead_after <= self.now.led || is_confirmed();
         match self.silence(node) {
-            long if long >= Duration::from_millis(self.cluster().dead_after_millis) => Health::Dead,
+            long if long >= dead_after && is_due() => Health::Dead,
             long if long >= ABSENT => Health::Absent,
             long if long >= SILENT => Health::Silent,
             short if short < LATE && self.report(node).is_some() => Health::Up,
@@ -115,6 +125,13 @@ impl Directory {
             return false;
         }
         let was_up = self.health(node.node_id) == Health::Up;
+        let cell = record.map_or(0, |record| record.cell);
+        // Else the first node of a zone that returns would get the replicas of those that start a little later.
+        if !was_up && !report.has_failed && self.planner.guarded_cells().contains(&cell) {
+            for peer in self.catalog.nodes().filter(|peer| peer.cell == cell) {
+                self.observed.entry(peer.node_id).or_default().reprieve = self.now.led;
+            }
+        }
         let observed = self.observed.entry(node.node_id).or_default();
         observed.copy = position(copy);
         let counts = !report.has_failed;

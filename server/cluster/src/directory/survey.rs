@@ -1,5 +1,6 @@
 //! What the leader shows of the cluster and of its plan.
 
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_state::Health as Shown;
 use multiraft_proto::cluster::{
     Blocked, GroupRecord, Move, MoveState, PlanRequest, PlanResponse, SurveyResponse,
@@ -40,13 +41,13 @@ impl Directory {
                 (node.capacity_bytes, node.used_bytes) = (report.capacity_bytes, report.used_bytes);
             }
         }
-        let blocked = self.planner.blocked();
+        let blocked: Vec<_> = self.shown(&self.planner.blocked()).collect();
         SurveyResponse {
             leader,
             move_count: count(self.moves.len()),
             moves: self.moves_under_way().take(MOST_SHOWN).collect(),
             blocked_count: count(blocked.len()),
-            blocked: self.shown(&blocked).take(MOST_SHOWN).collect(),
+            blocked: blocked.into_iter().take(MOST_SHOWN).collect(),
             guarded_cells: self.planner.guarded_cells(),
             ..survey
         }
@@ -111,16 +112,27 @@ impl Directory {
         })
     }
 
+    /// A deleted group is no problem, unless it keeps a node from leaving.
     fn shown(&self, blocked: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
-        blocked.iter().map(|blocked| Blocked {
-            group_id: blocked.group,
-            name: self.name(blocked.group),
-            r#move: Some(recorded(planner::Move {
-                from: blocked.from,
-                to: None,
-                reason: blocked.reason,
-            })),
-            obstacle: blocked.obstacle.to_string(),
+        blocked.iter().filter_map(|blocked| {
+            let obstacle = match (self.catalog.group(blocked.group)?.state(), blocked.reason) {
+                (State::Deleted, planner::Reason::Drain) => format!(
+                    "the group is deleted, and its data cannot move: drop it with `multiraft group delete {} --now`",
+                    blocked.group
+                ),
+                (State::Deleted, _) => return None,
+                _ => blocked.obstacle.to_string(),
+            };
+            Some(Blocked {
+                group_id: blocked.group,
+                name: self.name(blocked.group),
+                r#move: Some(recorded(planner::Move {
+                    from: blocked.from,
+                    to: None,
+                    reason: blocked.reason,
+                })),
+                obstacle,
+            })
         })
     }
 }

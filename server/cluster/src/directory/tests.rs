@@ -2,11 +2,15 @@
 
 use std::num::NonZeroU64;
 
-use multiraft_proto::cluster::{CreateGroupsRequest, DeleteGroupRequest, InitRequest, NodeRecord};
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{
+    CreateGroupsRequest, DeleteGroupRequest, InitRequest, Move, NodeRecord, UpdateGroupRequest,
+    UpdateNodeRequest,
+};
 use tonic::Code;
 
 use super::*;
-use crate::{FIRST_GROUP_ID, founding};
+use crate::{FIRST_GROUP_ID, founding, is_directory};
 
 fn node(id: u32, incarnation: u64) -> NodeRecord {
     NodeRecord {
@@ -87,4 +91,211 @@ fn a_copy_takes_only_records_that_leave_no_gap() {
     assert_eq!(copy.since(0), newest.since(0));
     assert!(copy.apply(founding::recover(newest.since(0), 2, &[1])));
     assert!(!copy.apply(newest.since(0)), "an earlier generation");
+}
+
+/// Nodes in three zones that are up, with groups. A node is dead after a minute.
+fn cluster(nodes: u32, groups: u32) -> Directory {
+    let zoned = |id| NodeRecord {
+        zone: format!("zone-{}", id % 3),
+        ..node(id, 7)
+    };
+    let init = InitRequest {
+        dead_after_millis: 60_000,
+        ..InitRequest::default()
+    };
+    let records = founding::found(NonZeroU64::MIN, &init, 1, (1..=nodes).map(zoned).collect());
+    let mut directory = Directory::new(records.unwrap(), Now::default());
+    pass(&mut directory, 1, &[]);
+    let names: Vec<_> = (0..groups).map(|number| format!("t{number}")).collect();
+    create(&mut directory, &names).unwrap();
+    pass(&mut directory, 10, &[]);
+    directory
+}
+
+/// Lets seconds pass in which all other nodes report, and every move succeeds. Returns the moves of tenants.
+fn pass(directory: &mut Directory, seconds: u32, silent: &[u32]) -> Vec<Move> {
+    let mut moves = Vec::new();
+    for _ in 0..seconds {
+        let mut groups = Vec::new();
+        for group in directory.catalog.groups() {
+            let mut nodes = group.nodes.clone();
+            if let Some(step) = group
+                .r#move
+                .filter(|it| !it.is_undone && !silent.contains(&it.to))
+            {
+                nodes.retain(|node| *node != step.from);
+                nodes.extend(Some(step.to).filter(|node| *node != 0));
+                nodes.sort_unstable();
+                moves.extend((!is_directory(group.group_id)).then_some(step));
+            }
+            groups.push(sighting(group, nodes, group.configuration + 1));
+        }
+        let nodes = directory.catalog.nodes().cloned();
+        let nodes: Vec<_> = nodes.filter(|it| !silent.contains(&it.node_id)).collect();
+        for node in nodes {
+            directory.observe(ReportRequest {
+                node: Some(node),
+                copy: Some(directory.cluster()),
+                groups: groups.clone(),
+                ..ReportRequest::default()
+            });
+        }
+        let mut now = directory.now;
+        now.led += Duration::from_secs(1);
+        let change = directory.tick(now);
+        write(directory, change);
+    }
+    moves
+}
+
+fn sighting(group: &GroupRecord, nodes: Vec<u32>, configuration: u64) -> Sighting {
+    Sighting {
+        group_id: group.group_id,
+        revision: group.revision,
+        nodes,
+        configuration,
+        ..Sighting::default()
+    }
+}
+
+fn update(directory: &mut Directory, group: &str, request: UpdateGroupRequest) {
+    let group = group.to_owned();
+    let change = directory.update_group(&UpdateGroupRequest { group, ..request });
+    write(directory, change.unwrap());
+}
+
+fn request_move(directory: &mut Directory, group: &str, destination: &[u32]) {
+    let request = UpdateGroupRequest {
+        destination: destination.to_vec(),
+        ..UpdateGroupRequest::default()
+    };
+    update(directory, group, request);
+}
+
+fn set_pinned(directory: &mut Directory, group: &str, is_pinned: bool) {
+    let request = UpdateGroupRequest {
+        is_pinned: Some(is_pinned),
+        ..UpdateGroupRequest::default()
+    };
+    update(directory, group, request);
+}
+
+fn wish(directory: &mut Directory, node_id: u32, wish: Wish) {
+    let change = directory.update_node(&UpdateNodeRequest {
+        node_id,
+        wish: wish.into(),
+        ..UpdateNodeRequest::default()
+    });
+    write(directory, change.unwrap());
+}
+
+fn voters(directory: &Directory, group: &str) -> Vec<u32> {
+    directory.catalog.find(group).unwrap().nodes.clone()
+}
+
+#[test]
+fn a_moved_group_stays_until_the_operator_hands_it_back() {
+    let mut directory = cluster(6, 4);
+    // Two of these nodes share a zone.
+    for group in ["t0", "t1", "t2", "t3"] {
+        request_move(&mut directory, group, &[1, 2, 4]);
+    }
+    pass(&mut directory, 20, &[]);
+    for group in ["t0", "t1", "t2", "t3"] {
+        assert_eq!(voters(&directory, group), [1, 2, 4]);
+    }
+    assert_eq!(directory.survey(1).blocked, []);
+    set_pinned(&mut directory, "t0", false);
+    pass(&mut directory, 20, &[]);
+    assert_ne!(voters(&directory, "t0"), [1, 2, 4]);
+}
+
+#[test]
+fn a_requested_place_is_given_up_with_any_of_its_nodes() {
+    let ends = [
+        (Wish::Retired, &[6][..], 5),
+        (Wish::Leaving, &[], 5),
+        (Wish::Active, &[6], 70),
+    ];
+    for ((end, silent, seconds), has_arrived) in
+        ends.iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let mut directory = cluster(6, 1);
+        request_move(&mut directory, "t0", &[1, 2, 3]);
+        pass(&mut directory, 10, &[]);
+        request_move(&mut directory, "t0", &[4, 5, 6]);
+        pass(&mut directory, if has_arrived { 10 } else { 0 }, &[]);
+        pass(
+            &mut directory,
+            if silent.is_empty() { 0 } else { 5 },
+            silent,
+        );
+        wish(&mut directory, 6, *end);
+        pass(&mut directory, 10 + seconds, silent);
+        let group = directory.catalog.find("t0").unwrap();
+        assert!(!group.nodes.contains(&6), "{group:?}");
+        assert_eq!((group.nodes.len(), &group.destination[..]), (3, &[][..]));
+        assert_eq!(directory.survey(1).blocked, []);
+    }
+}
+
+#[test]
+fn a_zone_that_returns_node_by_node_causes_no_move() {
+    let mut directory = cluster(9, 90);
+    let zone = [3, 6, 9];
+    for first in 0..=3 {
+        let seconds = if first == 0 { 300 } else { 25 };
+        assert_eq!(pass(&mut directory, seconds, &zone[first..]), []);
+    }
+    // A node that stays away is replaced all the same.
+    pass(&mut directory, 300, &zone);
+    pass(&mut directory, 70, &zone[2..]);
+    assert_eq!(directory.catalog.replicas(9), 0);
+}
+
+#[test]
+fn a_deleted_group_is_reported_only_if_it_holds_up_a_node() {
+    let mut directory = cluster(6, 1);
+    let nodes = voters(&directory, "t0");
+    set_pinned(&mut directory, "t0", true);
+    let request = DeleteGroupRequest {
+        group: "t0".to_owned(),
+        is_immediate: false,
+    };
+    let change = directory.delete_group(&request).unwrap();
+    write(&mut directory, change);
+    pass(&mut directory, 70, &nodes[..1]);
+    let survey = directory.survey(1);
+    assert_eq!((survey.blocked_count, survey.blocked), (0, vec![]));
+    pass(&mut directory, 2, &[]);
+    wish(&mut directory, nodes[0], Wish::Leaving);
+    let blocked = directory.survey(1).blocked;
+    assert!(blocked[0].obstacle.contains("--now"), "{blocked:?}");
+}
+
+#[test]
+fn a_record_follows_only_its_own_group() {
+    let mut directory = cluster(6, 1);
+    let report = |directory: &mut Directory, id, nodes: &[u32], configuration| {
+        let mut record = directory.catalog.group(id).cloned().unwrap_or_default();
+        record.group_id = id;
+        let seen = sighting(&record, nodes.to_vec(), configuration);
+        let groups = Vec::from_iter(directory.after_sighting(&seen));
+        let change = Change {
+            groups,
+            ..Change::default()
+        };
+        write(directory, change);
+        directory.catalog.group(id).unwrap().nodes.clone()
+    };
+    assert_eq!(report(&mut directory, 7, &[1, 2, 3], 10), [1, 2, 3]);
+    // Another group that was bootstrapped with this id.
+    assert_eq!(report(&mut directory, 7, &[4, 5, 6], 99), [1, 2, 3]);
+    // The quorum is recovered on one member.
+    assert_eq!(report(&mut directory, 7, &[1], 12), [1]);
+    // The lost members return, and elect a leader among themselves.
+    assert_eq!(report(&mut directory, 7, &[1, 2, 3], 10), [1]);
+    assert_eq!(report(&mut directory, 7, &[1, 4, 5], 14), [1, 4, 5]);
+    // The survivor of another recovery has missed the last change.
+    assert_eq!(report(&mut directory, 7, &[4], 13), [4]);
 }

@@ -87,9 +87,6 @@ impl Cluster {
         self.edit_group(id, |group| {
             group.voters = new_voters(group);
             group.moving = None;
-            if group.destination == group.voters {
-                group.destination.clear();
-            }
         });
     }
 

@@ -227,7 +227,7 @@ fn a_destination_is_reached_one_voter_at_a_time_and_never_prevents_healing() {
     cluster.edit_group(1, |group| group.destination = vec![1, 2, 4]);
     assert_eq!(
         (cluster.settle(), cluster.obstacles()),
-        (vec![], vec![(Reason::Requested, Obstacle::NoNode)])
+        (vec![], vec![(Reason::Requested, Obstacle::Destination)])
     );
     cluster.set_health(3, Health::Dead);
     assert_eq!(cluster.settle(), [swap(1, 3, 5, Reason::Heal)]);

@@ -144,7 +144,7 @@ export function recordCards(survey, { groupId, voters, nodes, destination, isPin
   return [
     card('Placement and policy', table('Policy', ['Placement', 'Voters', 'Quota', 'Rate', 'History', 'Port', 'Labels'], [[
       isPinned ? h('span.toned.DEGRADED', 'pinned') : 'managed',
-      `${voters} wanted, on nodes ${nodes.join(', ')}${destination.length ? `, moving to ${destination.join(', ')}` : ''}`,
+      `${voters} wanted, on nodes ${nodes.join(', ')}${destination.length ? `; requested: ${destination.join(', ')}` : ''}`,
       setting(quotaBytes, size), setting(rate, units => `${number(units)} units/s`),
       retentionRevisions ? setting(retentionRevisions, count => counted(count, 'revision')) : setting(retentionMillis, duration),
       port || null, Object.entries(labels).map(label => label.join('=')).sort().join(', ') || null,
