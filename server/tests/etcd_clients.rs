@@ -18,6 +18,15 @@ const TENANTS: std::ops::Range<u32> = 101..121;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcds_clients_find_an_etcd_also_when_a_leader_dies() {
+    find_an_etcd(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcds_clients_find_an_etcd_through_a_node_without_the_group() {
+    find_an_etcd(true).await;
+}
+
+async fn find_an_etcd(is_routed: bool) {
     let program = match build_go("etcd_clients") {
         Ok(program) => program,
         Err(reason) => return skip::skip("etcd's clients", &reason, &["go"]),
@@ -25,15 +34,24 @@ async fn etcds_clients_find_an_etcd_also_when_a_leader_dies() {
     let mut cluster = Cluster::start(3);
     cluster.bootstrap(DEFAULT_GROUP).await;
     cluster.bootstrap(GROUP).await;
+    if is_routed {
+        cluster.add_router().await;
+    }
     let endpoints = endpoints(&cluster);
     for part in ["same", "users", "recipes", "lasting"] {
         let mut judge = Command::new(&program);
+        if is_routed {
+            judge.args(["-seeds", "5"]); // a router does not decode what it forwards
+        }
         judge.args(["-group", &GROUP.to_string(), part, &endpoints]);
         holds(&mut judge, &mut cluster, GROUP).await;
     }
-    let mut judge = Command::new(&program);
-    judge.args(["commands", &endpoints]);
-    holds(&mut judge, &mut cluster, DEFAULT_GROUP).await;
+    // `etcdctl move-leader` looks for the leader among its endpoints.
+    if !is_routed {
+        let mut judge = Command::new(&program);
+        judge.args(["commands", &endpoints]);
+        holds(&mut judge, &mut cluster, DEFAULT_GROUP).await;
+    }
 
     for tenant in TENANTS {
         cluster.bootstrap(tenant).await;

@@ -7,6 +7,7 @@
 //! ```
 
 use std::fs::File;
+use std::path::Path;
 use std::process::Command;
 
 use crate::support::Cluster;
@@ -22,8 +23,17 @@ async fn a_kubernetes_api_server_finds_an_etcd_also_when_leaders_die() {
         return;
     }
     let program = build_go("kubernetes").unwrap();
+    for is_routed in [false, true] {
+        judge(&program, is_routed).await;
+    }
+}
+
+async fn judge(program: &Path, is_routed: bool) {
     let mut cluster = Cluster::start(3);
     cluster.bootstrap(GROUP).await;
+    if is_routed {
+        cluster.add_router().await;
+    }
     let group = format!("g{GROUP}");
     let mut judge = Command::new(program);
     judge.args(["-deaths", "3", "-group", &group, &endpoints(&cluster)]);

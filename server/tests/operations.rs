@@ -96,6 +96,11 @@ fn a_cluster_places_routes_and_heals_its_groups() {
 }
 
 #[test]
+fn a_kubernetes_api_server_works_while_all_replicas_of_its_group_move() {
+    passes("moving_tenant");
+}
+
+#[test]
 fn the_program_stands_in_for_etcd() {
     passes("drop_in");
 }

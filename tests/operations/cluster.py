@@ -94,6 +94,9 @@ def names_and_policies(nodes):
     refused("taken", entry, "group", "rename", "raced", "old")
     refused("5 active nodes", entry, "group", "create", "large", "--voters", 5)
     at(entry, "large").refuses(404, "large", "kv/range", {"key": b64("a")})
+    for node in nodes:
+        oversized = {"create_request": {"key": b64("x" * (4 << 20))}}
+        assert at(node, "raced").attempt("watch", oversized)[0] == 429, "a client would repeat it after UNAVAILABLE"
     at(entry, "4294967295").refuses(403, "directory", "kv/put", {"key": b64("a")})
 
     at(entry, "raced").put("filler", "x" * 20_000)

@@ -68,9 +68,10 @@ pub fn succeeds(command: &mut Command) -> Result<(), String> {
     output.status.success().then_some(()).ok_or(words)
 }
 
-/// The nodes, as judges take them.
+/// The nodes, as judges take them. A router stands in for all, as a load balancer would.
 pub fn endpoints(cluster: &Cluster) -> String {
-    let ports = cluster.nodes.iter().map(|node| node.api_port);
+    let nodes = cluster.nodes.iter();
+    let ports = nodes.map(|node| cluster.router.as_ref().unwrap_or(node).api_port);
     let endpoints = ports.map(|port| format!("127.0.0.1:{port}"));
     endpoints.collect::<Vec<_>>().join(",")
 }

@@ -31,11 +31,10 @@ use multiraft_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest};
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{BootstrapRequest, GroupConfig, MemberConfig};
-use tonic::transport::Channel;
-use tonic::{Request, Status};
-
 pub use ports::free_ports;
 use running::Running;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 /// Long beyond anything that works.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -56,7 +55,9 @@ pub struct Process {
 
 pub struct Cluster {
     pub nodes: Vec<Process>,
-    _dir: tempfile::TempDir,
+    /// A further node, which has none of the groups and forwards all calls.
+    pub router: Option<Process>,
+    dir: tempfile::TempDir,
 }
 
 impl Cluster {
@@ -68,26 +69,26 @@ impl Cluster {
     /// the cluster.
     pub fn start_at(size: u32, data_dir: impl Fn(&Path, u32) -> PathBuf) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let ports = free_ports(3 * size as usize);
-        let nodes = (1..=size).zip(ports.chunks(3)).map(|(id, ports)| {
-            let data_dir = data_dir(dir.path(), id);
-            let mut node = Process {
-                id,
-                api_port: ports[0],
-                raft_port: ports[1],
-                metrics_port: ports[2],
-                data_dir,
-                advertised_port: ports[1],
-                arguments: Vec::new(),
-                child: None,
-            };
-            node.start();
-            node
-        });
+        let nodes = (1..=size).map(|id| Process::spawn(id, data_dir(dir.path(), id), Vec::new()));
         Self {
             nodes: nodes.collect(),
-            _dir: dir,
+            router: None,
+            dir,
         }
+    }
+
+    /// Gives the cluster a directory and a router. Groups that are bootstrapped stay on their nodes.
+    pub async fn add_router(&mut self) {
+        self.ready().await;
+        cli::done(&self.nodes.iter().collect::<Vec<_>>(), &["cluster", "init"]);
+        let join = format!("--join=127.0.0.1:{}", self.nodes[0].raft_port);
+        let id = u32::try_from(self.nodes.len()).unwrap() + 1;
+        let router = Process::spawn(id, self.dir.path().join("router"), vec![join]);
+        cli::until("the router is enrolled", || {
+            cli::multiraft(&[&router], &["cluster", "plan"])
+        })
+        .await;
+        self.router = Some(router);
     }
 
     /// Returns when all nodes serve.
@@ -138,6 +139,22 @@ impl Cluster {
 }
 
 impl Process {
+    fn spawn(id: u32, data_dir: PathBuf, arguments: Vec<String>) -> Self {
+        let ports = free_ports(3);
+        let mut node = Self {
+            id,
+            api_port: ports[0],
+            raft_port: ports[1],
+            metrics_port: ports[2],
+            data_dir,
+            advertised_port: ports[1],
+            arguments,
+            child: None,
+        };
+        node.start();
+        node
+    }
+
     pub fn start(&mut self) {
         let log = std::fs::File::create(self.data_dir.with_extension("log")).unwrap();
         self.child = Some(Running::spawn(self.command().stderr(log)));

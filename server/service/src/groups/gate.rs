@@ -530,9 +530,12 @@ impl<B: Backend> Gate<B> {
     }
 }
 
+/// The metadata of [`needs_leader`].
+pub(crate) const NEEDS_LEADER: &str = "hasleader";
+
 /// Whether a client wants no answer from where the group has no leader.
 pub fn needs_leader(metadata: &MetadataMap) -> bool {
-    let wanted = metadata.get("hasleader");
+    let wanted = metadata.get(NEEDS_LEADER);
     wanted.is_some_and(|value| value == "true")
 }
 

@@ -40,12 +40,13 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Status};
 
 pub(crate) use self::envelope::{Credentials, client_address};
-use self::relay::Upload;
+use self::relay::{Refusal, Upload};
 use crate::access::certificate::ClientCertificate;
 use crate::admission::connection::OpenCall;
 use crate::cluster::Agent;
 use crate::cluster::links::{Lane, Unanswered};
 use crate::error::{BackendError, ELSEWHERE};
+use crate::groups::gate::NEEDS_LEADER;
 use crate::groups::{Backend, NodeParts};
 use crate::methods::{Kind, Method};
 use crate::telemetry::counts::GroupCounts;
@@ -157,7 +158,8 @@ impl Forwarder {
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
         let method = Method::of(head.uri.path());
-        let mut upload = Upload::of(body, method, &call).await?;
+        let refusal = Refusal::default();
+        let mut upload = Upload::of(body, method, &call, &refusal).await?;
         let (began, mut target, mut is_confirmed) = (Instant::now(), Some(target), false);
         while let Some(present) = &target {
             match present {
@@ -182,13 +184,14 @@ impl Forwarder {
                     let may_leave = self.has_peer_tls || !(is_secret && self.node.about.has_tls);
                     let outgoing = envelope::outgoing(&head, headers, group.as_ref())?;
                     let members = if may_leave { &members[..] } else { &[] };
-                    if let Some(response) =
-                        self.offer(&outgoing, method, &mut upload, members).await?
-                    {
+                    let is_last = routed.is_none() || began.elapsed() > ROUTE_PATIENCE;
+                    let offered = self.offer(&outgoing, (method, is_last), &mut upload, members);
+                    let offered = offered.await;
+                    if let Some(response) = offered.map_err(|error| refusal.or(error))? {
                         return relay::relay(
                             response,
                             method,
-                            &call,
+                            (&call, refusal),
                             self.node.gate.answers(),
                             *routed,
                         )
@@ -204,7 +207,7 @@ impl Forwarder {
                              certificates, or ask a node that has the group",
                         ));
                     }
-                    if routed.is_none() || began.elapsed() > ROUTE_PATIENCE {
+                    if is_last {
                         return Err(unreachable(group.as_ref(), members));
                     }
                     tokio::time::sleep(ROUTE_PAUSE).await;
@@ -225,20 +228,25 @@ impl Forwarder {
 
     /// Offers a call to each member. `None`: none has done anything for it.
     ///
-    /// Members that reach no leader are asked again after all others, because the group may be electing one.
+    /// Members that reach no leader are asked again after all others, because the group may be electing one. They would refuse a
+    /// stream that needs a leader, so that waits for the last round. Else:
+    /// 1. the leader dies, and its forwarded watches end;
+    /// 2. the client resumes them at once, during the election;
+    /// 3. etcd's client takes "no leader" for final, and an API server lists all its objects again.
     async fn offer(
         &self,
         head: &Parts,
-        method: Method,
+        (method, is_last): (Method, bool),
         upload: &mut Upload,
         members: &[(NodeId, PeerAddress)],
-    ) -> Result<Option<Response<Body>>, Status> {
+    ) -> Result<Option<Response<Body>>, BackendError> {
         let is_stream = method.has_request_stream() || method.has_response_stream();
         let lane = if is_stream {
             Lane::Streams
         } else {
             Lane::Calls
         };
+        let waits = is_stream && !is_last && head.headers.contains_key(NEEDS_LEADER);
         let mut turns: VecDeque<_> = members.iter().map(|member| (member, false)).collect();
         while let Some((member @ (peer, address), is_second)) = turns.pop_front() {
             let (body, start) = upload.offer();
@@ -250,7 +258,7 @@ impl Forwarder {
             }
             match self.agent.links.call((*peer, lane), address, request).await {
                 Ok(response) if response.headers().contains_key(DECLINED) => {
-                    if !is_second && response.headers().contains_key(LEADERLESS) {
+                    if !is_second && !waits && response.headers().contains_key(LEADERLESS) {
                         turns.push_back((member, true));
                     }
                 }
@@ -263,7 +271,7 @@ impl Forwarder {
                     return Ok(Some(response));
                 }
                 Err(Unanswered::NotSent) => {}
-                Err(Unanswered::Lost) => return Err(BackendError::Timeout.into()),
+                Err(Unanswered::Lost) => return Err(BackendError::Timeout),
             }
         }
         Ok(None)

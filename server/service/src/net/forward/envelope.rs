@@ -10,6 +10,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
+use crate::groups::gate::NEEDS_LEADER;
 use crate::groups::route::{Authority, PortGroup};
 use crate::methods::is_group_page;
 
@@ -42,7 +43,12 @@ impl Credentials {
         group: Option<&GroupRef>,
     ) -> Result<HeaderMap, Status> {
         let mut headers = HeaderMap::with_capacity(12);
-        for name in ["content-type", "grpc-timeout", "grpc-encoding", "hasleader"] {
+        for name in [
+            "content-type",
+            "grpc-timeout",
+            "grpc-encoding",
+            NEEDS_LEADER,
+        ] {
             if let Some(value) = head.headers.get(name) {
                 headers.insert(name, value.clone());
             }

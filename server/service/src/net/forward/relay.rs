@@ -3,6 +3,8 @@
 //! A unary request and its response are buffered within the client's memory budget. A stream passes frame by frame on a tunnel
 //! whose window cannot be exhausted. While its client does not read, its own window is charged to its group.
 
+use std::future::ready;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,7 +16,7 @@ use hyper::body::Frame;
 use multiraft_engine::types::GroupId;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::admission::connection::OpenCall;
 use crate::admission::request_body;
@@ -26,6 +28,32 @@ use crate::methods::{Method, Shape};
 /// A client that takes no frame for so long counts as not reading.
 const STALL: Duration = Duration::from_millis(200);
 
+/// Why this node has broken off a client's request stream. The member sees only a reset, which looks like a lost tunnel.
+#[derive(Clone, Default)]
+pub(super) struct Refusal(Arc<OnceLock<Status>>);
+
+impl Refusal {
+    /// The same requests, with their error noted. As in tonic, a cancellation is their regular end.
+    fn watch(&self, body: Body) -> Body {
+        let refusal = self.clone();
+        let frames = BodyStream::new(body).scan((), move |(), frame| {
+            ready(
+                match frame.map_err(|error| Status::from_error(error.into_inner())) {
+                    Err(status) if status.code() == Code::Cancelled => None,
+                    Err(status) => Some(Err(refusal.0.get_or_init(|| status).clone())),
+                    frame => Some(frame),
+                },
+            )
+        });
+        Body::new(StreamBody::new(frames))
+    }
+
+    /// The cause of a broken call: the refusal, if there is one.
+    pub fn or(&self, other: BackendError) -> Status {
+        self.0.get().cloned().unwrap_or_else(|| other.into())
+    }
+}
+
 /// The body of a request, in a form that can be offered to one member after another.
 pub(super) enum Upload {
     Message(Bytes),
@@ -36,13 +64,18 @@ pub(super) enum Upload {
 }
 
 impl Upload {
-    pub async fn of(body: Body, method: Method, call: &OpenCall) -> Result<Self, Status> {
+    pub async fn of(
+        body: Body,
+        method: Method,
+        call: &OpenCall,
+        refusal: &Refusal,
+    ) -> Result<Self, Status> {
         Ok(match method.shape {
             Shape::Unary | Shape::Responses => {
                 Self::Message(request_body::read_message(body, call).await?)
             }
-            Shape::Duplex => Self::Duplex(body),
-            Shape::Upload => Self::Once(body),
+            Shape::Duplex => Self::Duplex(refusal.watch(body)),
+            Shape::Upload => Self::Once(refusal.watch(body)),
         })
     }
 
@@ -85,7 +118,7 @@ fn copied(frame: Frame<Bytes>) -> Frame<Bytes> {
 pub(super) async fn relay(
     response: Response<Body>,
     method: Method,
-    call: &OpenCall,
+    (call, refusal): (&OpenCall, Refusal),
     budget: &ResponseBudget,
     group: Option<GroupId>,
 ) -> Result<Response<Body>, Status> {
@@ -99,6 +132,7 @@ pub(super) async fn relay(
             sender,
             budget.clone(),
             group.unwrap_or(GroupId(0)),
+            refusal,
         ));
         Body::new(StreamBody::new(
             ReceiverStream::new(frames).map(Ok::<_, Status>),
@@ -131,6 +165,7 @@ async fn pump(
     client: mpsc::Sender<Frame<Bytes>>,
     budget: ResponseBudget,
     group: GroupId,
+    refusal: Refusal,
 ) {
     let cause = loop {
         let frame = tokio::select! {
@@ -154,7 +189,8 @@ async fn pump(
     };
     drop(body);
     let mut trailers = HeaderMap::new();
-    if Status::from(BackendError::Unavailable(cause.to_owned()))
+    if refusal
+        .or(BackendError::Unavailable(cause.to_owned()))
         .add_header(&mut trailers)
         .is_ok()
     {
