@@ -1,21 +1,19 @@
-//! How running nodes get a directory: its founding, the adoption of further nodes, and its recovery.
+//! How running nodes get a directory: its founding, and the adoption of further nodes.
 //!
 //! An enrolled node refuses peers that are not. So nodes that share groups are always enrolled together.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use multiraft_engine::traits::{GroupWrite, PeerAddress};
 use multiraft_engine::types::NodeId;
-use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    AdoptRequest, AdoptResponse, Changed, DescribeRequest, Description, InitRequest, NodeRecord,
-    Records, RecoverRequest, SurveyRequest,
+    AdoptRequest, AdoptResponse, DescribeRequest, Description, InitRequest, NodeRecord, Records,
 };
-use multiraft_server_cluster::{address, adoption, founding, position};
+use multiraft_server_cluster::{address, adoption, founding};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
@@ -27,7 +25,7 @@ const CLAIM_TIME: Duration = Duration::from_secs(15);
 /// How long an adoption waits for the leaders of its groups to report them.
 const REGISTRATION_PATIENCE: Duration = Duration::from_secs(5);
 
-fn refused(why: impl Into<String>) -> Status {
+pub(super) fn refused(why: impl Into<String>) -> Status {
     Status::failed_precondition(format!("nothing was changed: {}", why.into()))
 }
 
@@ -83,7 +81,7 @@ impl Agent {
         Ok(())
     }
 
-    async fn store(&self, records: &Records) -> Result<(), Status> {
+    pub(super) async fn store(&self, records: &Records) -> Result<(), Status> {
         let (copy, records) = (Arc::clone(self.records()), records.clone());
         let saved = tokio::task::spawn_blocking(move || copy.save(Some(&records))).await;
         let saved = saved.unwrap_or_else(|error| Err(error.into()));
@@ -138,7 +136,7 @@ impl Agent {
         Ok(description)
     }
 
-    async fn describe_peer(
+    pub(super) async fn describe_peer(
         &self,
         node: NodeId,
         address: PeerAddress,
@@ -292,79 +290,6 @@ impl Agent {
             .or_else(guessed);
         own.ok_or_else(|| {
             refused("this node listens on all addresses: start it with --raft-advertise")
-        })
-    }
-
-    /// Founds the next generation of the directory on this node.
-    pub async fn recover(&self, request: RecoverRequest) -> Result<Changed, Status> {
-        let (cluster, lost) = (self.cluster()?, request.lost_nodes);
-        if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
-            return Err(refused("the directory has a leader, and needs no recovery"));
-        }
-        // Each survivor grants one claim at a time, so two recoveries cannot found the same generation.
-        let claim = self.node.about.incarnation;
-        let wants_records = true;
-        let own = self
-            .description(DescribeRequest {
-                wants_records,
-                claim,
-            })
-            .await?;
-        let mut copies = BTreeMap::from([(self.id(), own.records.unwrap_or_default())]);
-        // A newer copy may list nodes that this one lacks.
-        let newest = loop {
-            let newest = copies
-                .values()
-                .max_by_key(|copy| copy.cluster.as_ref().map(position));
-            let newest = newest.cloned().unwrap_or_default();
-            let unasked = newest.nodes.iter().find(|node| {
-                node.wish() != Wish::Retired
-                    && !lost.contains(&node.node_id)
-                    && !copies.contains_key(&node.node_id)
-            });
-            let Some(node) = unasked else {
-                break newest;
-            };
-            let copy = self.copy_of(node, claim).await;
-            let copy = copy.filter(|copy| {
-                copy.cluster
-                    .is_some_and(|other| other.directory_id == cluster.directory_id)
-            });
-            let id = node.node_id;
-            copies.insert(
-                id,
-                copy.ok_or_else(|| {
-                    refused(format!(
-                        "node {id} does not answer, or another recovery has claimed it: start it, or name it in --lost"
-                    ))
-                })?,
-            );
-        };
-        for id in &lost {
-            let node = newest.nodes.iter().find(|node| node.node_id == *id);
-            let node = node.ok_or_else(|| refused(format!("the cluster has no node {id}")))?;
-            if *id == self.id() || self.copy_of(node, 0).await.is_some() {
-                return Err(refused(format!("node {id} answers, so it is not lost")));
-            }
-        }
-        let records = founding::recover(newest, self.id(), &lost);
-        self.store(&records).await?;
-        self.absorb(records);
-        let outcome = self.submit(Order::Adopt(AdoptRequest::default())).await?;
-        Ok(outcome.changed.unwrap_or_default())
-    }
-
-    async fn copy_of(&self, node: &NodeRecord, claim: u64) -> Option<Records> {
-        let question = DescribeRequest {
-            wants_records: true,
-            claim,
-        };
-        let (id, address) = (NodeId::new(node.node_id)?, address(&node.raft_address)?);
-        let description = self.describe_peer(id, address, question).await.ok()?;
-        description.records.filter(|_| {
-            description
-                .node
-                .is_some_and(|it| it.incarnation == node.incarnation)
         })
     }
 }

@@ -15,6 +15,7 @@ mod leader;
 pub(crate) mod links;
 mod moves;
 mod peer;
+mod recovery;
 mod steward;
 mod storage;
 
