@@ -24,7 +24,7 @@ use multiraft_transport::CertificateFiles;
 use multiraft_transport::credentials::{node_uri, seat_uri};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
 };
 use x509_parser::prelude::{GeneralName, Pem};
 
@@ -76,7 +76,7 @@ pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let cluster = cluster_uri(cluster).try_into().map_err(failure)?;
         params.subject_alt_names.push(SanType::URI(cluster));
-        let key = KeyPair::generate().map_err(failure)?;
+        let key = new_key()?;
         let certificate = params.self_signed(&key).map_err(failure)?;
         files.push((name.to_owned(), certificate, key));
     }
@@ -227,7 +227,7 @@ impl Authority {
     }
 
     fn sign(&self, name: String, params: &CertificateParams) -> Result<Signed, Failure> {
-        let key = KeyPair::generate().map_err(failure)?;
+        let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failure)?;
         Ok((name, certificate, key))
     }
@@ -276,7 +276,7 @@ pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), 
     made.map_err(|source| file_failure(dir, source))?;
     let mut params = params("multiraft", days)?;
     params.subject_alt_names = names(hosts)?;
-    let key = KeyPair::generate().map_err(failure)?;
+    let key = new_key()?;
     let certificate = params.self_signed(&key).map_err(failure)?;
     save(
         dir,
@@ -335,6 +335,11 @@ fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
 fn refused(message: String) -> Failure {
     let what = "certs";
     Failure::Refused { what, message }
+}
+
+/// The library's default curve is P-384, whose handshakes take many times the CPU time.
+fn new_key() -> Result<KeyPair, Failure> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failure)
 }
 
 fn failure(error: rcgen::Error) -> Failure {

@@ -13,12 +13,13 @@ use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_rustls::rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::credentials::Credentials;
 use crate::error::Error;
 
-/// How often the certificates of a connection are verified again. A timer for their expiry would miss a step of the clock.
-const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the dates of a connection's certificates are checked. A timer for their expiry would miss a step of the clock.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The most peers whose address is remembered.
 const MAX_KNOWN_PEERS: usize = 1024;
 
@@ -134,7 +135,21 @@ async fn invalid(credentials: &Credentials, chain: &[CertificateDer<'_>]) -> Err
         }
         tokio::select! {
             _ = renewals.changed() => {}
-            () = tokio::time::sleep(VERIFY_INTERVAL) => {}
+            () = out_of_date(chain) => {}
+        }
+    }
+}
+
+/// Returns when a certificate is outside its validity period. Nothing else changes a verdict between two renewals, and
+/// verifying the signatures of all connections at each check would take most of an idle node's CPU time.
+async fn out_of_date(chain: &[CertificateDer<'_>]) {
+    let is_current = |certificate: &CertificateDer<'_>| {
+        X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())
+    };
+    loop {
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+        if !chain.iter().all(is_current) {
+            return;
         }
     }
 }
