@@ -6,6 +6,7 @@ import contextlib
 import json
 import shutil
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from json_calls import Endpoint, b64
 from support import PROGRAM, Node, attempt, main, run, until
 
 TENANTS = [f"tenant-{number}" for number in range(6)]
+# Node 3 is this group's preferred leader, so calls are forwarded there first.
+TWIN = "302"
 
 
 def raft(node):
@@ -111,6 +114,29 @@ def names_and_policies(nodes):
     assert at(nodes[0], "back").get("who") == "first"
 
 
+def last_member_leaves(host, entry):
+    host.ask("group", "create", "solo", "--nodes", host.id)
+    at(entry, "solo").put("who", "first")
+    host.ask("group", "leave", "solo", "--delete-group")
+    until("the name is free", lambda: entry.ask("group", "create", "solo", "--voters", 1))
+    assert not at(entry, "solo").get("who")
+    entry.ask("group", "delete", "solo", "--confirm", "solo", "--now")
+
+
+def wipe(lost, entry):
+    """The wiped node first runs without the directory. Its own group gets no call for the cluster's group of that id."""
+    entry.ask("group", "create", TWIN, "--nodes", "1,2,3")
+    at(entry, TWIN).put("who", "the cluster")
+    lost.kill()
+    shutil.rmtree(lost.data)
+    lost.start().ask("group", "create", TWIN)
+    at(lost, TWIN).put("who", "the wiped node")
+    for _ in range(10):
+        assert until("a read", lambda: time.sleep(0.2) or at(entry, TWIN).get("who")) == "the cluster"
+    lost.kill()
+    shutil.rmtree(lost.data)
+
+
 def replace_wiped(nodes):
     entry, lost = nodes[3], nodes[2]
     for name in TENANTS:
@@ -119,8 +145,7 @@ def replace_wiped(nodes):
     traffic = Traffic(at(entry, TENANTS[0]))
     entry.ask("group", "manage", "old")
     until("the directory has three voters", lambda: len(json.loads(entry.ask("node", "list", "--json"))["directory"]["nodes"]) == 3)
-    lost.kill()
-    shutil.rmtree(lost.data)
+    wipe(lost, entry)
     lost.arguments += ["--join", raft(nodes[0])]
     assert not lost.try_start()
     assert "never used again" in Path(f"{lost.data}.log").read_text()
@@ -156,6 +181,7 @@ def test():
     adopt(nodes)
     nodes.append(Node(4, "--zone", "a", "--join", raft(nodes[1])).start())
     names_and_policies(nodes)
+    last_member_leaves(nodes[0], nodes[3])
     new = replace_wiped(nodes)
     without_directory(nodes[3], [nodes[0], nodes[1], new])
 
