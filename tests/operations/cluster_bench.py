@@ -82,7 +82,7 @@ def race(nodes):
 
 
 def idle(nodes):
-    time.sleep(5)
+    time.sleep(20)  # the last writes reach their checkpoints
     before = [cpu_seconds(node) for node in nodes]
     time.sleep(10)
     shares = [(cpu_seconds(node) - used) * 10 for node, used in zip(nodes, before, strict=True)]
