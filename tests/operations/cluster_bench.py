@@ -107,7 +107,7 @@ def healing(living, lost, names):
     with load(living, names):
         began = time.monotonic()
         lost.kill()
-        until("healed", lambda: time.sleep(0.4) or not state(living[0], lost).get("replicas"))
+        until("healed", lambda: not state(living[0], lost).get("replicas"))
         say(f"{replicas} replicas replaced {time.monotonic() - began - DEAD_AFTER_SECONDS:.1f} s after the node was dead")
     living[0].ask("node", "retire", lost.id)
 
@@ -117,7 +117,6 @@ def filling(nodes, number, names):
     entry, samples = nodes[0], []
 
     def is_at_rest():
-        time.sleep(0.4)
         samples.append(entry.placement())
         plan = json.loads(entry.ask("cluster", "plan", "--json"))
         return not plan.get("moves") and not plan.get("steps")

@@ -60,14 +60,14 @@ def spawn(name, *command):
 
 def until(what, condition):
     """Returns the condition's first true result. A failed command or connection counts as false."""
-    deadline, last = time.monotonic() + PATIENCE_SECONDS, None
-    while time.monotonic() < deadline:
+    began, last = time.monotonic(), None
+    while (waited := time.monotonic() - began) < PATIENCE_SECONDS:
         try:
             if last := condition():
                 return last
         except (AssertionError, OSError) as error:
             last = error
-        time.sleep(0.1)
+        time.sleep(min(0.1 + waited / 4, 0.5))  # most conditions start a process
     raise AssertionError(f"never true: {what}: {last}")
 
 

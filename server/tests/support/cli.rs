@@ -79,6 +79,7 @@ pub async fn until(what: &str, look: impl Fn() -> (bool, String)) {
             return;
         }
         assert!(began.elapsed() < PATIENCE, "{what}: {text}");
-        tokio::time::sleep(LOOK).await;
+        // A look starts a process, so a long wait would take most of a core.
+        tokio::time::sleep((began.elapsed() / 4).clamp(LOOK, 25 * LOOK)).await;
     }
 }
