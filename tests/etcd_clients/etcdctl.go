@@ -180,7 +180,13 @@ func elect(endpoints string) error {
 }
 
 func watchCommand(endpoints string) error {
-	return until(endpoints, "watch watched --prefix", "second", func() error {
+	// The watch may begin after the puts, so it names its first revision.
+	output, err := etcdctl(endpoints, "put unwatched value -w fields", "")
+	found := regexp.MustCompile(`"Revision" : (\d+)`).FindStringSubmatch(output)
+	if found == nil {
+		return fmt.Errorf("no revision in %q: %v", output, err)
+	}
+	return until(endpoints, "watch watched --prefix --rev "+found[1], "second", func() error {
 		for _, line := range []string{"put watched1 first", "put watched2 second"} {
 			if output, err := etcdctl(endpoints, line, ""); err != nil {
 				return fmt.Errorf("%s: %s", line, output)
