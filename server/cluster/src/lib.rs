@@ -13,6 +13,8 @@ mod catalog;
 mod change;
 mod directory;
 pub mod founding;
+#[doc(hidden)]
+pub mod internal;
 mod record;
 
 pub use catalog::{Catalog, position};

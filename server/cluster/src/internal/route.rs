@@ -1,0 +1,173 @@
+//! The choice of the replica that serves a call.
+//!
+//! ```text
+//! serves_here? ─ no ─▶ each member, by rank: takes(First)? ─ none ─▶ last_resorts: takes(LastResort)? ─ none ─▶ here, or an error
+//! ```
+//! A group without a fit replica is thus served by the best one that it has.
+
+use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::GroupRecord;
+
+/// How well a replica can serve, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fitness {
+    /// The replica serves.
+    Fit,
+    /// A call would wait for a leader, or until the replica has caught up.
+    Waiting,
+    /// The node's disk hangs or is full.
+    Sick,
+    /// The node has no usable replica.
+    Unable,
+}
+
+/// The round in which a member is offered a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Round {
+    /// Another member may be fit.
+    First,
+    /// No member is fit.
+    LastResort,
+}
+
+/// What a forwarding node knows of another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Candidate {
+    /// The member.
+    pub node: NodeId,
+    /// Its last dial has failed, or a ping is overdue.
+    pub is_down: bool,
+    /// It is in this node's zone. Without a record: it has a Raft connection to this node.
+    pub is_near: bool,
+}
+
+/// Whether a node is a voter, and remains one.
+///
+/// A write that a replica has passed to its leader loses its outcome when the replica is removed.
+pub fn stays(record: &GroupRecord, node: NodeId) -> bool {
+    let node = node.get();
+    record.nodes.contains(&node) && record.r#move.is_none_or(|step| step.from != node)
+}
+
+/// Whether a node serves its own client without asking another member. `record` is the group's, if that is live.
+pub fn serves_here(node: NodeId, own: Fitness, record: Option<&GroupRecord>) -> bool {
+    own == Fitness::Fit && record.is_none_or(|record| record.is_pinned || stays(record, node))
+}
+
+/// The voters of a record that `node` can forward to.
+pub fn other_voters(record: &GroupRecord, node: NodeId) -> impl Iterator<Item = NodeId> {
+    let voters = record.nodes.iter().copied().filter_map(NodeId::new);
+    voters.filter(move |voter| *voter != node)
+}
+
+/// The key by which members are sorted for the first round.
+pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<> {
+    let leaves = record.is_some_and(|record| !stays(record, member.node));
+    let follows = record.and_then(preferred_leader) != Some(member.node);
+    (member.is_down, leaves, follows, !member.is_near)
+}
+
+/// Whether a member takes a forwarded call.
+pub fn takes(fitness: Fitness, round: Round) -> bool {
+    match round {
+        Round::First => fitness == Fitness::Fit,
+        Round::LastResort => fitness != Fitness::Unable,
+    }
+}
+
+/// The members that are asked again after all have declined: those that are fitter than the replica here, the fittest first.
+pub fn last_resorts(own: Fitness, mut declined: Vec<(NodeId, Fitness)>) -> Vec<NodeId> {
+    // A fit replica forwards only because it leaves the group.
+    let own = if own == Fitness::Fit {
+        Fitness::Sick
+    } else {
+        own
+    };
+    declined.retain(|(_, fitness)| *fitness < own);
+    declined.sort_by_key(|(_, fitness)| *fitness);
+    declined.into_iter().map(|(node, _)| node).collect()
+}
+
+/// The member that leads whenever it is well.
+fn preferred_leader(record: &GroupRecord) -> Option<NodeId> {
+    let at = (record.group_id as usize).checked_rem(record.nodes.len())?;
+    NodeId::new(record.nodes[at])
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::cluster::Move;
+
+    use super::Fitness::{Fit, Sick, Unable, Waiting};
+    use super::*;
+
+    fn node(id: u32) -> NodeId {
+        NodeId::new(id).expect("not 0")
+    }
+
+    /// Node 2 is leaving, and node 5 is the preferred leader.
+    fn record() -> GroupRecord {
+        GroupRecord {
+            group_id: 4,
+            nodes: vec![1, 2, 3, 4, 5],
+            r#move: Some(Move {
+                from: 2,
+                ..Move::default()
+            }),
+            ..GroupRecord::default()
+        }
+    }
+
+    #[test]
+    fn only_a_fit_replica_that_stays_serves_without_asking() {
+        for (id, own, want) in [
+            (1, Fit, true),
+            (1, Waiting, false),
+            (1, Sick, false),
+            (2, Fit, false),
+            (6, Fit, false),
+        ] {
+            assert_eq!(
+                serves_here(node(id), own, Some(&record())),
+                want,
+                "{id} {own:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_member_that_is_down_ranks_last_even_if_it_is_the_preferred_leader() {
+        for (down, want) in [(1, [5, 4, 3, 2, 1]), (5, [4, 1, 3, 2, 5])] {
+            let mut members: Vec<_> = other_voters(&record(), node(6)).collect();
+            members.sort_by_key(|&node| {
+                let (is_down, is_near) = (node.get() == down, node.get() == 4);
+                rank(
+                    Candidate {
+                        node,
+                        is_down,
+                        is_near,
+                    },
+                    Some(&record()),
+                )
+            });
+            assert_eq!(members, want.map(node));
+        }
+    }
+
+    #[test]
+    fn a_last_resort_is_fitter_than_the_replica_here() {
+        for (own, want) in [
+            (Unable, &[3, 1][..]),
+            (Sick, &[3]),
+            (Fit, &[3]),
+            (Waiting, &[]),
+        ] {
+            let declined = vec![(node(1), Sick), (node(2), Unable), (node(3), Waiting)];
+            let asked: Vec<_> = last_resorts(own, declined)
+                .into_iter()
+                .map(NodeId::get)
+                .collect();
+            assert_eq!(asked, want, "{own:?}");
+        }
+    }
+}
