@@ -17,6 +17,7 @@ def certify(name, common_name, hosts):
 class Member:
     def __init__(self, number, scheme="https", certificate="peer"):
         self.name, self.port = f"m{number}", BASE_PORT + 2 * number
+        self.api = f"127.0.0.1:{self.port}"
         self.url, self.client = f"{scheme}://127.0.0.1:{self.port + 1}", Endpoint(self.port)
         self.flags = ["-name", self.name, f"--listen-peer-urls={self.url}", "--listen-client-urls", f"http://127.0.0.1:{self.port}"]
         if scheme == "https" and certificate:
@@ -151,8 +152,40 @@ def certificates_are_made_or_demanded():
         raise AssertionError("the handshake has passed")
 
 
+def each_url_serves_only_its_protocols():
+    member, pages = Member(13, scheme="http"), Member(14)
+    flags = [f"--listen-client-urls=https://{member.api},unixs://127.0.0.1:0", f"--listen-client-http-urls=http://{pages.api}"]
+    flags += ["--cert-file=peer.pem", "--key-file=peer.key", "--trusted-ca-file=ca.pem", "--client-cert-auth"]
+    by_socket = ["curl", "-sf", "--noproxy", "*", "--unix-socket", "127.0.0.1:0", "--cacert", "ca.pem", "https://127.0.0.1/version"]
+    for gateway, status in ("true", 200), ("false", 404):
+        member.start([member], *flags, f"--enable-grpc-gateway={gateway}")
+        until("the member is healthy", lambda: pages.client.page("/health")[0] == 200)
+        for endpoint in pages.client, Endpoint(member.port, tls("ca.pem", "peer")):
+            assert endpoint.attempt("kv/range", {"key": b64("a")})[0] == status
+        assert pages.client.open("POST", "/console/etcdserverpb.KV/Range", "{}").status == 404
+        assert attempt(PROGRAM, "kv", "put", "a", "1", "--endpoint", pages.api).returncode == 1
+        assert attempt(*by_socket).returncode != 0
+        assert "etcdserver" in run(*by_socket, "--cert", "peer.pem", "--key", "peer.key")
+        member.kill()
+
+
+def passwords_are_turned_off():
+    member, login = Member(15, scheme="http"), {"name": "root", "password": "secret"}
+    member.start([member])
+    member.client.put("a", "1")
+    member.client.enable_users()
+    root = Endpoint(member.port, authorization=member.client.call("auth/authenticate", **login)["token"])
+    assert root.get("a") == "1"
+    member.kill()
+    member.start([member], "--auth-token=")
+    until("the member listens", lambda: member.client.page("/version"))
+    member.client.refuses(400, "authentication failed", "auth/authenticate", login)
+    root.refuses(401, "invalid auth token", "kv/range", {"key": b64("a")})
+    member.kill()
+
+
 def test():
-    need("openssl")
+    need("openssl", "curl")
     Path("etcd").symlink_to(PROGRAM)
     assert run("./etcd", "--version").startswith("etcd Version: 3.6")
     certify("ca", "ca", None)
@@ -162,6 +195,8 @@ def test():
     data_is_imported(members_come_and_go())
     a_member_that_is_behind_lets_nobody_in()
     certificates_are_made_or_demanded()
+    each_url_serves_only_its_protocols()
+    passwords_are_turned_off()
 
 
 main(test)

@@ -8,7 +8,7 @@
 //! `webpki` verifies such a leaf in a normalised form, which differs in that one field. The issuer's signature is verified over
 //! the original bytes. Every other check is that of `webpki`: path, validity, usage, name constraints and revocation.
 //!
-//! `webpki` ignores the `pathLenConstraint` of a trust anchor, so [`Authorities`] enforces it.
+//! `webpki` ignores the `pathLenConstraint` and the revocation of a trust anchor, so [`Authorities`] enforces both.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tokio_rustls::rustls::crypto::{
 };
 use tokio_rustls::rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, CertificateRevocationListDer, InvalidSignature,
-    ServerName, SignatureVerificationAlgorithm, UnixTime,
+    ServerName, SignatureVerificationAlgorithm, TrustAnchor, UnixTime,
 };
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -79,38 +79,89 @@ pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
 #[derive(Debug, Clone)]
 pub struct Authorities {
     pub(crate) roots: Arc<RootCertStore>,
-    /// The most intermediate certificates below each of `roots`, in the same order. `None`: any number.
-    path_limits: Vec<Option<usize>>,
+    /// One for each of `roots`, in the same order.
+    details: Vec<Details>,
+}
+
+/// What a trust anchor lacks of its certificate.
+#[derive(Debug, Clone, Default)]
+struct Details {
+    /// The most intermediate certificates below it. `None`: any number.
+    path_limit: Option<usize>,
+    issuer: Vec<u8>,
+    serial: Vec<u8>,
+    is_revoked: bool,
+}
+
+impl Details {
+    fn of(certificate: &[u8]) -> Option<Self> {
+        let parsed = X509Certificate::from_der(certificate).ok()?.1;
+        let constraints = parsed.basic_constraints().ok().flatten();
+        Some(Self {
+            path_limit: constraints.and_then(|all| all.value.path_len_constraint?.try_into().ok()),
+            issuer: contents(parsed.issuer().as_raw())?.to_vec(),
+            serial: parsed.raw_serial().to_vec(),
+            is_revoked: false,
+        })
+    }
+
+    fn is_in(&self, list: &CertRevocationList<'_>) -> bool {
+        list.issuer() == self.issuer && !matches!(list.find_serial(&self.serial), Ok(None))
+    }
 }
 
 impl Authorities {
     /// Skips certificates that cannot be parsed.
     pub(crate) fn new(certificates: Vec<CertificateDer<'_>>) -> Self {
-        let (mut roots, mut path_limits) = (RootCertStore::empty(), Vec::new());
+        let (mut roots, mut details) = (RootCertStore::empty(), Vec::new());
         for certificate in certificates {
-            let limit = path_limit(&certificate);
+            let its = Details::of(&certificate).unwrap_or_default();
             if roots.add(certificate).is_ok() {
-                path_limits.push(limit);
+                details.push(its);
             }
         }
         let roots = Arc::new(roots);
-        Self { roots, path_limits }
+        Self { roots, details }
     }
 
-    fn check_length(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
+    fn all(&self) -> impl Iterator<Item = (&TrustAnchor<'static>, &Details)> {
+        self.roots.roots.iter().zip(&self.details)
+    }
+
+    /// Marks the intermediate authorities that a list revokes, and those below them. Else: 1. the file has a root and its
+    /// intermediate; 2. the root revokes the intermediate; 3. a path ends at the intermediate, and never meets the root's list.
+    fn with_revocations(mut self, lists: &[CertRevocationList<'_>]) -> Self {
+        while let Some(revoked) = self.next_revoked(lists) {
+            self.details[revoked].is_revoked = true;
+        }
+        self
+    }
+
+    fn next_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
+        self.all().position(|(anchor, its)| {
+            let mut issuers = self
+                .all()
+                .filter(|(other, _)| *other.subject == its.issuer)
+                .peekable();
+            let is_orphan =
+                issuers.peek().is_some() && issuers.all(|(_, issuer)| issuer.is_revoked);
+            let is_root = *anchor.subject == its.issuer;
+            !its.is_revoked && !is_root && (is_orphan || lists.iter().any(|list| its.is_in(list)))
+        })
+    }
+
+    fn check_anchor(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
         let length = path.intermediate_certificates().count();
-        let mut roots = self.roots.roots.iter().zip(&self.path_limits);
-        roots
-            .any(|(root, limit)| root == path.anchor() && limit.is_none_or(|most| length <= most))
+        let mut valid = self
+            .all()
+            .filter(|(root, its)| *root == path.anchor() && !its.is_revoked)
+            .peekable();
+        valid.peek().ok_or(webpki::Error::CertRevoked)?;
+        valid
+            .any(|(_, its)| its.path_limit.is_none_or(|most| length <= most))
             .then_some(())
             .ok_or(webpki::Error::PathLenConstraintViolated)
     }
-}
-
-fn path_limit(certificate: &[u8]) -> Option<usize> {
-    let parsed = X509Certificate::from_der(certificate).ok()?.1;
-    let constraints = parsed.basic_constraints().ok()??;
-    constraints.value.path_len_constraint?.try_into().ok()
 }
 
 /// Two verifiers of clients: the first requires a certificate, the second does not.
@@ -131,6 +182,7 @@ pub(crate) fn client_verifiers(
         builder.allow_unauthenticated().build()?,
     ];
     let lists = parsed?;
+    let authorities = authorities.clone().with_revocations(&lists);
     Ok(usual.map(|usual| {
         Arc::new(ClientVerifier {
             usual,
@@ -168,7 +220,7 @@ impl ClientCertVerifier for ClientVerifier {
                 .verify_client_cert(leaf, intermediates, now)
                 .map(drop)
         };
-        if let Some(leaf) = Normalised::after(usual, leaf, intermediates)? {
+        if let Some(leaf) = Normalised::after(usual, leaf, intermediates, &self.authorities)? {
             let usage = KeyUsage::client_auth();
             leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
         }
@@ -228,9 +280,9 @@ impl ServerVerifier {
         roots: Arc<RootCertStore>,
         as_client: Arc<dyn ClientCertVerifier>,
     ) -> Self {
-        let path_limits = vec![None; roots.len()]; // `as_client` enforces them
+        let details = vec![Details::default(); roots.len()]; // `as_client` enforces them
         Self {
-            authorities: Authorities { roots, path_limits },
+            authorities: Authorities { roots, details },
             identity: Identity::Node(as_client),
         }
     }
@@ -249,7 +301,7 @@ impl ServerCertVerifier for ServerVerifier {
         let (roots, all) = (&authorities.roots, algorithms().all);
         let usual =
             || verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all);
-        if let Some(leaf) = Normalised::after(usual, leaf, intermediates)? {
+        if let Some(leaf) = Normalised::after(usual, leaf, intermediates, authorities)? {
             leaf.verify(
                 intermediates,
                 authorities,
@@ -288,17 +340,20 @@ struct Normalised {
 impl Normalised {
     /// Runs the library's verifier on a leaf that it understands, and returns what remains for [`Self::verify`].
     ///
-    /// A chain with intermediate certificates always remains, because the library does not limit its length.
+    /// A chain with intermediate certificates always remains, because the library does not limit its length. So does
+    /// each chain while an authority is revoked.
     fn after(
         usual: impl FnOnce() -> Result<(), TlsError>,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
+        authorities: &Authorities,
     ) -> Result<Option<Self>, TlsError> {
         if let changed @ Some(_) = Self::of(leaf) {
             return Ok(changed);
         }
         usual()?;
-        Ok((!intermediates.is_empty()).then(|| Self {
+        let has_revoked = authorities.details.iter().any(|its| its.is_revoked);
+        Ok((has_revoked || !intermediates.is_empty()).then(|| Self {
             certificate: leaf.clone().into_owned(),
             body: Vec::new(),
             signed_body: Vec::new(),
@@ -349,7 +404,7 @@ impl Normalised {
             revocation.map(|lists| lists.with_status_policy(UnknownStatusPolicy::Allow).build());
         let verified = EndEntityCert::try_from(&self.certificate).and_then(|leaf| {
             let roots = &authorities.roots.roots;
-            let check = |path: &VerifiedPath<'_>| authorities.check_length(path);
+            let check = |path: &VerifiedPath<'_>| authorities.check_anchor(path);
             leaf.verify_for_usage(
                 &all,
                 roots,

@@ -1,5 +1,6 @@
 //! One running node: log, state, transport, host and services, wired together.
 
+mod doors;
 mod enrolment;
 pub mod member;
 
@@ -52,7 +53,7 @@ use crate::groups::{
     saturation,
 };
 use crate::net::group_ports;
-use crate::net::listener::{Door, Listener, files_for_clients};
+use crate::net::listener::{Listener, files_for_clients};
 use crate::telemetry::calls::CallMetrics;
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
@@ -266,15 +267,9 @@ impl Node {
             console,
         };
         let toll = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
-        let port = Listener::new(api, tls, files_for_clients(), toll);
+        let mut port = Listener::new(api, tls, files_for_clients(), toll);
         watching.spawn(group_ports::keep(parts.clone(), port.doors()));
-        for address in &member.listeners {
-            let listener = listen(&address.host, address.port, "the API", "--api-port").await?;
-            watching.spawn(
-                port.doors()
-                    .accept(listener, Door::of_node(address.has_tls)),
-            );
-        }
+        doors::open(config, &member, &mut port, &mut watching).await?;
         let server = serve(admin, health_service, figures, port, stopped)?;
         announce(&parts.about);
         Ok(Self {

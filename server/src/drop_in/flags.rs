@@ -21,7 +21,7 @@ pub(super) enum Request {
     Version,
 }
 
-/// The values that are not empty, by the names of their flags.
+/// The values that are not empty, by the names of their flags. An empty `auth-token` is kept: it differs from the default.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
     values: BTreeMap<String, String>,
@@ -36,7 +36,7 @@ impl Flags {
     ) -> Result<Request, String> {
         let mut flags = Self::default();
         for (name, value) in variables {
-            if let Some(name) = name.strip_prefix("ETCD_") {
+            if let Some(name) = name.strip_prefix("ETCD_").filter(|_| !value.is_empty()) {
                 flags.set(&name.to_ascii_lowercase().replace('_', "-"), &value);
             }
         }
@@ -80,7 +80,7 @@ impl Flags {
 
     fn set(&mut self, name: &str, value: &str) {
         let name = name.strip_prefix(EXPERIMENTAL).unwrap_or(name).to_owned();
-        if value.is_empty() {
+        if value.is_empty() && name != "auth-token" {
             self.values.remove(&name);
         } else {
             self.values.insert(name, value.to_owned());
@@ -94,7 +94,9 @@ impl Flags {
         for (name, value) in documents.first().map_or(Ok(Vec::new()), fields)? {
             let side = name.strip_suffix("-transport-security");
             let Some(side) = side.filter(|side| ["client", "peer"].contains(side)) else {
-                self.set(&name, &text_of(&name, value)?);
+                if !value.is_null() {
+                    self.set(&name, &text_of(&name, value)?);
+                }
                 continue;
             };
             for (field, value) in fields(value).map_err(|error| format!("{name}: {error}"))? {

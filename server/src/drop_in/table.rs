@@ -3,7 +3,8 @@
 /// The flags that are translated.
 pub(super) const TRANSLATED: &str = "advertise-client-urls auth-token auth-token-ttl auto-compaction-mode \
     auto-compaction-retention auto-tls bcrypt-cost cert-file cipher-suites client-cert-auth client-crl-file config-file \
-    corrupt-check-time data-dir election-timeout heartbeat-interval import initial-advertise-peer-urls initial-cluster \
+    corrupt-check-time data-dir election-timeout enable-grpc-gateway \
+    heartbeat-interval import initial-advertise-peer-urls initial-cluster \
     initial-cluster-state initial-cluster-token key-file listen-client-http-urls listen-client-urls listen-metrics-urls \
     listen-peer-urls log-format log-level max-concurrent-streams max-request-bytes max-txn-ops name peer-auto-tls \
     peer-cert-allowed-cn peer-cert-allowed-hostname peer-cert-file peer-client-cert-auth peer-crl-file peer-key-file \
@@ -19,7 +20,7 @@ const WITHOUT_EFFECT: &str = "backend-batch-interval backend-batch-limit backend
     discovery-keepalive-time discovery-keepalive-timeout discovery-key discovery-password discovery-proxy \
     discovery-request-timeout discovery-srv-name discovery-user distributed-tracing-address \
     distributed-tracing-instance-id distributed-tracing-sampling-rate distributed-tracing-service-name \
-    downgrade-check-time enable-distributed-tracing enable-grpc-gateway enable-lease-checkpoint \
+    downgrade-check-time enable-distributed-tracing enable-lease-checkpoint \
     enable-lease-checkpoint-persist enable-log-rotation enable-pprof enable-v2 feature-gates grpc-keepalive-interval \
     grpc-keepalive-min-time grpc-keepalive-timeout initial-corrupt-check initial-election-tick-advance log-output \
     log-outputs log-package-levels log-rotation-config-json logger max-learners max-snapshots max-wals memory-mlock \

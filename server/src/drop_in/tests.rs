@@ -119,6 +119,8 @@ fn settings_that_would_be_lost_or_misread_are_refused() {
         ("--client-cert-auth true", "not a flag"),
         ("--election-timeout soon", "--election-timeout soon"),
         ("--listen-client-urls unix://a:1", "Unix sockets"),
+        ("--listen-peer-urls unixs://a:0", "Unix sockets"),
+        ("--listen-client-urls htps://a:0", "neither http nor https"),
         ("--listen-client-urls 127.0.0.1:1", "write a URL"),
         (https, "needs --cert-file and --key-file"),
         (
@@ -152,4 +154,33 @@ fn the_program_name_stands_for_the_subcommand() {
         ["multiraft", "etcd", "-name", "a"]
     );
     assert_eq!(words("/etcd/multiraft dev"), ["/etcd/multiraft", "dev"]);
+}
+
+#[test]
+fn a_unix_url_opens_no_tcp_port() {
+    let line = "--listen-client-urls http://a:0,unix://b:0,unixs://c:0 --listen-metrics-urls http://a:1,unix://d:0";
+    let setup = setup(line).expect("it is valid");
+    let member = setup.member();
+    assert_eq!((&*setup.config.api_host, setup.config.api_port), ("a", 0));
+    assert_eq!((member.listeners.len(), member.metrics.len()), (0, 1));
+    assert!(matches!(&member.unix_sockets[..], [only] if only.path == Path::new("b:0")));
+    assert_eq!(setup.warnings.len(), 2, "{:?}", setup.warnings);
+}
+
+#[test]
+fn passwords_are_off_where_etcd_issues_no_tokens() {
+    for (flags, is_off) in [
+        (flags("--auth-token=", &[]), true),
+        (flags("--auth-token jwt,pub-key=a", &[]), true),
+        (flags("--auth-token jwt,pub-key=a,priv-key=", &[]), true),
+        (of_file("auth-token: ''", ""), true),
+        (flags("--auth-token jwt,pub-key=a,priv-key=b", &[]), false),
+        (flags("--auth-token simple", &[]), false),
+        (flags("", &[("ETCD_AUTH_TOKEN", "")]), false),
+        (of_file("auth-token:", ""), false),
+    ] {
+        let flags = flags.expect("it is valid");
+        let setup = Setup::of(&flags).expect("it is valid");
+        assert_eq!(setup.member().refuses_passwords, is_off, "{flags:?}");
+    }
 }

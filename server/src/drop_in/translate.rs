@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use multiraft_engine::types::NodeId;
 use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_server_service::config::args::{CompactionMode, HistoryArgs};
+use multiraft_server_service::config::spelling::parse_switch;
 use multiraft_server_service::config::values::parse_duration;
 use multiraft_server_service::config::{
     Config, EtcdMember, Listen, PeerIdentity, Roles, TlsPolicy, Tuning,
@@ -18,7 +19,7 @@ use multiraft_transport::{CertificateFiles, HostCheck, PeerCheck, PemFile};
 use super::auto_tls::SelfSigned;
 use super::cluster::InitialCluster;
 use super::flags::Flags;
-use super::url::Url;
+use super::url::{Url, unix_socket};
 use crate::cli::{Failure, LogFormat, LoggingArgs};
 
 /// What etcd has in its data directory.
@@ -85,9 +86,11 @@ impl Setup {
         };
         setup.serve_clients(flags, &mut member)?;
         setup.serve_peers(flags, &peer_urls, &mut member)?;
+        setup.serve_unix_sockets(flags, &mut member);
         setup.set_limits(flags)?;
         setup.set_times(flags)?;
         (member.tls, member.token_life) = (tls_policy(flags)?, token_life(flags)?);
+        member.refuses_passwords = refuses_passwords(flags);
         setup.tuning.etcd = Some(member);
         setup.config.validate().map_err(|error| error.to_string())?;
         Ok(setup)
@@ -132,12 +135,20 @@ impl Setup {
         let advertised =
             Some(Url::all_of(flags, "advertise-client-urls")?).filter(|urls| !urls.is_empty());
         let advertised = advertised.unwrap_or_else(|| given.clone());
-        let mut listeners: Vec<Listen> = given
-            .iter()
-            .chain(&Url::all_of(flags, "listen-client-http-urls")?)
-            .map(Url::listen)
-            .collect();
-        listeners.sort_by_key(|listener| (!listener.has_tls, listener.port, listener.host.clone()));
+        let mut listeners: Vec<Listen> = given.iter().map(Url::listen).collect();
+        let http_urls = Url::all_of(flags, "listen-client-http-urls")?;
+        member.http_only = http_urls.iter().map(Url::listen).collect();
+        member.http_only.retain(|one| !listeners.contains(one));
+        member.lacks_gateway = flags.read("enable-grpc-gateway", parse_switch)? == Some(false);
+        listeners.extend(member.http_only.clone());
+        listeners.sort_by_key(|one| {
+            (
+                !one.has_tls,
+                member.http_only.contains(one),
+                one.port,
+                one.host.clone(),
+            )
+        });
         listeners.dedup();
         let has_twin = |one: &&Listen| {
             listeners
@@ -173,6 +184,27 @@ impl Setup {
         }
         self.config.tls = self.certificates(flags, CLIENT_TLS, first.has_tls, &advertised)?;
         Ok(())
+    }
+
+    fn serve_unix_sockets(&mut self, flags: &Flags, member: &mut EtcdMember) {
+        let names = super::table::TRANSLATED.split_whitespace();
+        for name in names.filter(|name| name.ends_with("-urls")) {
+            for url in flags.list(name) {
+                let Some(socket) = unix_socket(&url) else {
+                    continue;
+                };
+                let cause = if name != "listen-client-urls" {
+                    "only --listen-client-urls takes Unix sockets"
+                } else if socket.has_tls && self.config.tls.is_none() {
+                    "a unixs URL needs an https URL beside it"
+                } else {
+                    member.unix_sockets.push(socket);
+                    continue;
+                };
+                self.warnings
+                    .push(format!("--{name} {url} is left out: {cause}"));
+            }
+        }
     }
 
     fn serve_peers(
@@ -390,7 +422,24 @@ fn tls_policy(flags: &Flags) -> Result<TlsPolicy, String> {
     Ok(policy)
 }
 
-/// Of `--auth-token` only the lifetime counts: the group signs its tokens with a key of its own.
+/// An etcd cannot issue tokens without a type of token, or with a public key alone.
+fn refuses_passwords(flags: &Flags) -> bool {
+    let options = flags.list("auth-token");
+    let has = |name| {
+        let mut pairs = options.iter().filter_map(|option| option.split_once('='));
+        pairs.any(|(key, value)| key == name && !value.is_empty())
+    };
+    match flags
+        .text("auth-token")
+        .and_then(|text| text.split(',').next())
+    {
+        Some("") => true,
+        Some("jwt") => has("pub-key") && !has("priv-key"),
+        _ => false,
+    }
+}
+
+/// The keys of `--auth-token` are not read: the group signs its tokens with a key of its own.
 fn token_life(flags: &Flags) -> Result<Option<Duration>, String> {
     let options = flags.list("auth-token");
     match options

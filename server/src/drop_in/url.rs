@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_server_client::address::parse_host;
-use multiraft_server_service::config::{HOST, Listen};
+use multiraft_server_service::config::{HOST, Listen, UnixSocket};
 
 use super::flags::Flags;
 
@@ -24,12 +24,14 @@ impl FromStr for Url {
             .trim()
             .split_once("://")
             .ok_or("write a URL, as in http://10.0.0.1:2379")?;
-        // Port 0 is any free one.
-        let without_port = rest.strip_suffix(":0");
-        let (host, port) = parse_host(without_port.unwrap_or(text))?;
+        // Port 0 is any free one. `parse_host` refuses it, and checks the rest of the URL with another port.
+        let any_port = rest
+            .strip_suffix(":0")
+            .map(|host| format!("{scheme}://{host}:1"));
+        let (host, port) = parse_host(any_port.as_deref().unwrap_or(text))?;
         Ok(Self {
             host,
-            port: port.unwrap_or(0),
+            port: port.filter(|_| any_port.is_none()).unwrap_or(0),
             has_tls: scheme.eq_ignore_ascii_case("https"),
         })
     }
@@ -43,16 +45,24 @@ impl std::fmt::Display for Url {
 }
 
 impl Url {
-    /// The URLs of a flag, each once.
+    /// The TCP URLs of a flag, each once.
     pub(super) fn all_of(flags: &Flags, name: &str) -> Result<Vec<Self>, String> {
         let mut urls = Vec::new();
         for text in flags.list(name) {
+            if unix_socket(&text).is_some() {
+                continue;
+            }
             let url = text
                 .parse()
                 .map_err(|error| format!("--{name} {text}: {error}"))?;
             if !urls.contains(&url) {
                 urls.push(url);
             }
+        }
+        if urls.is_empty() && !flags.list(name).is_empty() {
+            return Err(format!(
+                "--{name} has only Unix sockets: add an http or https URL"
+            ));
         }
         Ok(urls)
     }
@@ -85,4 +95,12 @@ impl Url {
             has_tls: self.has_tls,
         }
     }
+}
+
+/// The socket of a `unix` or `unixs` URL. All text after the scheme is its path, also in the form `HOST:PORT`.
+pub(super) fn unix_socket(url: &str) -> Option<UnixSocket> {
+    let (scheme, path) = url.split_once("://")?;
+    let has_tls = scheme.eq_ignore_ascii_case("unixs");
+    let path = path.into();
+    (has_tls || scheme.eq_ignore_ascii_case("unix")).then_some(UnixSocket { path, has_tls })
 }

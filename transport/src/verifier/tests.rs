@@ -19,6 +19,7 @@ fn params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(2));
+    params.serial_number = (name == "revoked").then(|| REVOKED.into());
     params
 }
 
@@ -59,6 +60,10 @@ impl Authority {
     }
 
     fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        self.verifier_of(&self.roots())
+    }
+
+    fn verifier_of(&self, trusted: &Authorities) -> Arc<dyn ClientCertVerifier> {
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(2020, 1, 1),
             next_update: date_time_ymd(2021, 1, 1),
@@ -73,7 +78,7 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let list = list.signed_by(&self.issuer).unwrap();
-        let [required, _] = client_verifiers(&self.roots(), vec![list.into()]).unwrap();
+        let [required, _] = client_verifiers(trusted, vec![list.into()]).unwrap();
         required
     }
 }
@@ -167,5 +172,28 @@ fn the_path_length_constraint_of_a_root_applies() {
         }
         issuer = Authority::new(&format!("below {length}"), Some(&issuer));
         chain.push(issuer.certificate.clone());
+    }
+}
+
+#[test]
+fn a_revoked_intermediate_in_the_file_of_authorities_admits_nobody() {
+    let root = Authority::new("root", None);
+    let [revoked, sound] = ["revoked", "sound"].map(|name| Authority::new(name, Some(&root)));
+    let below = Authority::new("below", Some(&revoked));
+    let cases = [
+        (&below, false),
+        (&revoked, false),
+        (&sound, true),
+        (&root, true),
+    ];
+    let file = cases.map(|(one, _)| one.certificate.clone());
+    let verifier = root.verifier_of(&Authorities::new(file.to_vec()));
+    for (issuer, passes) in cases {
+        for leaf in issuer.leaves(|leaf| leaf.is_ca = IsCa::NoCa) {
+            for chain in [&file[..], &[]] {
+                let result = verifier.verify_client_cert(&leaf, chain, UnixTime::now());
+                assert_eq!(result.is_ok(), passes, "{result:?}");
+            }
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The settings of a node that stands in for one etcd member, beyond those of any node.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
@@ -28,6 +29,26 @@ pub struct EtcdMember {
     pub tls: TlsPolicy,
     /// The lifetime of a token, if not the default.
     pub token_life: Option<Duration>,
+    /// It neither issues nor accepts tokens.
+    #[doc(hidden)]
+    pub refuses_passwords: bool,
+    /// It serves no JSON gateway.
+    #[doc(hidden)]
+    pub lacks_gateway: bool,
+    /// The addresses of the API that serve neither gRPC nor the console's calls.
+    #[doc(hidden)]
+    pub http_only: Vec<Listen>,
+    /// Further listeners of the API.
+    #[doc(hidden)]
+    pub unix_sockets: Vec<UnixSocket>,
+}
+
+/// A Unix socket to listen on.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnixSocket {
+    pub path: PathBuf,
+    pub has_tls: bool,
 }
 
 impl EtcdMember {

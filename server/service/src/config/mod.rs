@@ -32,7 +32,7 @@ use multiraft_transport::{CertificateFiles, SnapshotLimits};
 use self::args::{SegmentArgs, ServeArgs, SnapshotArgs};
 pub(crate) use self::file::decode_text;
 pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
-pub use self::member::{EtcdMember, Listen, TlsPolicy};
+pub use self::member::{EtcdMember, Listen, TlsPolicy, UnixSocket};
 pub use self::retention::Retention;
 pub use self::roles::{Role, Roles};
 pub use self::settings::{Given, Settings};

@@ -39,6 +39,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
 use super::authority;
+use super::door::Protocols;
 use super::forward::{self, Credentials, ForwardTarget, Forwarder};
 use super::gateway::{self, Endpoint};
 use super::listener::Listener;
@@ -346,6 +347,7 @@ struct Client<K> {
     from: SocketAddr,
     /// The group whose own port it has connected to.
     group: Option<GroupId>,
+    protocols: Protocols,
     account: Arc<ConnectionUsage>,
     batches: Arc<Batches>,
     chain: Arc<[CertificateDer<'static>]>,
@@ -389,7 +391,12 @@ where
                 Ok(response.map(Body::new))
             }));
         }
-        future::Either::Right(match gateway::translate(&mut request) {
+        let endpoint = if self.protocols.refuse(&request) {
+            Some(Err(Status::not_found("Not Found")))
+        } else {
+            gateway::translate(&mut request)
+        };
+        future::Either::Right(match endpoint {
             None => return future::Either::Left(self.dispatcher.answer(request, None, self)),
             Some(Ok(endpoint)) => {
                 let answer = self.dispatcher.answer(request, Some(endpoint), self);
@@ -471,6 +478,7 @@ pub(crate) async fn serve<K>(
             principal: Principal::new(access, connection.certificate.clone()),
             from: connection.from,
             group: connection.door.group,
+            protocols: connection.door.protocols,
             account: dispatcher
                 .admission
                 .connections

@@ -51,13 +51,16 @@ static ENDPOINTS: LazyLock<FxHashMap<&str, Endpoint>> = LazyLock::new(|| {
 
 /// Gives a request for the gateway the head of its gRPC form. `None`: the request is for something else.
 pub(super) fn translate<B>(request: &mut Request<B>) -> Option<Result<&'static Endpoint, Status>> {
-    let path = request.uri().path();
-    let path = path
-        .strip_prefix("/v3/")
-        .or_else(|| path.strip_prefix("/v3beta/"))?;
-    let endpoint = ENDPOINTS.get(path);
+    let endpoint = ENDPOINTS.get(endpoint_path(request)?);
     let endpoint = endpoint.ok_or_else(|| Status::not_found("Not Found"));
     Some(endpoint.and_then(|endpoint| endpoint.rewrite(request).map(|()| endpoint)))
+}
+
+/// The path of a request below the gateway's prefix. `None`: the request is not for the gateway.
+pub(super) fn endpoint_path<B>(request: &Request<B>) -> Option<&str> {
+    let path = request.uri().path();
+    path.strip_prefix("/v3/")
+        .or_else(|| path.strip_prefix("/v3beta/"))
 }
 
 impl Endpoint {

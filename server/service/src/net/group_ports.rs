@@ -10,7 +10,7 @@ use multiraft_engine::types::GroupId;
 use tokio::net::TcpListener;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::listener::{Door, Doors};
+use super::door::{Door, Doors};
 use crate::groups::route::host_of;
 use crate::groups::{Backend, NodeParts};
 

@@ -17,23 +17,21 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use multiraft_engine::types::GroupId;
 use multiraft_logdb::raise_open_files;
 use multiraft_transport::pending::holder;
 use multiraft_transport::throttle::Throttle;
 use multiraft_transport::tunnel::Tunnel;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_stream::StreamExt;
 use tonic::transport::server::TcpIncoming;
 
 use super::authority::Escaper;
-use super::socket::Socket;
+use super::door::{Accepted, Door, Doors, Io, accept, incoming};
 use crate::access::certificate::ClientCertificate;
 use crate::access::tls::{Certificates, handshake_failure};
 use crate::admission::address::{ConnectionRate, FrameCredit, FrameLimiter};
@@ -44,10 +42,6 @@ use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 const USUAL_FILES: u64 = 1024;
 /// How long a client may take to show who it is, and which HTTP it speaks.
 const GREETING_TIME: Duration = Duration::from_secs(10);
-/// After so much silence the kernel asks whether a client is still there.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
-/// The pause after a failed accept: there may be no file left, which does not change at once.
-const REFUSAL_PAUSE: Duration = Duration::from_millis(50);
 /// How HTTP/2 begins. Behind it, and from the first byte that differs, hyper has timers of its own.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -60,8 +54,10 @@ pub(crate) fn files_for_clients() -> usize {
 /// See the module's documentation.
 pub(crate) struct Listener {
     incoming: TcpIncoming,
+    /// The door of `incoming`.
+    pub door: Door,
     /// The connections of further addresses. They share all limits.
-    others: (Doors, mpsc::Receiver<(TcpStream, Door)>),
+    others: (Doors, mpsc::Receiver<(Accepted, Door)>),
     certificates: Option<Certificates>,
     toll: ConnectionRate,
     greetings: JoinSet<io::Result<Connection>>,
@@ -69,83 +65,6 @@ pub(crate) struct Listener {
     slots: ConnectionSlots,
     warnings: Throttle,
 }
-
-/// What is special about the address to which a client has connected.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Door {
-    /// It serves this group alone.
-    pub group: Option<GroupId>,
-    /// It has no TLS, whatever the port's own address has.
-    pub is_plain: bool,
-    /// Its sender is dropped when the address is no longer served.
-    open: Option<watch::Receiver<()>>,
-}
-
-impl Door {
-    pub fn of_group(group: GroupId) -> Self {
-        Self {
-            group: Some(group),
-            ..Self::default()
-        }
-    }
-
-    pub fn of_node(has_tls: bool) -> Self {
-        Self {
-            is_plain: !has_tls,
-            ..Self::default()
-        }
-    }
-
-    /// Returns when the address no longer serves its group. It may be another group's then, so its connections must end.
-    pub fn closed(&self) -> impl Future<Output = ()> + use<> {
-        let open = self.open.clone().filter(|_| self.group.is_some());
-        async {
-            match open {
-                Some(mut open) => drop(open.changed().await),
-                None => std::future::pending().await,
-            }
-        }
-    }
-}
-
-/// Brings the connections of further addresses to a [`Listener`].
-#[derive(Clone)]
-pub(crate) struct Doors(mpsc::Sender<(TcpStream, Door)>);
-
-impl Doors {
-    /// Until it is dropped, or the listener is.
-    pub async fn accept(self, listener: TcpListener, mut door: Door) {
-        let serving = watch::Sender::new(());
-        door.open = Some(serving.subscribe());
-        let mut incoming = incoming(listener);
-        while self
-            .0
-            .send((accept(&mut incoming).await, door.clone()))
-            .await
-            .is_ok()
-        {}
-    }
-}
-
-/// Without the first option, an answer's second segment waits for the client's delayed acknowledgement, 40 ms.
-fn incoming(listener: TcpListener) -> TcpIncoming {
-    TcpIncoming::from(listener)
-        .with_nodelay(Some(true))
-        .with_keepalive(Some(TCP_KEEPALIVE))
-}
-
-async fn accept(incoming: &mut TcpIncoming) -> TcpStream {
-    loop {
-        match incoming.next().await {
-            Some(Ok(stream)) => return stream,
-            failure => tracing::debug!(?failure, "no client can be accepted"),
-        }
-        sleep(REFUSAL_PAUSE).await;
-    }
-}
-
-trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 /// A connection behind its greeting.
 pub(crate) struct Connection {
@@ -257,6 +176,7 @@ impl Listener {
         let (sender, others) = mpsc::channel(1);
         Self {
             incoming: incoming(listener),
+            door: Door::default(),
             others: (Doors(sender), others),
             certificates,
             toll,
@@ -282,7 +202,7 @@ impl Listener {
                     continue;
                 }
                 stream = accept(&mut self.incoming) => {
-                    self.begin_greeting(stream, Door::default());
+                    self.begin_greeting(stream, self.door.clone());
                     continue;
                 }
             };
@@ -317,10 +237,7 @@ impl Listener {
         }
     }
 
-    fn begin_greeting(&mut self, stream: TcpStream, door: Door) {
-        let Ok(from) = stream.peer_addr() else {
-            return; // the client has gone
-        };
+    fn begin_greeting(&mut self, (stream, from): Accepted, door: Door) {
         let mut place = self.slots.handshakes.admit(from.ip());
         let certificates = self.certificates.as_ref().filter(|_| !door.is_plain);
         let tls = certificates.map(Certificates::acceptor);
@@ -373,14 +290,13 @@ fn log_refusal(from: SocketAddr, error: &io::Error) {
 }
 
 async fn greet(
-    stream: TcpStream,
+    socket: Box<dyn Io>,
     from: SocketAddr,
     tls: Option<TlsAcceptor>,
     is_throttled: bool,
 ) -> io::Result<Connection> {
-    let socket = Socket::new(stream);
     let (mut stream, chain): (Box<dyn Io>, _) = match tls {
-        None => (Box::new(socket), Vec::new()),
+        None => (socket, Vec::new()),
         Some(acceptor) => {
             let stream = acceptor.accept(socket).await;
             let stream = stream.inspect_err(|error| log_refusal(from, error))?;
@@ -461,6 +377,7 @@ impl AsyncWrite for Connection {
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
     use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpStream;
 
     use super::*;
 

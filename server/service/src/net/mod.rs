@@ -2,6 +2,7 @@
 
 mod authority;
 pub(crate) mod dispatch;
+pub(crate) mod door;
 pub(crate) mod forward;
 mod gateway;
 pub(crate) mod group_ports;

@@ -4,7 +4,7 @@
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, TOKEN_LIFE, password};
-use multiraft_kv::{KvError, KvMachine, Refusal, command};
+use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, command};
 use multiraft_proto::etcdserverpb::auth_server::Auth;
 use multiraft_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
@@ -146,6 +146,21 @@ impl<B: Backend> Auth for AuthService<B> {
         let AuthenticateRequest { name, password } = request.into_inner();
         let needed = self.gate.barrier(group, false).await?;
         let member = self.gate.tuning().etcd.as_ref();
+        if member.is_some_and(|member| member.refuses_passwords) {
+            // A client goes on without a token after `NotEnabled`.
+            let rules = self.gate.ask(group, move |machine| {
+                machine.ask_auth(group, needed, &Credentials::None, |rules, _| {
+                    Ok(rules.is_enabled())
+                })
+            });
+            let (_, is_enabled) = rules.await?;
+            let refusal = if is_enabled {
+                AuthRefusal::AuthFailed
+            } else {
+                AuthRefusal::NotEnabled
+            };
+            return Err(refused(Refusal::Auth(refusal)));
+        }
         let life = member
             .and_then(|member| member.token_life)
             .unwrap_or(TOKEN_LIFE);

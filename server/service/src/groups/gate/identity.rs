@@ -309,6 +309,9 @@ impl<B: Backend> Gate<B> {
     pub(super) fn credentials<T>(&self, request: &Request<T>) -> Result<Credentials, Status> {
         let metadata = request.metadata();
         if let Some(token) = metadata.get("token").or(metadata.get("authorization")) {
+            if (self.tuning().etcd.as_ref()).is_some_and(|member| member.refuses_passwords) {
+                return Ok(Credentials::Token(String::new())); // an invalid one
+            }
             let token = token.to_str().unwrap_or_default();
             let token = token.strip_prefix("Bearer ").unwrap_or(token);
             return Ok(Credentials::Token(token.to_owned()));
