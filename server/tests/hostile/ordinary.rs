@@ -131,6 +131,11 @@ async fn the_authorities_of_older_clients_choose_their_group() {
         ("#initially=[g2.localhost:2379]", Some(2)),
         ("#initially=[127.0.0.1:1;http://g2.localhost:2]", Some(2)),
         (&long, Some(2)),
+        ("127.0.0.1:1,127.0.0.1:2", Some(1)),
+        ("[::1]:1,[::1]:2,g2.localhost:3", Some(2)),
+        ("127.0.0.1:1%2Cg2.localhost%3A2", Some(2)),
+        ("/run/my etcd.sock", Some(1)),
+        ("g1.localhost:1,g2.localhost:2", None),
         ("#initially=[g1.localhost:1;g2.localhost:2]", None),
         ("http://unknown.localhost:2379", None),
     ] {

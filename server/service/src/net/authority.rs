@@ -1,8 +1,9 @@
-//! The `:authority` values of etcd's older Go clients, which are no URI authorities.
+//! The `:authority` values that are no URI authorities.
 //!
 //! ```text
-//! 3.4    http://orders.localhost:2379
-//! 3.5.0  #initially=[orders.localhost:2379;https://10.0.0.2:2379]
+//! etcd 3.4       http://orders.localhost:2379
+//! etcd 3.5.0     #initially=[orders.localhost:2379;https://10.0.0.2:2379]
+//! gRPC's C core  10.0.0.1:2379,10.0.0.2:2379, also with percent-encoding
 //! ```
 //! The `h2` library resets such a stream before the node sees it. [`Escaper`] therefore replaces the offending characters in the
 //! bytes of the connection, and [`restore`] takes the host from the escaped value. The length of the value does not change,
@@ -13,19 +14,23 @@
 use bytes::{Bytes, BytesMut};
 use httlib_huffman::DecoderSpeed;
 use hyper::Request;
+use hyper::http::uri;
 use tonic::Status;
 
 use crate::admission::frames::{HEAD_BYTES, HEADERS, Head};
 use crate::groups::route::{Authority, Routes};
 
 /// Characters that an authority may not have, or not repeatedly, and their substitutes. No host name has a substitute.
-const ESCAPES: [(u8, u8); 5] = [
+const ESCAPES: [(u8, u8); 6] = [
+    (b'%', b'&'),
     (b'#', b'$'),
     (b'/', b'*'),
     (b':', b'!'),
     (b'[', b'('),
     (b']', b')'),
 ];
+/// The substitute of any other character that no list of endpoints has.
+const UNKNOWN: u8 = b'~';
 const LIST_PREFIX: &str = "#initially=[";
 /// The largest frame that the node accepts.
 const FRAME_BYTES: usize = 16 << 10;
@@ -96,17 +101,48 @@ fn escape_frame(frame: &[u8], head: Head) -> Option<Vec<u8>> {
     skip_to_authority(&mut block)?;
     let start = end - block.len();
     let value = take_string(&mut block)?.decode()?;
-    endpoints(str::from_utf8(&value).ok()?)?.next()?;
+    if value.is_empty() || is_uri_authority(&value) {
+        return None;
+    }
     let mut out = frame[..start].to_vec();
     put_length(&mut out, value.len());
-    out.extend(value.into_iter().map(|byte| {
-        let escape = ESCAPES.iter().find(|(plain, _)| *plain == byte);
-        escape.map_or(byte, |(_, escaped)| *escaped)
-    }));
+    out.extend(value.into_iter().map(escape));
     out.extend_from_slice(&frame[end - block.len()..]);
     let payload_bytes = Some(out.len() - HEAD_BYTES).filter(|bytes| *bytes <= FRAME_BYTES)?;
     out[..3].copy_from_slice(&u32::try_from(payload_bytes).ok()?.to_be_bytes()[1..]);
     Some(out)
+}
+
+/// The test that `h2` applies.
+fn is_uri_authority(value: &[u8]) -> bool {
+    uri::Authority::try_from(value).is_ok()
+}
+
+fn escape(byte: u8) -> u8 {
+    match ESCAPES.iter().find(|(plain, _)| *plain == byte) {
+        Some((_, escaped)) => *escaped,
+        None if byte.is_ascii_alphanumeric() || b"-._,;=".contains(&byte) => byte,
+        None => UNKNOWN,
+    }
+}
+
+/// The character that a substitute stands for.
+fn original(byte: u8) -> Option<u8> {
+    let escape = ESCAPES.iter().find(|(_, escaped)| *escaped == byte);
+    escape.map(|(plain, _)| *plain)
+}
+
+/// Reverses [`escape`], and the percent-encoding of separators.
+fn unescape(authority: &str) -> String {
+    let plain = authority
+        .bytes()
+        .map(|byte| char::from(original(byte).unwrap_or(byte)));
+    let separators = [("%2C", ","), ("%3A", ":"), ("%5B", "["), ("%5D", "]")];
+    separators
+        .iter()
+        .fold(plain.collect(), |text: String, (code, separator)| {
+            text.replace(code, separator)
+        })
 }
 
 /// Advances a header block to the value of its literal `:authority` (RFC 7541 §6).
@@ -185,19 +221,18 @@ fn take_string<'a>(block: &mut &'a [u8]) -> Option<Literal<'a>> {
     Some(Literal { bytes, is_huffman })
 }
 
-/// The `host:port` of each endpoint in an authority of one of the two forms.
-fn endpoints(authority: &str) -> Option<impl Iterator<Item = &str>> {
-    let list = match authority.strip_prefix(LIST_PREFIX) {
-        Some(list) => list.strip_suffix(']')?,
-        None => authority.contains("://").then_some(authority)?,
-    };
-    Some(list.split(';').map(|endpoint| {
+/// The `host:port` of each endpoint in an authority.
+fn endpoints(authority: &str) -> impl Iterator<Item = &str> {
+    let list = authority
+        .strip_prefix(LIST_PREFIX)
+        .and_then(|list| list.strip_suffix(']'));
+    list.unwrap_or(authority).split([';', ',']).map(|endpoint| {
         let address = endpoint
             .split_once("://")
             .map_or(endpoint, |(_, rest)| rest);
         let mut parts = address.split('/');
         parts.find(|part| !part.is_empty()).unwrap_or_default()
-    }))
+    })
 }
 
 /// Replaces a request's escaped [`Authority`] with one of its endpoints.
@@ -205,16 +240,13 @@ fn endpoints(authority: &str) -> Option<impl Iterator<Item = &str>> {
 /// The request does not show which endpoint of a list was dialled. An endpoint that names a group therefore applies to all.
 pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<(), Status> {
     let kept = request.extensions_mut().get_mut::<Authority>();
-    let Some(Authority(authority)) = kept.filter(|kept| kept.0.contains(['$', '*'])) else {
+    let is_special = |byte| byte == b',' || original(byte).is_some();
+    let Some(Authority(authority)) = kept.filter(|kept| kept.0.bytes().any(is_special)) else {
         return Ok(());
     };
-    let unescape = |byte| {
-        let escape = ESCAPES.iter().find(|(_, escaped)| *escaped == byte);
-        char::from(escape.map_or(byte, |(plain, _)| *plain))
-    };
-    let original: String = authority.bytes().map(unescape).collect();
+    let original = unescape(authority);
     let mut chosen = None;
-    for endpoint in endpoints(&original).into_iter().flatten() {
+    for endpoint in endpoints(&original) {
         match (&chosen, routes.in_host(endpoint)?) {
             (Some((_, Some(first))), Some(second)) if *first != second => {
                 return Err(Status::invalid_argument(format!(
@@ -259,15 +291,60 @@ mod tests {
         }
     }
 
+    /// The literal authority of a header block, and the bytes after it.
+    fn authority_in(mut block: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+        skip_to_authority(&mut block)?;
+        Some((take_string(&mut block)?.decode()?, block))
+    }
+
+    fn huffman_authority(code: &[u8]) -> Vec<u8> {
+        [&[0x41, 0x80 | code.len().to_le_bytes()[0]][..], code].concat()
+    }
+
+    /// Asserts that only an invalid authority changes, into a valid one of its length. Returns whether one has.
+    fn is_rewritten(block: &[u8]) -> bool {
+        let mut escaper = Escaper::new(0);
+        let out = escaper.feed(&headers(0, block));
+        let sent =
+            authority_in(block).filter(|(sent, _)| !sent.is_empty() && !is_uri_authority(sent));
+        assert_eq!(escaper.is_done(), sent.is_none());
+        let Some((sent, rest)) = sent else {
+            assert_eq!(out, headers(0, block));
+            return false;
+        };
+        assert_eq!(out, headers(0, &out[HEAD_BYTES..]));
+        let (value, after) = authority_in(&out[HEAD_BYTES..]).expect("it has an authority");
+        assert!(is_uri_authority(&value), "{value:?}");
+        assert_eq!((value.len(), after), (sent.len(), rest));
+        true
+    }
+
+    #[test]
+    fn random_bytes_can_be_the_code_of_an_invalid_authority() {
+        let code = [
+            0, 0, 0, 0, 0, 0, 0, 0, 0, 191, 10, 124, 43, 139, 109, 198, 24,
+        ];
+        assert!(is_rewritten(&huffman_authority(&code)));
+    }
+
     proptest! {
         #[test]
-        fn other_header_blocks_pass_unchanged(flags: u8, block: Vec<u8>) {
-            let coded = [&[0x41, 0x80 | block.len().to_le_bytes()[0]][..], &block].concat();
-            for frame in [headers(flags, &block), headers(0, &coded)] {
-                let mut escaper = Escaper::new(0);
-                prop_assert_eq!(escaper.feed(&frame), frame);
-                prop_assert!(escaper.is_done());
+        fn only_invalid_authorities_change(flags: u8, bytes: Vec<u8>) {
+            let plain = [&[0x41, bytes.len().to_le_bytes()[0]][..], &bytes, b"\x86"].concat();
+            for block in [&bytes, &plain, &huffman_authority(&bytes)] {
+                is_rewritten(block);
             }
+            let (mut escaper, frame) = (Escaper::new(0), headers(flags, &bytes));
+            let out = escaper.feed(&frame);
+            prop_assert_eq!(out == frame, escaper.is_done());
+            prop_assert_eq!(headers(flags, &out[HEAD_BYTES..]), out);
+        }
+
+        #[test]
+        fn a_host_and_port_pass_unchanged(authority in "[a-z0-9.-]{1,60}(:[0-9]{1,4})?") {
+            let mut code = Vec::new();
+            httlib_huffman::encode(authority.as_bytes(), &mut code).expect("it is ASCII");
+            prop_assert!(!is_rewritten(&huffman_authority(&code)));
         }
     }
 }
