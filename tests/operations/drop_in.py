@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """The program under the name `etcd`: founding, joining, removal, peer certificates, and the data of a real etcd."""
 
+import http.client
+import json
 import ssl
 from pathlib import Path
 
@@ -184,6 +186,36 @@ def passwords_are_turned_off():
     member.kill()
 
 
+def a_watch_stream_outlives_its_token():
+    member, key = Member(16, scheme="http"), {"key": b64("a")}
+    member.start([member], "--auth-token-ttl=3")
+    member.client.put("a", "1")
+    member.client.enable_users()
+    request = json.dumps({"create_request": key}).encode() + b"\n"
+    chunk = b"%x\r\n%s\r\n" % (len(request), request)
+
+    def login():
+        return Endpoint(member.port, authorization=member.client.call("auth/authenticate", name="root", password="secret")["token"])
+
+    def open_stream(user):
+        link = http.client.HTTPConnection(member.api, timeout=PATIENCE_SECONDS)
+        link.request("POST", "/v3/watch", chunk, user.headers | {"transfer-encoding": "chunked"})
+        responses = link.getresponse()
+        return is_created(responses) and (user, link, responses)
+
+    def is_created(responses):
+        return not json.loads(responses.readline())["result"].get("canceled")
+
+    root, link, responses = until("a stream opens", lambda: open_stream(login()))
+    until("the token expires", lambda: root.attempt("kv/range", key)[0] == 401)
+    link.send(chunk)
+    assert is_created(responses) and not open_stream(root)
+    until("the password changes", lambda: login().call("auth/user/changepw", name="root", password="secret"))
+    link.send(chunk)
+    assert not is_created(responses)
+    member.kill()
+
+
 def test():
     need("openssl", "curl")
     Path("etcd").symlink_to(PROGRAM)
@@ -197,6 +229,7 @@ def test():
     certificates_are_made_or_demanded()
     each_url_serves_only_its_protocols()
     passwords_are_turned_off()
+    a_watch_stream_outlives_its_token()
 
 
 main(test)

@@ -77,7 +77,7 @@ impl Auth {
         revision: u64,
         life: Duration,
     ) -> Result<String, AuthRefusal> {
-        self.token_until(user, revision, now() + life)
+        self.token_until(user, revision, since_epoch(SystemTime::now()) + life)
     }
 
     pub(super) fn token_until(
@@ -93,6 +93,15 @@ impl Auth {
 
     /// Who sends a request. With auth off that is nobody, whatever it carries; it costs nothing.
     pub(crate) fn caller(&self, from: &Credentials) -> Result<Caller, AuthRefusal> {
+        self.caller_at(from, None)
+    }
+
+    /// The same, with the expiry of a token judged at another time than the present.
+    pub(crate) fn caller_at(
+        &self,
+        from: &Credentials,
+        time: Option<SystemTime>,
+    ) -> Result<Caller, AuthRefusal> {
         let Some(key) = &self.key else {
             return Ok(Caller::default());
         };
@@ -100,7 +109,7 @@ impl Auth {
             Credentials::None => return Ok(Caller::default()),
             Credentials::CommonName(name) => name.clone(),
             Credentials::Token(token) => {
-                let user = key.open(token).and_then(|text| self.user_of(text));
+                let user = key.open(token).and_then(|text| self.user_of(text, time));
                 user.ok_or(AuthRefusal::InvalidToken)?
             }
         };
@@ -108,18 +117,18 @@ impl Auth {
         Ok(Caller { user, revision })
     }
 
-    fn user_of(&self, text: &str) -> Option<String> {
+    fn user_of(&self, text: &str, time: Option<SystemTime>) -> Option<String> {
         let mut parts = text.split('.');
         let name = BASE64.decode(parts.next()?).ok()?;
         let name = String::from_utf8(name).ok()?;
         let revision: u64 = parts.next()?.parse().ok()?;
         let end = Duration::from_secs(parts.next()?.parse().ok()?);
         let user = self.users.get(&name)?;
-        (revision >= user.since && now() < end).then_some(name)
+        (revision >= user.since && since_epoch(time.unwrap_or_else(SystemTime::now)) < end)
+            .then_some(name)
     }
 }
 
-fn now() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default()
+fn since_epoch(time: SystemTime) -> Duration {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default()
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::ResponseHeader;
@@ -61,6 +61,23 @@ impl KvMachine {
     pub fn check(&self, group: GroupId, from: &Credentials, need: &Need) -> Result<(), KvError> {
         let checked = self.inner.look(group, |group| {
             guarded(group, from, |guard| guard.check_need(need))
+        });
+        Ok(checked?.map_err(Refusal::from)?)
+    }
+
+    /// Whether a stream may read a range. Its token must have been unexpired when it `opened`; the other rules are the present ones.
+    #[doc(hidden)]
+    pub fn check_stream(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        opened: SystemTime,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<(), KvError> {
+        let checked = self.inner.peek(group, |group| {
+            let caller = group.auth.caller_at(from, Some(opened))?;
+            group.auth.check_read(&caller, key, range_end)
         });
         Ok(checked?.map_err(Refusal::from)?)
     }

@@ -5,11 +5,10 @@ mod delivery;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use interavl::IntervalTree;
 use multiraft_engine::types::GroupId;
-use multiraft_kv::auth::Need;
 use multiraft_kv::machine::{Changes, CompactedAt};
 use multiraft_kv::{Credentials, KvMachine};
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
@@ -47,6 +46,7 @@ pub(super) struct Session<B> {
     group: GroupId,
     binding: Arc<Binding<B>>,
     from: Credentials,
+    opened: SystemTime,
     needs_leader: bool,
     answers: mpsc::Sender<Result<EncodedResponse, Status>>,
     dispatcher: Arc<Dispatcher>,
@@ -85,6 +85,7 @@ impl<B: Backend> Session<B> {
             gate,
             group,
             from,
+            opened: SystemTime::now(),
             needs_leader,
             answers,
             watchers: Watchers::new(Arc::clone(&dispatcher)),
@@ -198,14 +199,20 @@ impl<B: Backend> Session<B> {
         self.answer(response).await
     }
 
-    /// Why the client may not read what it wants to watch; etcd's client comes again with a new token if this tells it to.
+    /// Why the client may not read what it wants to watch. A stream cannot change its token, so that does not expire on it.
     /// Looked at once: whoever watches goes on when a role is revoked, as in etcd.
     async fn check_reader(&self, watcher: &Watcher) -> Result<Option<String>, Ended> {
-        let need = Need::Read {
-            key: watcher.filter.key.clone(),
-            range_end: watcher.filter.range_end.clone(),
-        };
-        let Err(status) = self.gate.check(self.group, &self.from, need).await else {
+        let (group, opened) = (self.group, self.opened);
+        if self.gate.backend().machine().is_open(group) {
+            return Ok(None);
+        }
+        let (key, range_end) = (watcher.filter.key.clone(), watcher.filter.range_end.clone());
+        let checked = self
+            .gate
+            .ask_about(group, &self.from, move |machine, from| {
+                machine.check_stream(group, from, opened, &key, &range_end)
+            });
+        let Err(status) = checked.await else {
             return Ok(None);
         };
         match status.code() {
