@@ -65,6 +65,12 @@ def members_come_and_go():
     refused("--initial-cluster-state existing", four.command([*founders, four]))
     four.start([*founders, four], existing)
     four.says("ready to serve client requests")
+    four.kill()
+    for member in founders:
+        until("the learner is missed", lambda member=member: f'connected{{peer="{added}"}} 0' in member.client.page("/metrics")[1])
+    for member in one, two:
+        member.client.refuses(400, "in sync with leader", "cluster/member/promote", {"ID": added})
+    four.start([*founders, four], existing)
     until("the learner is promoted", lambda: one.client.call("cluster/member/promote", ID=added))
     assert four.client.get("a") == "1"
 

@@ -6,7 +6,7 @@ use super::conf_change::{Change, ConfChange};
 use super::effects::{ProposalOutcome, Refusal};
 use super::membership::{Configuration, Member, MemberRole};
 use super::message::Message;
-use super::progress::Wanted;
+use super::progress::{Progress, Wanted};
 use super::quorum::{VoteResult, joint_vote};
 use super::{Group, OnRemoval, Role};
 use crate::block::EntryKind;
@@ -293,7 +293,9 @@ impl Group {
         if let [Change::Voter(id)] = change.changes[..]
             && self.lags_too_much(id)
         {
-            return Some("the learner lacks too much: its vote would only make quorums slower");
+            return Some(
+                "the learner is away or lacks too much: its vote would only make quorums slower",
+            );
         }
         let Ok(next) = self.membership.changed(change, self.log.last().next()) else {
             return Some("it does not apply to this membership");
@@ -322,15 +324,19 @@ impl Group {
             .then_some("too few of those who would vote then are reachable and up to date")
     }
 
-    /// Whether a learner should not be given a vote yet (thesis §4.2.1).
+    /// Whether a learner should not be given a vote yet (thesis §4.2.1). Else: 1. a dead learner becomes the fourth voter;
+    /// 2. one more voter fails; 3. the group has no quorum, which it would have kept with three.
     fn lags_too_much(&self, id: NodeId) -> bool {
         let is_learner =
             self.membership.members.get(&id).map(|m| m.role) == Some(MemberRole::Learner);
         let Role::Leader(leader) = &self.role else {
             return false;
         };
+        let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
         let peer = leader.peers.get(&id).filter(|_| is_learner);
-        peer.is_some_and(|peer| !peer.is_near(self.log.commit(), PROMOTION_LAG))
+        peer.is_some_and(|peer| {
+            !peer.is_near(self.log.commit(), PROMOTION_LAG) || !is_present(peer, since)
+        })
     }
 
     /// Whether a quorum of these voters is there now, if they are others than before. Else: 1. of three members one
@@ -346,7 +352,7 @@ impl Group {
             (Some(peer), _) => {
                 let holds_log =
                     self.configuration.votes(id) || peer.is_near(self.log.commit(), PROMOTION_LAG);
-                peer.is_heard_since(since) && !peer.is_cut_off() && holds_log
+                is_present(peer, since) && holds_log
             }
             (None, Some(round)) => round.tick >= since, // it asks to join
             (None, None) => false,
@@ -355,4 +361,9 @@ impl Group {
         next.halves() == self.configuration.halves()
             || joint_vote(next.halves(), is_there) == VoteResult::Won
     }
+}
+
+/// Whether a peer has responded since this tick, and is still reached.
+fn is_present(peer: &Progress, since: u64) -> bool {
+    peer.is_heard_since(since) && !peer.is_cut_off()
 }

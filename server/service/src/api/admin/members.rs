@@ -19,12 +19,23 @@ use crate::groups::convert;
 
 /// Between two tries of a change that the leader does not take yet.
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
+/// Refusals after which [`OnRefusal::Fail`] applies. A single one may be due to another change that is under way.
+const MOST_REFUSALS: usize = 5;
+
+/// What a call does while the leader refuses its change.
+#[derive(Clone, Copy)]
+pub(crate) enum OnRefusal {
+    Wait,
+    /// `FAILED_PRECONDITION` with this message.
+    Fail(&'static str),
+}
 
 impl AdminService {
     pub(crate) async fn promote(
         &self,
         group: GroupId,
         node: NodeId,
+        on_refusal: OnRefusal,
     ) -> Result<Vec<MemberConfig>, Status> {
         match self.role(group, node).await? {
             Some(MemberRole::Learner | MemberRole::Voter) => {}
@@ -38,7 +49,7 @@ impl AdminService {
         }
         let is_voter = |m: &Membership| role_of(m, node) == Some(MemberRole::Voter);
         let change = one(Change::Voter(node));
-        self.change(group, change, is_voter).await
+        self.try_change(group, change, is_voter, on_refusal).await
     }
 
     pub(super) async fn demote(
@@ -136,12 +147,25 @@ impl AdminService {
         change: ConfChange,
         is_so: impl Fn(&Membership) -> bool,
     ) -> Result<Vec<MemberConfig>, Status> {
-        let mut reason = None;
+        self.try_change(group, change, is_so, OnRefusal::Wait).await
+    }
+
+    async fn try_change(
+        &self,
+        group: GroupId,
+        change: ConfChange,
+        is_so: impl Fn(&Membership) -> bool,
+        on_refusal: OnRefusal,
+    ) -> Result<Vec<MemberConfig>, Status> {
+        let (mut reason, mut refusals) = (None, 0);
         let asking = async {
             loop {
                 let membership = self.group(group).await?.membership;
                 if is_so(&membership) && membership.joint.is_none() {
                     return Ok(convert::member_configs(&membership));
+                }
+                if let (OnRefusal::Fail(message), MOST_REFUSALS) = (on_refusal, refusals) {
+                    return Err(Status::failed_precondition(message));
                 }
                 self.agent.pin(group).await?;
                 let wanted = ConfChange {
@@ -156,7 +180,10 @@ impl AdminService {
                     Err(
                         error @ (ChangeMembershipError::Fenced(_) | ChangeMembershipError::Stopped),
                     ) => return Err(Status::unavailable(error.to_string())),
-                    Err(error) => reason = Some(error.to_string()),
+                    Err(error) => {
+                        refusals += usize::from(matches!(error, ChangeMembershipError::Refused));
+                        reason = Some(error.to_string());
+                    }
                 }
                 tokio::time::sleep(RETRY_PERIOD).await;
             }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use adding::{is_unstarted, url_exists};
+pub(crate) use members::OnRefusal;
 use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
@@ -192,7 +193,7 @@ impl Admin for AdminService {
     ) -> Result<Response<PromoteMemberResponse>, Status> {
         let PromoteMemberRequest { group_id, node_id } = request.into_inner();
         let (group, node) = (convert::group_id(group_id)?, convert::node_id(node_id)?);
-        let members = self.promote(group, node).await?;
+        let members = self.promote(group, node, OnRefusal::Wait).await?;
         Ok(Response::new(PromoteMemberResponse { members }))
     }
 

@@ -22,12 +22,15 @@ use tonic::codegen::http::Uri;
 use tonic::{Request, Response as Reply, Status};
 
 use self::reach::Choice;
-use crate::api::admin::{AdminService, is_unstarted, url_exists};
+use crate::api::admin::{AdminService, OnRefusal, is_unstarted, url_exists};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::local::addresses::Entry;
 use crate::groups::route::{Authority, PortGroup, host_of};
+
+const NOT_IN_SYNC: &str =
+    "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// The service.
 pub struct ClusterService<B> {
@@ -179,7 +182,7 @@ impl<B: Backend> ClusterService<B> {
         {
             "etcdserver: can only promote a learner member"
         } else if is_unstarted {
-            "etcdserver: can only promote a learner member which is in sync with leader"
+            NOT_IN_SYNC
         } else {
             return Ok(());
         };
@@ -312,7 +315,9 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
         self.check_promotable(group, member)?;
-        self.admin.promote(group, member).await?;
+        self.admin
+            .promote(group, member, OnRefusal::Fail(NOT_IN_SYNC))
+            .await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);
         Ok(Reply::new(MemberPromoteResponse { header, members }))
