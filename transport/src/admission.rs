@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use crate::book::AddressBook;
 use crate::credentials::Credentials;
 use crate::error::Error;
 
@@ -29,6 +30,7 @@ pub struct Admission {
     known: Mutex<BTreeMap<NodeId, IpAddr>>,
     /// `None`: this node is not enrolled.
     roster: watch::Sender<Option<Roster>>,
+    pub(crate) book: AddressBook,
 }
 
 impl Admission {
@@ -37,6 +39,7 @@ impl Admission {
             refused: watch::Sender::new(refused.iter().copied().collect()),
             known: Mutex::default(),
             roster: watch::Sender::default(),
+            book: AddressBook::default(),
         }
     }
 
@@ -59,6 +62,11 @@ impl Admission {
     ) -> Result<(), NotAdmitted> {
         let roster = self.roster.borrow();
         (roster.as_ref()).map_or(Ok(()), |roster| roster.admit(node, incarnation, directory))
+    }
+
+    /// Whether the roster binds a node's id to this incarnation.
+    pub(crate) fn lists(&self, node: NodeId, incarnation: u64) -> bool {
+        self.directory().is_some() && self.check_enrolment(node, incarnation, None).is_ok()
     }
 
     /// Waits until the id of a connected peer turns out to belong to another disk.

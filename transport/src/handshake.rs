@@ -38,6 +38,7 @@
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
 )]
 
+use std::net::IpAddr;
 use std::num::NonZeroU64;
 
 use bytes::{Buf, BufMut};
@@ -211,11 +212,11 @@ pub(crate) async fn connect_to_inquire(
 pub(crate) async fn connect_to_any(
     common: &Common,
     address: &PeerAddress,
-) -> Result<(Stream, NodeId), Error> {
-    let (stream, node, _) = dial_for(common, None, address, INQUIRY).await?;
-    Ok((stream, node))
+) -> Result<(Stream, NodeId, Peer), Error> {
+    dial_for(common, None, address, INQUIRY).await
 }
 
+/// The [book](crate::book) comes before `address` if the peer is enrolled.
 async fn dial(
     common: &Common,
     peer: NodeId,
@@ -223,8 +224,17 @@ async fn dial(
     kind: u32,
 ) -> Result<(Stream, Peer), Error> {
     common.admission.check(peer)?;
-    let (stream, _, theirs) = dial_for(common, Some(peer), address, kind).await?;
-    Ok((stream, theirs))
+    let book = &common.admission.book;
+    let connect = |address: PeerAddress| {
+        Box::pin(async move {
+            let (stream, _, theirs) = dial_for(common, Some(peer), &address, kind).await?;
+            if common.admission.lists(peer, theirs.incarnation) {
+                book.on_reached(peer, &address);
+            }
+            Ok((stream, theirs))
+        })
+    };
+    book.dial(peer, address, connect).await
 }
 
 async fn dial_for(
@@ -362,6 +372,9 @@ pub async fn accept(
         tell_client_address(&mut stream, config).await?;
     }
     common.admission.verify(credentials, node, &stream.chain)?;
+    if let Purpose::Messages(Some(address)) | Purpose::Introduction(address) = &purpose {
+        common.admission.book.on_announced(node, address);
+    }
     let accepted = Accepted {
         node,
         peer,
@@ -401,13 +414,19 @@ async fn read_introduction(stream: &mut Stream) -> Result<PeerAddress, Error> {
     address.ok_or(Error::Malformed("port 0 in an introduction"))
 }
 
-/// An address that can be dialled: that of the connection stands in for an empty host. `None`: port 0.
 async fn read_address(stream: &mut Stream) -> Result<Option<PeerAddress>, Error> {
-    let mut address = introduce::read(&mut stream.reader).await?;
+    Ok(dialable(
+        introduce::read(&mut stream.reader).await?,
+        stream.remote,
+    ))
+}
+
+/// An address that can be dialled: that of the connection stands in for an empty host. `None`: port 0.
+pub(crate) fn dialable(mut address: PeerAddress, remote: IpAddr) -> Option<PeerAddress> {
     if address.host.is_empty() {
-        address.host = stream.remote.to_canonical().to_string();
+        address.host = remote.to_canonical().to_string();
     }
-    Ok(Some(address).filter(|address| address.port != 0))
+    Some(address).filter(|address| address.port != 0)
 }
 
 async fn tell_client_address(stream: &mut Stream, config: &Config) -> Result<(), Error> {

@@ -1,4 +1,5 @@
-//! One question to a peer and its answer, on a connection of their own. The transport does not look into them.
+//! One question to a peer and its answer, on a connection of their own. The transport answers only the
+//! questions of `discovery.rs` itself.
 //!
 //! ```text
 //! hello, kind 4 ─▶ ◀─ hello;   question ─▶ ◀─ answer, each as: u32 length | u32 crc32 | bytes
@@ -22,7 +23,7 @@ use crate::handshake;
 use crate::link::Common;
 use crate::slots::Slots;
 use crate::stream::Stream;
-use crate::tunnel;
+use crate::{discovery, tunnel};
 
 const QUESTION_BYTES: u32 = 4 << 10;
 const ANSWER_BYTES: u32 = 2 << 20;
@@ -66,7 +67,7 @@ impl Inquiries {
     pub async fn serve(
         &self,
         common: &Common,
-        from: NodeId,
+        peer @ (from, _): (NodeId, u64),
         mut stream: Stream,
     ) -> Result<Option<Stream>, Error> {
         let _slot = self
@@ -79,11 +80,15 @@ impl Inquiries {
             if head == (tunnel::OPEN, 0) {
                 return Ok(Some(stream));
             }
+            let question = read(&mut stream, head, QUESTION_BYTES).await?;
+            if let Some(question) = question.strip_prefix(discovery::MARK) {
+                let answer = discovery::answer(common, peer, stream.remote, question).await?;
+                return write(&mut stream, &answer).await.map(|()| None);
+            }
             let Some(listener) = self.listener.lock().clone() else {
                 tracing::debug!(%from, "an inquiry is dropped: the node may still be starting");
                 return Ok(None);
             };
-            let question = read(&mut stream, head, QUESTION_BYTES).await?;
             let (answer, answered) = oneshot::channel();
             listener
                 .send(Inquiry {
@@ -163,11 +168,11 @@ pub async fn inquire_at(
 ) -> Result<Vec<u8>, Error> {
     let credentials = Credentials::open(&config.authentication, config.cluster_id, config.node)?;
     let common = Common::new(config, credentials, address.clone());
-    let (mut stream, _) = handshake::connect_to_any(&common, address).await?;
+    let (mut stream, ..) = handshake::connect_to_any(&common, address).await?;
     exchange(&mut stream, question).await
 }
 
-async fn exchange(stream: &mut Stream, question: &[u8]) -> Result<Vec<u8>, Error> {
+pub(crate) async fn exchange(stream: &mut Stream, question: &[u8]) -> Result<Vec<u8>, Error> {
     write(stream, question).await?;
     let head = read_head(stream).await?;
     read(stream, head, ANSWER_BYTES).await

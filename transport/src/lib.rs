@@ -26,11 +26,13 @@
 
 pub mod address;
 pub mod admission;
+mod book;
 pub mod certificates;
 pub mod codec;
 pub mod config;
 pub mod connection;
 pub mod credentials;
+mod discovery;
 pub mod error;
 pub mod frame;
 pub mod handshake;

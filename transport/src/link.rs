@@ -211,7 +211,8 @@ impl Link {
         let state = self.state.lock();
         let present = state.connection.iter().map(|up| &up.address);
         let mut all: Vec<PeerAddress> = present.cloned().collect();
-        for address in state.addresses.all() {
+        let enrolled = self.common.admission.book.best(self.node);
+        for address in enrolled.iter().chain(state.addresses.all()) {
             if !all.contains(address) {
                 all.push(address.clone());
             }
@@ -457,7 +458,7 @@ impl Link {
 pub enum Reached {
     /// It answered there.
     Dialled(PeerAddress),
-    /// It dialled, and is reached there by its own word.
+    /// It is reached there by its own word, or by the address book.
     Told(PeerAddress),
     /// It dialled from there, and its version does not say where it is reached.
     Unknown(PeerAddress),

@@ -16,13 +16,13 @@ use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 
-use crate::connection;
 use crate::error::Error;
 use crate::handshake::{self, Peer};
 use crate::introduce::introduce_forever;
 use crate::link::{Common, Link, Reached, Seek};
 use crate::stream::Stream;
 use crate::traffic::Traffic;
+use crate::{connection, discovery};
 
 /// See the module's documentation.
 pub struct Links {
@@ -151,6 +151,11 @@ impl Links {
         self.remove_idle(link.node);
     }
 
+    pub(crate) async fn find_peers(self: Arc<Self>, seeds: Vec<PeerAddress>) {
+        self.started.wait().await;
+        discovery::find_peers(Arc::clone(&self.common), seeds).await;
+    }
+
     /// Where each connected peer serves clients, if it has said so.
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();
@@ -228,7 +233,13 @@ async fn dial_forever(link: &Link) {
             Ok(connection) => {
                 backoff.reset();
                 let peer = connection.1.clone();
-                let generation = link.connect(Reached::Dialled(address), peer);
+                let elsewhere = common
+                    .admission
+                    .book
+                    .best(link.node)
+                    .filter(|best| *best != address);
+                let reached = elsewhere.map_or(Reached::Dialled(address), Reached::Told);
+                let generation = link.connect(reached, peer);
                 connection::run(link, generation, connection).await;
             }
             Err(error) => link.on_unreachable(&address, &error),

@@ -134,6 +134,21 @@ impl TcpTransport {
         self.shared.common.admission.set_roster(roster);
     }
 
+    /// Sets the recorded addresses of the nodes in the roster. These nodes are dialled by id from now on: an address from a
+    /// membership or a caller is only the last resort.
+    #[doc(hidden)]
+    pub fn set_addresses(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
+        addresses.retain(|_, address| address.is_well_formed());
+        self.shared.common.admission.book.record(addresses);
+    }
+
+    /// Looks for each of those nodes in the background, also through `seeds`, and tells it this node's address.
+    #[doc(hidden)]
+    pub fn find_peers(&self, seeds: Vec<PeerAddress>) {
+        let links = Arc::clone(&self.shared.links);
+        self.shared.links.spawn(links.find_peers(seeds));
+    }
+
     /// What it was bound with.
     pub fn config(&self) -> &Config {
         &self.shared.common.config
@@ -318,7 +333,10 @@ impl Shared {
                 self.snapshots.receive(stream, sender).await;
             }
             Purpose::Inquiry => {
-                let served = self.inquiries.serve(&self.common, node, connection.0);
+                let (stream, peer) = connection;
+                let served = self
+                    .inquiries
+                    .serve(&self.common, (node, peer.incarnation), stream);
                 if let Some(stream) = served.await? {
                     self.tunnels
                         .serve(&self.common, (node, from), stream)

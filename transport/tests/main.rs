@@ -5,6 +5,7 @@
     reason = "a test may stop where it stands"
 )]
 
+mod addresses;
 mod admission;
 mod certificates;
 mod enrolment;

@@ -207,6 +207,7 @@ impl Node {
         let clients = client_address(config, &api);
         let transport = bind_transport(config, &member, &log, &snapshots, clients.clone()).await?;
         records.admit_peers(&transport);
+        transport.find_peers(tuning.join.clone());
         let about = about(config, &log, &clients, transport.local_addr());
         let events = Arc::new(EventHub::new(config.node));
         events.left_to(left_groups(&log, config.node));

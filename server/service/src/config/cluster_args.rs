@@ -21,7 +21,7 @@ pub(super) struct ClusterArgs {
     /// The Raft addresses of nodes of the cluster to join, separated by commas.
     ///
     /// The cluster's directory binds this node's id to its data directory for ever. The node takes no new group until then.
-    /// An enrolled node ignores the flag.
+    /// An enrolled node uses these addresses to find peers that have moved.
     #[arg(long, env = "MULTIRAFT_JOIN", value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = parse_peer,
         help_heading = heading::CLUSTER)]
     pub join: Vec<PeerAddress>,

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
-use multiraft_server_cluster::{Catalog, FIRST_GROUP_ID, is_live, members};
+use multiraft_server_cluster::{Catalog, FIRST_GROUP_ID, address, is_live, members};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -88,11 +89,15 @@ impl LocalRecords {
         is_news
     }
 
-    /// Has the transport refuse the peers that are not enrolled, if this node is.
+    /// Has the transport refuse the peers that are not enrolled, and dial the others by id, if this node is enrolled.
     pub(crate) fn admit_peers(&self, transport: &multiraft_transport::TcpTransport) {
         let catalog = self.read(); // held, so that an older roster cannot overwrite a newer one
         if let Some(roster) = catalog.roster() {
             transport.set_roster(roster);
+            let nodes = catalog.nodes().filter(|node| node.wish() != Wish::Retired);
+            let addresses =
+                nodes.filter_map(|node| NodeId::new(node.node_id).zip(address(&node.raft_address)));
+            transport.set_addresses(addresses.collect());
         }
     }
 

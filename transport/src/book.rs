@@ -1,0 +1,139 @@
+//! The addresses of enrolled nodes, by node id. Every kind of connection to such a node is dialled through this book.
+//!
+//! ```text
+//! 1 seen      the node has announced it, or has last responded there
+//! 2 recorded  the directory's record has it
+//! 3 given     the caller has it, usually from a group's membership
+//! ```
+//! Any of them may be outdated, so a dial tries all in this order. The handshake rejects another node at an address.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::error::Error;
+
+/// How long an address is tried alone. An abandoned address often drops packets instead of refusing them.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// See the module's documentation. It is empty on a node that is not enrolled.
+#[derive(Default)]
+pub(crate) struct AddressBook(Mutex<BTreeMap<NodeId, Entry>>);
+
+struct Entry {
+    recorded: PeerAddress,
+    /// Only an announcement wakes its receivers.
+    seen: watch::Sender<Option<PeerAddress>>,
+}
+
+impl Entry {
+    fn best(&self) -> PeerAddress {
+        self.seen
+            .borrow()
+            .as_ref()
+            .unwrap_or(&self.recorded)
+            .clone()
+    }
+}
+
+impl AddressBook {
+    /// Replaces the list of nodes and their recorded addresses.
+    pub fn record(&self, addresses: BTreeMap<NodeId, PeerAddress>) {
+        let mut entries = self.0.lock();
+        let mut before = std::mem::take(&mut *entries);
+        for (node, recorded) in addresses {
+            let seen = before
+                .remove(&node)
+                .map(|entry| entry.seen)
+                .unwrap_or_default();
+            entries.insert(node, Entry { recorded, seen });
+        }
+    }
+
+    /// An admitted node has said where it is.
+    pub fn on_announced(&self, node: NodeId, address: &PeerAddress) {
+        if let Some(entry) = self.0.lock().get(&node) {
+            entry.seen.send_replace(Some(address.clone()));
+        }
+    }
+
+    /// An admitted node has responded at this address.
+    pub fn on_reached(&self, node: NodeId, address: &PeerAddress) {
+        if let Some(entry) = self.0.lock().get(&node) {
+            entry.seen.send_if_modified(|seen| {
+                *seen = Some(address.clone());
+                false
+            });
+        }
+    }
+
+    /// The address that is tried first.
+    pub fn best(&self, node: NodeId) -> Option<PeerAddress> {
+        self.0.lock().get(&node).map(Entry::best)
+    }
+
+    /// The same for all nodes.
+    pub fn all(&self) -> BTreeMap<NodeId, PeerAddress> {
+        let entries = self.0.lock();
+        entries
+            .iter()
+            .map(|(node, entry)| (*node, entry.best()))
+            .collect()
+    }
+
+    /// The first connection to one of a node's addresses, or else the error of the best address.
+    ///
+    /// An address that the node announces meanwhile is tried at once.
+    pub async fn dial<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        node: NodeId,
+        given: &PeerAddress,
+        connect: impl Fn(PeerAddress) -> F,
+    ) -> Result<T, Error> {
+        let known = |entry: &Entry| (entry.seen.subscribe(), entry.best(), entry.recorded.clone());
+        let known = self.0.lock().get(&node).map(known);
+        let Some((mut seen, best, recorded)) = known else {
+            return connect(given.clone()).await;
+        };
+        let given = Some(given.clone()).filter(|given| *given != best && *given != recorded);
+        let recorded = Some(recorded).filter(|recorded| *recorded != best);
+        let connect = &connect;
+        let attempt = |address: Option<PeerAddress>| async move {
+            connect(address.ok_or(Error::Closed)?).await
+        };
+        let announced = async {
+            seen.changed().await.map_err(|_| Error::Closed)?;
+            let address = seen.borrow().clone();
+            attempt(address).await
+        };
+        tokio::select! {
+            biased;
+            result = staggered(connect(best), staggered(attempt(recorded), attempt(given))) => result,
+            Ok(connection) = announced => Ok(connection),
+        }
+    }
+}
+
+/// The earlier success of two attempts, or the error of `first`. `second` begins when `first` fails or has had its head start.
+async fn staggered<T>(
+    first: impl Future<Output = Result<T, Error>>,
+    second: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let (mut first, mut second) = (pin!(first), pin!(second));
+    let result = match tokio::time::timeout(HEAD_START, &mut first).await {
+        Ok(result) => result,
+        Err(_) => tokio::select! {
+            result = &mut first => result,
+            result = &mut second => return if result.is_ok() { result } else { first.await },
+        },
+    };
+    match result {
+        Err(error) => second.await.or(Err(error)),
+        connected => connected,
+    }
+}

@@ -1,0 +1,138 @@
+//! How an enrolled node finds its peers after a start, when any of them may have a new address.
+//!
+//! The node visits addresses, whoever listens there. A visit is an [inquiry](crate::inquiry) that the transport answers itself:
+//!
+//! ```text
+//! question  MARK | the visitor's address
+//! answer    MARK | the host's address | for each node in its book: u32 id | address
+//! ```
+//! Addresses have the form of an [introduction](crate::introduce). Each end enters only the other's own address in its
+//! [book](crate::book). The address of a third node may be outdated, so it only leads to another visit.
+//!
+//! No quorum is involved. Else: 1. all nodes move; 2. the new addresses wait for a log; 3. the log waits for a connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use rand::seq::IteratorRandom;
+use tokio::io::AsyncReadExt;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::error::Error;
+use crate::handshake::{self, dialable};
+use crate::link::Common;
+use crate::{inquiry, introduce};
+
+/// No protobuf message begins with a zero, so a version without visits takes the question for an unknown one.
+pub(crate) const MARK: &[u8] = b"\0addresses";
+/// The pause between two rounds of visits grows from the first to the second.
+const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+/// The most visits in one round. Each answer can name further addresses.
+const MOST_VISITS: usize = 1024;
+
+/// The result of a visit.
+struct Visit {
+    /// `None`: the roster does not list the host with its incarnation.
+    host: Option<NodeId>,
+    others: BTreeMap<NodeId, PeerAddress>,
+}
+
+/// Visits addresses until each node in the book was met.
+pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>) {
+    let (book, own) = (&common.admission.book, common.config.node);
+    let mut unmet: BTreeSet<NodeId> = book.all().into_keys().filter(|node| *node != own).collect();
+    seeds.extend(book.best(own)); // a peer may have this node's former address
+    let (mut visits, mut tried) = (JoinSet::new(), Vec::new());
+    let (mut due, mut pause) = (Instant::now(), PAUSES[0]);
+    while !unmet.is_empty() {
+        let mut addresses = Vec::new();
+        tokio::select! {
+            () = sleep_until(due) => {
+                let mut met = book.all();
+                met.remove(&own);
+                unmet.retain(|node| met.contains_key(node));
+                addresses.extend(unmet.iter().filter_map(|node| met.remove(node)));
+                addresses.extend(met.into_values().choose(&mut rand::rng()));
+                // The first round suffices unless a node has moved or is down.
+                if pause > PAUSES[0] {
+                    addresses.extend(seeds.iter().cloned());
+                }
+                tried = vec![common.own.clone()];
+                (due, pause) = (Instant::now() + pause, (2 * pause).min(PAUSES[1]));
+            }
+            Some(ended) = visits.join_next() => {
+                if let Ok(Some(Visit { host, others })) = ended {
+                    unmet.retain(|node| Some(*node) != host);
+                    addresses.extend(unmet.iter().filter_map(|node| others.get(node).cloned()));
+                }
+            }
+        }
+        for address in addresses {
+            if !tried.contains(&address) && tried.len() < MOST_VISITS {
+                tried.push(address.clone());
+                visits.spawn(try_visit(Arc::clone(&common), address));
+            }
+        }
+    }
+}
+
+async fn try_visit(common: Arc<Common>, address: PeerAddress) -> Option<Visit> {
+    let visited = timeout(common.config.handshake_timeout, visit(&common, &address)).await;
+    let visited = visited.unwrap_or(Err(Error::Silent));
+    visited
+        .inspect_err(|error| tracing::debug!(%address, %error, "no peer is found"))
+        .ok()
+}
+
+async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
+    let (mut stream, node, peer) = handshake::connect_to_any(common, address).await?;
+    let answer = inquiry::exchange(&mut stream, &greeting(common)).await?;
+    let (mut address, mut others) = (address.clone(), BTreeMap::new());
+    if let Some(mut rest) = answer.strip_prefix(MARK) {
+        address = dialable(introduce::read(&mut rest).await?, stream.remote).unwrap_or(address);
+        while !rest.is_empty() {
+            let other = NodeId::new(rest.read_u32_le().await?);
+            others.insert(
+                other.ok_or(Error::Malformed("an address of node 0"))?,
+                introduce::read(&mut rest).await?,
+            );
+        }
+    }
+    let is_listed = common.admission.lists(node, peer.incarnation);
+    if is_listed {
+        common.admission.book.on_announced(node, &address);
+    }
+    Ok(Visit {
+        host: is_listed.then_some(node),
+        others,
+    })
+}
+
+/// The answer to a visitor. `question` has what follows the mark.
+pub(crate) async fn answer(
+    common: &Common,
+    (node, incarnation): (NodeId, u64),
+    remote: IpAddr,
+    mut question: &[u8],
+) -> Result<Vec<u8>, Error> {
+    let book = &common.admission.book;
+    let address = dialable(introduce::read(&mut question).await?, remote);
+    if let Some(address) = address.filter(|_| common.admission.lists(node, incarnation)) {
+        book.on_announced(node, &address);
+    }
+    let mut answer = greeting(common);
+    for (node, address) in book.all() {
+        answer.extend(node.get().to_le_bytes());
+        answer.extend(introduce::encode(&address));
+    }
+    Ok(answer)
+}
+
+fn greeting(common: &Common) -> Vec<u8> {
+    [MARK, &introduce::encode(&common.own)].concat()
+}
