@@ -125,12 +125,13 @@ async fn staggered<T>(
     second: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     let (mut first, mut second) = (pin!(first), pin!(second));
-    let result = match tokio::time::timeout(HEAD_START, &mut first).await {
-        Ok(result) => result,
-        Err(_) => tokio::select! {
-            result = &mut first => result,
-            result = &mut second => return if result.is_ok() { result } else { first.await },
-        },
+    let delayed = async {
+        tokio::time::sleep(HEAD_START).await;
+        second.as_mut().await
+    };
+    let result = tokio::select! {
+        result = &mut first => result,
+        result = delayed => return if result.is_ok() { result } else { first.await },
     };
     match result {
         Err(error) => second.await.or(Err(error)),

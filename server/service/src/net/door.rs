@@ -104,7 +104,7 @@ impl Doors {
         while !self.0.is_closed() {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    drop(self.0.send(((Box::new(stream), from), door.clone())).await)
+                    drop(self.0.send(((Box::new(stream), from), door.clone())).await);
                 }
                 Err(error) => {
                     tracing::debug!(%error, "no client can be accepted");

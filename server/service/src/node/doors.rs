@@ -42,7 +42,7 @@ pub(super) async fn open(
         match bind_unix(path) {
             Ok(listener) => drop(tasks.spawn(port.doors().accept_unix(listener, door))),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "the Unix socket is not served")
+                tracing::warn!(path = %path.display(), %error, "the Unix socket is not served");
             }
         }
     }
