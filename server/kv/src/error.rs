@@ -2,10 +2,11 @@
 //! whoever drives the machine ([`KvError`]).
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use multiraft_engine::state_machine::{GroupError, StateError};
 use multiraft_engine::types::{GroupId, Index};
+use rustix::io::Errno;
 
 use super::auth::AuthRefusal;
 use super::check::{MAX_DELETED_BYTES, MAX_DELETED_KEYS};
@@ -117,6 +118,14 @@ pub enum StoreError {
     /// Reading or writing failed. The log has all that was applied.
     #[error("key-value store: {0}")]
     Storage(#[source] fjall::Error),
+    /// As [`Self::Storage`], in the files of one group.
+    #[error("key-value store: {}: {}", path.display(), describe(source))]
+    File {
+        /// The file, or the group's directory if the file is unknown.
+        path: PathBuf,
+        /// The failure.
+        source: fjall::Error,
+    },
     /// The disk was full: the store goes on by itself when there is room.
     #[error("key-value store: the disk of this node is full; make room, or ask another node")]
     Full,
@@ -155,40 +164,68 @@ impl StoreError {
         matches!(self, Self::Full | Self::Stopped)
     }
 
+    /// Names the file or directory of a failure, unless it has one.
+    pub(super) fn at(self, path: &Path) -> Self {
+        let Self::Storage(source) = self else {
+            return self;
+        };
+        let path = path.to_owned();
+        Self::File { path, source }
+    }
+
     /// Whether the disk has lost or changed bytes: of one group, or of a store that is to be migrated.
     pub(super) fn is_damage(&self) -> bool {
-        use fjall::{Error, LsmError};
         match self {
             Self::Damaged { .. } | Self::Mismatch { .. } => true,
             Self::Directory(_) | Self::Full | Self::Stopped | Self::Ruined(_) => false,
-            Self::Storage(Error::Io(error) | Error::Storage(LsmError::Io(error))) => {
-                error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
-                    || matches!(
-                        error.kind(),
-                        ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof
-                    )
-            }
-            Self::Storage(error) => matches!(
-                error,
-                Error::Decompress(_)
-                    | Error::InvalidTag(_)
-                    | Error::InvalidTrailer
-                    | Error::InvalidVersion(None)
-                    | Error::JournalRecovery(_)
-                    | Error::Unrecoverable
-                    | Error::Storage(
-                        LsmError::ChecksumMismatch { .. }
-                            | LsmError::Decompress(_)
-                            | LsmError::InvalidTag(_)
-                            | LsmError::InvalidTrailer
-                            | LsmError::InvalidHeader(_)
-                            | LsmError::InvalidVersion(_)
-                            | LsmError::Unrecoverable
-                            | LsmError::Utf8(_)
-                    )
-            ),
+            Self::Storage(source) | Self::File { source, .. } => is_damage(source),
         }
     }
+}
+
+/// The operating system's error inside one of the library.
+pub(super) fn io_cause(error: &fjall::Error) -> Option<&std::io::Error> {
+    match error {
+        fjall::Error::Io(cause) | fjall::Error::Storage(fjall::LsmError::Io(cause)) => Some(cause),
+        _ => None,
+    }
+}
+
+fn describe(error: &fjall::Error) -> String {
+    io_cause(error).map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+fn is_damage(error: &fjall::Error) -> bool {
+    use fjall::{Error, LsmError};
+    if let Some(cause) = io_cause(error) {
+        // A seek to a damaged offset gives EINVAL. File systems report their own corruption with the last two.
+        return matches!(
+            Errno::from_io_error(cause),
+            Some(Errno::IO | Errno::INVAL | Errno::BADMSG | Errno::UCLEAN)
+        ) || matches!(
+            cause.kind(),
+            ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof
+        );
+    }
+    matches!(
+        error,
+        Error::Decompress(_)
+            | Error::InvalidTag(_)
+            | Error::InvalidTrailer
+            | Error::InvalidVersion(None)
+            | Error::JournalRecovery(_)
+            | Error::Unrecoverable
+            | Error::Storage(
+                LsmError::ChecksumMismatch { .. }
+                    | LsmError::Decompress(_)
+                    | LsmError::InvalidTag(_)
+                    | LsmError::InvalidTrailer
+                    | LsmError::InvalidHeader(_)
+                    | LsmError::InvalidVersion(_)
+                    | LsmError::Unrecoverable
+                    | LsmError::Utf8(_)
+            )
+    )
 }
 
 /// Why a call of the machine failed.

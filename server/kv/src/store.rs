@@ -28,6 +28,7 @@ use super::rows::RowKind;
 
 mod aside;
 mod batch;
+mod file;
 mod format;
 mod legacy;
 mod manifest;

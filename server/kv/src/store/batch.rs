@@ -23,7 +23,7 @@ pub(crate) struct Batch<'a> {
 
 impl<'a> Batch<'a> {
     pub(super) fn begin(lsm: &'a AnyTree) -> Result<Self, StoreError> {
-        let rows = lsm.ingestion()?;
+        let rows = located(lsm, lsm.ingestion())?;
         Ok(Self {
             rows,
             lsm,
@@ -67,9 +67,9 @@ impl<'a> Batch<'a> {
     /// Deletes a change.
     pub fn remove_change(&mut self, change: Dropped) -> Result<(), StoreError> {
         self.deleted_bytes += u64::from(change.bytes);
-        (self.rows).write_tombstone(key::change(change.revision, Part::Head))?;
+        self.put_raw(&key::change(change.revision, Part::Head), None)?;
         if change.bytes as usize > MOST_WHOLE_BYTES {
-            (self.rows).write_tombstone(key::change(change.revision, Part::Value))?;
+            self.put_raw(&key::change(change.revision, Part::Value), None)?;
         }
         Ok(())
     }
@@ -82,10 +82,11 @@ impl<'a> Batch<'a> {
     /// Writes any row, or deletes it.
     pub fn put_raw(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
         self.has_long_rows |= value.is_some_and(|value| value.len() >= MOST_WHOLE_BYTES);
-        Ok(match value {
+        let written = match value {
             Some(value) => self.rows.write(key, value),
             None => self.rows.write_tombstone(key),
-        }?)
+        };
+        located(self.lsm, written)
     }
 
     /// Writes the last checkpoint of the group's leases.
@@ -95,7 +96,7 @@ impl<'a> Batch<'a> {
 
     /// Writes the summary of the group as it is after this batch.
     pub fn put_summary(&mut self, summary: Summary) -> Result<(), StoreError> {
-        Ok(self.rows.write(key::SUMMARY, summary.encode())?)
+        self.put_raw(&key::SUMMARY, Some(&summary.encode()))
     }
 
     /// Stores the tree's count of deleted bytes too, and gives what this batch adds to it.
@@ -110,8 +111,12 @@ impl<'a> Batch<'a> {
         if self.has_long_rows {
             // The library syncs a value file, but not its directory.
             let values = self.lsm.tree_config().path.join(VALUES);
-            sync_dir(&values).map_err(storage_error)?;
+            sync_dir(&values).map_err(|error| storage_error(error).at(&values))?;
         }
-        Ok(self.rows.finish()?)
+        located(self.lsm, self.rows.finish())
     }
+}
+
+fn located<T>(lsm: &AnyTree, result: lsm_tree::Result<T>) -> Result<T, StoreError> {
+    result.map_err(|error| StoreError::from(error).at(&lsm.tree_config().path))
 }

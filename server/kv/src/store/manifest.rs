@@ -1,15 +1,17 @@
-//! The check of a tree's manifest, which the library omits.
+//! A tree's manifest: the check that the library omits, and the files that it lists.
 //!
 //! The library writes a checksum of each manifest, and never reads it. A damaged manifest makes it delete tables as
 //! unreferenced, or ask for more memory than there is.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{self, Cursor, ErrorKind, Read};
 use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::file::ListedFile;
 use super::storage_error;
+use super::tree::{TABLES, VALUES};
 use crate::contain::contain;
 use crate::error::StoreError;
 
@@ -18,20 +20,83 @@ pub(super) const CURRENT: &str = "current";
 
 /// Checks the manifest of the tree in `dir`. Any other layout of [`CURRENT`] is left to the library.
 pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
-    let current = fs::read(dir.join(CURRENT)).unwrap_or_default();
-    let fields = current.split_first_chunk().and_then(|(number, rest)| {
+    read_checked(dir).map(drop)
+}
+
+/// The tables and value files of the tree in `dir`, which nobody changes meanwhile.
+pub(super) fn files(dir: &Path) -> Result<Vec<ListedFile>, StoreError> {
+    let lost = || invalid("the file is missing or too short").at(&dir.join(CURRENT));
+    let manifest = read_checked(dir)?.ok_or_else(lost)?;
+    decode(dir, &manifest).map_err(|error| StoreError::from(error).at(dir))
+}
+
+fn read_checked(dir: &Path) -> Result<Option<Vec<u8>>, StoreError> {
+    let Some((number, checksum)) = read_current(dir)? else {
+        return Ok(None);
+    };
+    let path = dir.join(format!("v{number}"));
+    let manifest = fs::read(&path).map_err(|error| storage_error(error).at(&path))?;
+    if xxh3_128(&manifest) != checksum {
+        return Err(invalid("the file does not match its checksum").at(&path));
+    }
+    Ok(Some(manifest))
+}
+
+fn read_current(dir: &Path) -> Result<Option<(u64, u128)>, StoreError> {
+    let path = dir.join(CURRENT);
+    let current = match fs::read(&path) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
+        read => read.map_err(|error| storage_error(error).at(&path))?,
+    };
+    Ok(current.split_first_chunk().and_then(|(number, rest)| {
         let checksum = rest.first_chunk()?;
         Some((u64::from_le_bytes(*number), u128::from_le_bytes(*checksum)))
-    });
-    let Some((number, checksum)) = fields else {
-        return Ok(());
+    }))
+}
+
+/// ```text
+/// tables      levels u8 × (runs u8 × (tables u32 × (file, sequence number u64)))
+/// blob_files  files u32 × file
+/// file        id u64, kind of checksum u8, XXH3 u128
+/// ```
+fn decode(dir: &Path, manifest: &[u8]) -> lsm_tree::Result<Vec<ListedFile>> {
+    let archive = sfa::Reader::from_reader(&mut Cursor::new(manifest))?;
+    let section = |name: &[u8]| {
+        let found = archive.toc().section(name);
+        let rest = found.and_then(|found| manifest.get(usize::try_from(found.pos()).ok()?..));
+        rest.ok_or(lsm_tree::Error::Unrecoverable)
     };
-    let manifest = dir.join(format!("v{number}"));
-    if xxh3_128(&fs::read(&manifest).map_err(storage_error)?) != checksum {
-        let what = format!("{} does not match its checksum", manifest.display());
-        return Err(invalid(what));
+    let mut files = Vec::new();
+    let mut list = |from: &mut &[u8], folder: &str| {
+        let id = u64::from_le_bytes(take(from)?);
+        let [_kind, checksum @ ..] = take::<17>(from)?;
+        files.push(ListedFile {
+            path: dir.join(folder).join(id.to_string()),
+            checksum: u128::from_le_bytes(checksum),
+        });
+        io::Result::Ok(())
+    };
+    let (tables, values) = (&mut section(b"tables")?, &mut section(b"blob_files")?);
+    for _level in 0..u8::from_le_bytes(take(tables)?) {
+        for _run in 0..u8::from_le_bytes(take(tables)?) {
+            for _table in 0..u32::from_le_bytes(take(tables)?) {
+                list(tables, TABLES)?;
+                take::<8>(tables)?;
+            }
+        }
     }
-    Ok(())
+    for _file in 0..u32::from_le_bytes(take(values)?) {
+        list(values, VALUES)?;
+    }
+    Ok(files)
+}
+
+/// The next bytes of a slice.
+pub(super) fn take<const BYTES: usize>(from: &mut &[u8]) -> io::Result<[u8; BYTES]> {
+    let mut bytes = [0; BYTES];
+    from.read_exact(&mut bytes).map(|()| bytes)
 }
 
 /// Runs library code that may panic on damaged files. A panic counts as damage.

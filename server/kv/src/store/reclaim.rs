@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
 
 use super::Batch;
-use super::manifest::guarded;
+use super::manifest::{guarded, invalid};
 use super::space::Space;
 use super::tree::{TABLE_BYTES, Tree, VALUE_FILE_BYTES};
 use crate::error::StoreError;
@@ -176,6 +176,10 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
         }
         let (key, value) = row.into_inner()?;
         if value.len() >= MOST_WHOLE_BYTES {
+            // The length in a value file has no checksum, and the copy would get a valid one.
+            if lsm.size_of(&key, SeqNo::MAX)? != u32::try_from(value.len()).ok() {
+                return Err(invalid("a value has another length than its table says"));
+            }
             bytes = bytes.saturating_sub(value.len() as u64);
             batch.put_raw(&key, Some(&value))?;
         }

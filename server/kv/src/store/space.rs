@@ -1,6 +1,5 @@
 //! The free space of the store's disk, and waiting for more.
 
-use std::error::Error as _;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::disk_space::free_bytes;
-use crate::error::StoreError;
+use crate::error::{StoreError, io_cause};
 
 /// Free bytes that are kept for what is accepted already: with less, the node takes no more proposals. The log
 /// keeps as much.
@@ -139,15 +138,9 @@ impl From<lsm_tree::Error> for StoreError {
 }
 
 fn is_full(error: &fjall::Error) -> bool {
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return matches!(
-                error.kind(),
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-            );
-        }
-        cause = error.source();
-    }
-    false
+    let kind = io_cause(error).map(io::Error::kind);
+    matches!(
+        kind,
+        Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+    )
 }

@@ -296,3 +296,55 @@ fn what_brings_nothing_new_has_room_for_longer() {
         assert_eq!(lacks, (lacks_room_to_grow, lacks_room), "{free_mib} MiB");
     }
 }
+
+#[test]
+fn a_short_file_or_a_damaged_end_is_damage_that_names_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=1, 2000).unwrap();
+    store.close(GROUP);
+    let listed = manifest::files(&dir.path().join("groups/1.0")).unwrap();
+    assert_eq!(listed.len(), 2);
+    for path in listed.into_iter().map(|file| file.path) {
+        let whole = fs::read(&path).unwrap();
+        let flipped = |at: usize| {
+            let mut bytes = whole.clone();
+            bytes[at] ^= 0x80;
+            bytes
+        };
+        let sections = whole.windows(4).rposition(|mark| mark == b"TOC!").unwrap() + 7;
+        let offset = whole.len() - 9;
+        for bytes in [
+            Vec::new(),
+            whole[..100].to_vec(),
+            flipped(offset),
+            flipped(sections),
+        ] {
+            fs::write(&path, bytes).unwrap();
+            let error = store.view(GROUP).err().unwrap();
+            assert!(error.is_damage(), "{error}");
+            assert!(
+                error.to_string().contains(path.to_str().unwrap()),
+                "{error}"
+            );
+        }
+        fs::write(&path, whole).unwrap();
+    }
+    assert_eq!(revisions(&store.view(GROUP).unwrap()), [1]);
+}
+
+#[test]
+fn a_value_with_a_damaged_length_is_neither_copied_nor_rewritten() {
+    const TOP_OF_LENGTH: usize = 33;
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=2, 2000).unwrap();
+    delete(&store, 2..=2, 2000);
+    let path = dir.path().join("groups/1.0/blobs/0");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[TOP_OF_LENGTH] ^= 0x10;
+    fs::write(path, bytes).unwrap();
+    let error = store.view(GROUP).unwrap().change(at(1)).unwrap_err();
+    assert!(error.to_string().contains("longer than any row"), "{error}");
+    assert!(store.tidy(GROUP, Effort::Complete).unwrap_err().is_damage());
+}

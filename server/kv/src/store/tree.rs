@@ -17,6 +17,7 @@ use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
+use super::file::ListedFile;
 use super::manifest::{self, guarded};
 use super::reclaim::{Effort, Waste};
 use super::space::Space;
@@ -27,7 +28,7 @@ use crate::rows::head::MOST_WHOLE_BYTES;
 /// The file that marks a tree as deleted.
 const RETIRED: &str = "retired";
 /// The library's directories.
-const TABLES: &str = "tables";
+pub(super) const TABLES: &str = "tables";
 pub(super) const VALUES: &str = "blobs";
 /// The extension of a directory that is being deleted.
 const TRASH: &str = "trash";
@@ -188,14 +189,13 @@ impl Tree {
 
     fn opened<'a>(&self, state: &'a mut State) -> Result<&'a mut Open, StoreError> {
         if state.open.is_none() {
-            manifest::check(&self.dir)?;
-            if self.is_created() && !self.dir.join(VALUES).exists() && self.has_tables() {
-                // The library would forget the value files, and panic at the first read of one.
-                return Err(manifest::invalid("the directory of value files is missing"));
+            if self.is_created() {
+                let files = manifest::files(&self.dir)?;
+                files.iter().try_for_each(ListedFile::check_tail)?;
             }
-            let open = guarded(|| self.open())?;
+            let open = guarded(|| self.open()).map_err(|error| self.failed(error))?;
             if state.waste.is_none() {
-                state.waste = Some(Waste::read(&open.lsm)?);
+                state.waste = Some(Waste::read(&open.lsm).map_err(|error| self.failed(error))?);
             }
             let bytes = open.lsm.disk_space();
             self.disk_bytes.store(bytes, Ordering::Relaxed);
@@ -204,8 +204,9 @@ impl Tree {
         Ok(state.open.as_mut().expect("opened above"))
     }
 
-    fn has_tables(&self) -> bool {
-        fs::read_dir(self.dir.join(TABLES)).is_ok_and(|mut tables| tables.next().is_some())
+    /// Names this tree in an error.
+    pub fn failed(&self, error: impl Into<StoreError>) -> StoreError {
+        error.into().at(&self.dir)
     }
 
     fn open(&self) -> lsm_tree::Result<Open> {
@@ -273,7 +274,7 @@ impl Tree {
         self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
         let watermark = self.publish(waste);
         let mut versions = lsm.get_version_history_lock();
-        (versions.maintenance(&self.dir, watermark)).map_err(StoreError::from)?;
+        (versions.maintenance(&self.dir, watermark)).map_err(|error| self.failed(error))?;
         Ok(done)
     }
 
@@ -323,7 +324,8 @@ impl Tree {
                 let _merging = self.merging.lock();
                 self.merge(space)
             };
-            self.clean_up_after(merged)?;
+            self.clean_up_after(merged)
+                .map_err(|error| self.failed(error))?;
         }
         self.clean_up_after(self.ingest(|lsm| {
             let mut batch = Batch::begin(lsm)?;
@@ -353,7 +355,7 @@ impl Tree {
         if !self.is_created() || self.is_retired() {
             return Ok(());
         }
-        let tidy = || {
+        let tidy = || -> Result<(), StoreError> {
             let _merging = self.merging.lock();
             self.change(|_, _| Ok::<_, StoreError>(()))?;
             if self.waste().unmerged >= MERGED_TABLES.into() {
@@ -366,6 +368,7 @@ impl Tree {
             Ok(())
         };
         self.clean_up_after(tidy())
+            .map_err(|error| self.failed(error))
     }
 
     /// Does the merges that are due. They rewrite a few tables each, and no value files.

@@ -7,13 +7,14 @@ use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
 use multiraft_engine::types::GroupId;
 
 use super::damaged_row;
+use super::manifest::invalid;
 use super::tree::Tree;
 use crate::change::Change;
 use crate::error::StoreError;
 use crate::lease::checkpoint::Checkpoint;
 use crate::rows::head::{is_head, put_together};
 use crate::rows::key::{self, Part};
-use crate::rows::{Revision, RowKind, Summary};
+use crate::rows::{MAX_ROW_VALUE_BYTES, Revision, RowKind, Summary};
 
 /// Keeps the files that it shows on disk, also after the group is restored or removed.
 pub(crate) struct View {
@@ -26,16 +27,12 @@ pub(crate) struct View {
 struct Shown {
     lsm: AnyTree,
     pin: Arc<SeqNo>,
-    _tree: Arc<Tree>,
+    tree: Arc<Tree>,
 }
 
 impl View {
     pub(super) fn new(group: GroupId, lsm: AnyTree, pin: Arc<SeqNo>, tree: Arc<Tree>) -> Self {
-        let shown = Some(Shown {
-            lsm,
-            pin,
-            _tree: tree,
-        });
+        let shown = Some(Shown { lsm, pin, tree });
         Self { group, shown }
     }
 
@@ -44,10 +41,12 @@ impl View {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let Some(Shown { lsm, pin, .. }) = &self.shown else {
+        let Some(shown) = &self.shown else {
             return Ok(None);
         };
-        Ok(lsm.get(key, **pin)?.as_ref().map(copy))
+        let value = shown.lsm.get(key, *shown.pin);
+        let value = value.map_err(|error| shown.tree.failed(error))?;
+        value.map(|value| shown.copy(&value)).transpose()
     }
 
     /// The rows from `first` up to `end` whose keys `wants` accepts. The values of the others are not read.
@@ -57,13 +56,14 @@ impl View {
         end: &[u8],
         wants: fn(&Slice) -> bool,
     ) -> impl Iterator<Item = Result<(Slice, Bytes), StoreError>> + use<'_> {
-        let shown = self.shown.as_ref();
-        let rows = shown.map(|Shown { lsm, pin, .. }| lsm.range(first..end, **pin, None));
-        let rows = rows.into_iter().flatten();
-        rows.filter_map(move |row| match row.into_inner_if(wants) {
-            Ok((key, value)) => Some(Ok((key, copy(&value?)))),
-            Err(error) => Some(Err(error.into())),
-        })
+        let rows = self.shown.as_ref().map(|shown| {
+            let rows = shown.lsm.range(first..end, *shown.pin, None);
+            rows.filter_map(move |row| match row.into_inner_if(wants) {
+                Ok((key, value)) => Some(shown.copy(&value?).map(|value| (key, value))),
+                Err(error) => Some(Err(shown.tree.failed(error))),
+            })
+        });
+        rows.into_iter().flatten()
     }
 
     /// `None`: no checkpoint was written.
@@ -137,7 +137,14 @@ impl View {
     }
 }
 
-/// A slice would keep its whole block in memory.
-fn copy(value: &Slice) -> Bytes {
-    Bytes::copy_from_slice(value)
+impl Shown {
+    /// A slice would keep its whole block in memory.
+    ///
+    /// The length of a long value has no checksum. A wrong one takes no memory until the value is copied.
+    fn copy(&self, value: &Slice) -> Result<Bytes, StoreError> {
+        if value.len() > MAX_ROW_VALUE_BYTES {
+            return Err(self.tree.failed(invalid("a value is longer than any row")));
+        }
+        Ok(Bytes::copy_from_slice(value))
+    }
 }
