@@ -27,6 +27,8 @@ pub mod mailbox;
 pub mod metrics;
 pub mod raft;
 pub mod shard;
+#[doc(hidden)]
+pub mod shortage;
 pub mod snapshot;
 pub mod start;
 pub mod state_machine;

@@ -14,6 +14,7 @@
 use std::io;
 
 use crate::raft::effects::Snapshot;
+use crate::shortage::is_shortage;
 use crate::state_machine::{GroupError, RestoreError, StateError, StateMachine};
 use crate::types::{GroupId, Index, NodeId};
 
@@ -404,9 +405,19 @@ fn take_over<M: StateMachine>(
     group: GroupId,
     snapshot: &Snapshot,
 ) -> Result<(), RestoreError<M::Error>> {
-    let file = store.load(group, snapshot.index);
-    let mut file = file.map_err(|error| RestoreError::Snapshot(io::Error::other(error)))?;
-    machine.restore(group, snapshot.index, snapshot.term, &mut *file)
+    let attempt = || {
+        let file = store.load(group, snapshot.index);
+        let mut file = file.map_err(|error| RestoreError::Snapshot(io::Error::other(error)))?;
+        machine.restore(group, snapshot.index, snapshot.term, &mut *file)
+    };
+    loop {
+        match attempt() {
+            // The file may be the group's only copy, and must not count as lost.
+            Err(RestoreError::Snapshot(error))
+                if is_shortage(&error) && machine.pause_for_shortage() => {}
+            done => return done,
+        }
+    }
 }
 
 /// Deletes the snapshots of a group that is not here, and tells which; what cannot be deleted is at the next

@@ -86,6 +86,12 @@ pub trait StateMachine: Send + Sync + 'static {
         from: &mut dyn SnapshotIn,
     ) -> Result<(), RestoreError<Self::Error>>;
 
+    /// A restore has found no file descriptor or memory. Pauses, and tells whether the engine is to try again.
+    #[doc(hidden)]
+    fn pause_for_shortage(&self) -> bool {
+        false
+    }
+
     /// Time passes: called about twice a second, with what this node leads. The commands that it gives are proposed, for what
     /// is to happen by itself after a while: leases that end, work that was promised for later. Nobody waits for their
     /// outputs, and each may be lost, or come when the node leads no more: it has to be harmless then.

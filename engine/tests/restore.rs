@@ -14,7 +14,7 @@ use multiraft_engine::raft::incarnation::Identity;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{AppendResponse, Envelope, Message};
 use multiraft_engine::raft::{Group, Limits};
-use multiraft_engine::traits::{PeerAddress, StoredGroup};
+use multiraft_engine::traits::{LogError, PeerAddress, StoredGroup};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 
 fn restored(standing: Standing, changed_at: Index) -> Group {
@@ -174,5 +174,20 @@ fn who_left_a_group_joins_it_again_after_its_recovery() {
             is_taken,
             "its last entry is of term {term}"
         );
+    }
+}
+
+#[test]
+fn entries_that_find_no_descriptor_do_not_count_as_damaged() {
+    const EIO: i32 = 5;
+    const EMFILE: i32 = 24;
+    for (code, is_given_up) in [(EIO, true), (EMFILE, false)] {
+        let mut group = restored(Standing::Member, Index(7));
+        let mut failing =
+            |_, _, _| Err(LogError::Io(std::io::Error::from_raw_os_error(code).into()));
+        for _ in 0..100 {
+            drop(group.take_effects(&mut failing));
+        }
+        assert_eq!(group.log().unreadable() > Index::ZERO, is_given_up);
     }
 }

@@ -27,13 +27,12 @@
 //!   a snapshot behind the block, and the block dies. The segment is looked at again whenever something in it has
 //!   died.
 
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::traits::LogError;
 use multiraft_engine::types::{GroupId, Index};
-use rustix::io::Errno;
 
 use crate::format::Item;
 use crate::pack::Packed;
@@ -128,14 +127,6 @@ impl Round {
             Self::Clearing { .. } | Self::Resting { .. } => self,
         }
     }
-}
-
-/// Whether a read failed for lack of what others hold: descriptors or memory. The block itself may be whole.
-fn is_passing(error: &io::Error) -> bool {
-    let passing = [Errno::NOMEM, Errno::NFILE, Errno::MFILE].map(Errno::raw_os_error);
-    error
-        .raw_os_error()
-        .is_some_and(|code| passing.contains(&code))
 }
 
 impl Compactor {
@@ -304,7 +295,7 @@ impl Compactor {
                     let packed = Packed::new(&block, self.shared.options.compression);
                     blocks.push((from, packed));
                 }
-                Err(LogError::Io(error)) if is_passing(&error) => {
+                Err(LogError::Io(error)) if is_shortage(&*error) => {
                     tracing::warn!(%error, "the log is not made smaller now");
                     return; // until the log has other news
                 }

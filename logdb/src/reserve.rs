@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use multiraft_engine::shortage::is_shortage;
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk::{Disk, DiskFile};
@@ -317,8 +318,16 @@ impl Reserve {
             }
         };
         self.disk.rename(&spare, &id.file_name())?;
+        let file = match self.disk.open_durable(&id.file_name()) {
+            // Otherwise each further attempt would use up another spare.
+            Err(error) if is_shortage(&error) && spare != TMP => {
+                self.disk.rename(&id.file_name(), &spare)?;
+                files.spares.push(spare);
+                return Err(error);
+            }
+            opened => opened?,
+        };
         self.disk.sync_dir()?;
-        let file = self.disk.open_durable(&id.file_name())?;
         Ok(Prepared { id, file, bytes })
     }
 

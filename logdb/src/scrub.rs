@@ -3,7 +3,9 @@
 //! anyway, and hurt only its group. `multiraft log repair` gives it up once the node is stopped.
 
 use std::io;
+use std::time::Duration;
 
+use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::types::GroupId;
 
 use crate::disk::DiskFile;
@@ -11,13 +13,20 @@ use crate::format::{Batch, Damage, Generation, Header, PAGE_BYTES};
 use crate::segment::SegmentId;
 use crate::writer::Shared;
 
+/// Between two attempts to open a segment while the process has no descriptor.
+const RETRY: Duration = Duration::from_millis(200);
+
 /// The thread: ends when all are checked, or the log is closed.
 pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
     for id in segments {
-        let segment = {
+        let segment = loop {
             let state = shared.state.lock();
             let segment = state.table.segment(*id);
-            segment.map(|segment| (state.table.open(segment), segment.end))
+            match segment.map(|segment| (state.table.open(segment), segment.end)) {
+                Some((Err(error), _)) if is_shortage(&error) && !state.closing => drop(state),
+                opened => break opened,
+            }
+            std::thread::sleep(RETRY);
         };
         let Some((file, end)) = segment else {
             continue; // it is not needed any more

@@ -21,6 +21,7 @@
 use super::conf_change::ConfChange;
 use super::effects::Snapshot;
 use super::{Group, Role};
+use crate::shortage::is_shortage;
 use crate::traits::LogError;
 use crate::types::{Index, NodeId};
 
@@ -60,6 +61,10 @@ impl Group {
     pub(super) fn on_read_error(&mut self, error: &LogError, first: Index) {
         let index = match error {
             LogError::Damaged { index, .. } => *index,
+            LogError::Io(cause) if is_shortage(&**cause) => {
+                tracing::debug!(group = %self.id, %first, %error, "cannot read entries yet");
+                return;
+            }
             LogError::Io(_) if self.failed_reads + 1 >= READ_ATTEMPTS => first,
             LogError::Io(_) => {
                 self.failed_reads += 1;

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 use multiraft_engine::block::Entry;
 use multiraft_engine::leading::Leading;
+use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
 use multiraft_engine::state_machine::{Outputs, RestoreError, StateError, StateMachine};
 use multiraft_engine::types::{GroupId, Index, Term};
@@ -12,13 +13,12 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use super::error::KvError;
 use super::machine::{ApplyOutcome, KvMachine};
 
-/// In place of the snapshot of a member with the alarm CORRUPT. A lagging peer that installed its state would outvote the
-/// last good replica. The error is not one of damage: the engine keeps the state and tries again later.
-struct Withheld;
+/// In place of a snapshot, with the reason. The error is not one of damage: the engine keeps the state and tries again later.
+struct Withheld(&'static str);
 
 impl SnapshotView for Withheld {
     fn write_to(&mut self, _: &mut dyn SnapshotOut) -> io::Result<()> {
-        Err(io::Error::other("this member has the alarm CORRUPT"))
+        Err(io::Error::other(self.0))
     }
 }
 
@@ -51,9 +51,17 @@ impl StateMachine for KvMachine {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
-        let view = self.snapshot_group(group)?;
+        let view = match self.snapshot_group(group) {
+            Err(error) if is_shortage(&error) => {
+                return Ok(Box::new(Withheld(
+                    "the node lacks file descriptors or memory",
+                )));
+            }
+            view => view?,
+        };
+        // A lagging peer that installed this state would outvote the last good replica.
         if self.is_corrupt(group) {
-            return Ok(Box::new(Withheld));
+            return Ok(Box::new(Withheld("this member has the alarm CORRUPT")));
         }
         self.repeat_lease_checkpoint(group);
         Ok(Box::new(view))
@@ -68,6 +76,9 @@ impl StateMachine for KvMachine {
     ) -> Result<(), RestoreError<KvError>> {
         match self.restore_group(group, index, term, from) {
             // What was read of the snapshot cannot be read again.
+            Err(RestoreError::Machine(error)) if is_shortage(&error) => {
+                Err(io::Error::other(error).into())
+            }
             Err(RestoreError::Machine(KvError::Store(error))) if error.passes() => {
                 self.wait_for_reserve().map_err(StateError::from)?;
                 Err(RestoreError::Snapshot(io::Error::from(
@@ -76,6 +87,10 @@ impl StateMachine for KvMachine {
             }
             done => done,
         }
+    }
+
+    fn pause_for_shortage(&self) -> bool {
+        self.pause()
     }
 
     fn prepare_snapshot(&self, group: GroupId) {

@@ -4,6 +4,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::state_machine::{GroupError, StateError};
 use multiraft_engine::types::{GroupId, Index};
 use rustix::io::Errno;
@@ -161,7 +162,7 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the store goes on by itself, or tells another error soon.
     pub fn passes(&self) -> bool {
-        matches!(self, Self::Full | Self::Stopped)
+        matches!(self, Self::Full | Self::Stopped) || is_shortage(self)
     }
 
     /// Names the file or directory of a failure, unless it has one.

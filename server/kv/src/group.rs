@@ -203,7 +203,7 @@ impl Group {
     ) -> Result<Arc<Change>, StoreError> {
         match self.in_memory(name, revision) {
             Some(change) => Ok(Arc::clone(change)),
-            None => store.view(self.id)?.expect_change(revision),
+            None => store.fetch(self.id, revision),
         }
     }
 

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) use batch::Batch;
 pub use legacy::downgrade;
+use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::types::GroupId;
 use parking_lot::RwLock;
 pub(crate) use reclaim::Effort;
@@ -23,8 +24,9 @@ use space::Space;
 use tree::{Caches, Tree};
 pub(crate) use view::View;
 
+use super::change::Change;
 use super::error::StoreError;
-use super::rows::RowKind;
+use super::rows::{Revision, RowKind};
 
 mod aside;
 mod batch;
@@ -132,6 +134,11 @@ impl Store {
         self.tree(group).map_or(Ok(View::empty(group)), Tree::view)
     }
 
+    /// A change that an entry needs. The entry may be half applied, so this waits for file descriptors.
+    pub fn fetch(&self, group: GroupId, revision: Revision) -> Result<Arc<Change>, StoreError> {
+        (self.space).outlast_shortage(|| self.view(group)?.expect_change(revision))
+    }
+
     /// Writes the batch that `fill` makes, atomically and durably. `bytes` estimates its size.
     ///
     /// A batch that fails may still be on disk, so the next one must contain it. The caller serializes this call with
@@ -162,16 +169,19 @@ impl Store {
         fs::create_dir(&dir).map_err(storage_error)?;
         let tree = Tree::at(group, dir, &self.caches)?;
         let older = self.trees.write().insert(group, Arc::clone(&tree));
-        sync_dir(&self.dir.join(GROUPS)).map_err(storage_error)?;
-        older.map_or(Ok(()), |older| older.retire())?;
-        tree.create()?;
+        // A later attempt would not know the older tree.
+        self.space.outlast_shortage(|| {
+            sync_dir(&self.dir.join(GROUPS)).map_err(storage_error)?;
+            older.as_ref().map_or(Ok(()), |older| older.retire())?;
+            tree.create()
+        })?;
         Ok(tree)
     }
 
     /// Deletes a group's tree, durably. Its files go with its last view.
     pub fn remove(&self, group: GroupId) -> Result<(), StoreError> {
         if let Some(tree) = self.tree(group) {
-            tree.retire()?;
+            self.space.outlast_shortage(|| tree.retire())?;
             self.trees.write().remove(&group);
         }
         Ok(())
@@ -213,7 +223,13 @@ impl Store {
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+    File::open(dir)?.sync_all().map_err(|error| {
+        // A shortage is retried, but a second sync could succeed without the pages that the first has lost.
+        if is_shortage(&error) {
+            return io::Error::other(format!("a sync has failed: {error}"));
+        }
+        error
+    })
 }
 
 /// An I/O error inside a tree, which may mean a full disk or damage.

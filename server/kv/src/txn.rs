@@ -199,7 +199,7 @@ impl Writer<'_> {
         }
         let selected = read::select(self.group, request, self.revision())?;
         let (store, id) = (self.store, self.group.id);
-        let fetch = |at| store.view(id)?.expect_change(at);
+        let fetch = |at| store.fetch(id, at);
         let header = self.header();
         Ok(selected.answer_within(&mut self.room, request, header, fetch)?)
     }

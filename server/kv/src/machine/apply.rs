@@ -240,7 +240,7 @@ impl Inner {
     /// The memory of a group that is applied to. One that has lost its state begins anew: the log has all entries, or
     /// the first one does not follow.
     fn begin(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
-        match self.build(id, memory) {
+        match self.store.space.outlast_shortage(|| self.build(id, memory)) {
             Err(KvError::BeingRestored(_)) => {
                 *memory = Memory::Loaded(Group::begin(id, &self.cached));
                 Ok(())

@@ -109,11 +109,11 @@ impl KvMachine {
         self.inner.checkpoint_seconds.clone()
     }
 
-    /// Makes all that was applied of one group durable. False: the disk has no room, or the group is damaged.
+    /// Makes all that was applied of one group durable. False: space or descriptors are lacking, or the group is damaged.
     pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
         match self.inner.checkpoint(id) {
             Ok(()) => Ok(self.applied(id).is_ok()),
-            Err(StoreError::Full) => Ok(false),
+            Err(error) if error.passes() => Ok(false),
             Err(error) => Err(error.into()),
         }
     }

@@ -15,6 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use multiraft_engine::block::Entry;
+use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::GroupId;
 use parking_lot::RwLockWriteGuard;
@@ -270,12 +271,11 @@ impl Inner {
             };
             memory.turn(Memory::Loading);
             slot.note(&memory);
-            let mut late = slot.late.lock();
-            if late.entries.is_some() {
-                drop((late, memory));
+            if slot.late.lock().entries.is_some() {
+                drop(memory);
                 thread::sleep(PATIENCE); // too much is late, or the store fails
-            } else if changes > MANY_ROWS {
-                late.push(run);
+            } else if changes > MANY_ROWS || !self.load_inline(id, &mut memory) {
+                slot.late.lock().push(run);
                 self.loads.add(id);
                 return None;
             } else {
@@ -284,9 +284,20 @@ impl Inner {
         }
     }
 
+    /// Loads a small group in the apply stage. False: descriptors are lacking, and the other groups must not wait for
+    /// them. The first entry meets any other error again.
+    fn load_inline(&self, id: GroupId, memory: &mut Memory) -> bool {
+        if matches!(memory, Memory::Unknown) {
+            return true;
+        }
+        !self
+            .build(id, memory)
+            .is_err_and(|error| is_shortage(&error))
+    }
+
     /// A loader's work. A group of which nothing is here any more has no late entries either.
     pub(super) fn load_job(&self, id: GroupId) {
-        while let Err(error) = self.look(id, |_| ()) {
+        while let Err(error) = self.store.space.outlast_shortage(|| self.look(id, |_| ())) {
             tracing::error!(group = %id, %error, "the group does not come into memory");
             let is_awaited = self
                 .find(id)

@@ -68,7 +68,7 @@ impl KvMachine {
         })?;
         slot.news.send_replace(state.revision);
         // The load checks the stored rows against the snapshot's. Here nobody waits for it; where entries are applied, all groups would.
-        inner.look(group, |_| ()).map_err(fatal)
+        (inner.store.space.outlast_shortage(|| self.load(group))).map_err(fatal)
     }
 }
 

@@ -34,6 +34,11 @@ impl KvMachine {
         Ok(space.wait_for_room(|| space.check_reserve())?)
     }
 
+    /// Waits before another attempt. False: the node stops.
+    pub(crate) fn pause(&self) -> bool {
+        self.inner.store.space.pause()
+    }
+
     /// Calls that wait for room fail from now on: the node stops. The log has what is missing here.
     pub fn stop_waiting(&self) {
         self.inner.store.space.stop_waiting();

@@ -30,6 +30,16 @@ pub(super) fn files(dir: &Path) -> Result<Vec<ListedFile>, StoreError> {
     decode(dir, &manifest).map_err(|error| StoreError::from(error).at(dir))
 }
 
+/// Makes [`CURRENT`] name this manifest, durably.
+pub(super) fn put_in_force(dir: &Path, number: u64) -> Result<(), StoreError> {
+    if read_current(dir)?.is_none_or(|(current, _)| current == number) {
+        return Ok(());
+    }
+    let checksum = xxh3_128(&fs::read(dir.join(format!("v{number}"))).map_err(storage_error)?);
+    let current = [&number.to_le_bytes()[..], &checksum.to_le_bytes(), &[0]].concat();
+    lsm_tree::file::rewrite_atomic(&dir.join(CURRENT), &current).map_err(storage_error)
+}
+
 fn read_checked(dir: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     let Some((number, checksum)) = read_current(dir)? else {
         return Ok(None);

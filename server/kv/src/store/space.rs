@@ -1,10 +1,12 @@
-//! The free space of the store's disk, and waiting for more.
+//! The free space of the store's disk, and waiting for space or for file descriptors.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
+
+use multiraft_engine::shortage::is_shortage;
 
 use crate::disk_space::free_bytes;
 use crate::error::{StoreError, io_cause};
@@ -98,17 +100,44 @@ impl Space {
         self.is_full() || self.is_nearly_full.load(Ordering::Relaxed)
     }
 
-    /// Repeats a write until it finds room, or the node stops.
+    /// Repeats a write until it finds room and descriptors, or the node stops.
     pub fn wait_for_room(
         &self,
         mut write: impl FnMut() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         loop {
-            match write() {
-                Err(StoreError::Full) if !self.is_stopping() => thread::sleep(RETRY_PERIOD),
+            match self.outlast_shortage(&mut write) {
+                Err(StoreError::Full) if self.pause() => {}
                 done => return done,
             }
         }
+    }
+
+    /// Repeats a call until it finds file descriptors and memory, or the node stops.
+    pub fn outlast_shortage<T, E: std::error::Error + 'static>(
+        &self,
+        mut call: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut is_logged = false;
+        loop {
+            match call() {
+                Err(error) if is_shortage(&error) && self.pause() => {
+                    if !std::mem::replace(&mut is_logged, true) {
+                        tracing::warn!(%error, "the key-value store waits for file descriptors or memory");
+                    }
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Waits before another attempt. False: the node stops.
+    pub fn pause(&self) -> bool {
+        let goes_on = !self.is_stopping();
+        if goes_on {
+            thread::sleep(RETRY_PERIOD);
+        }
+        goes_on
     }
 
     /// Ends all waiting for room, and all work that can be left to the next start.

@@ -348,3 +348,24 @@ fn a_value_with_a_damaged_length_is_neither_copied_nor_rewritten() {
     assert!(error.to_string().contains("longer than any row"), "{error}");
     assert!(store.tidy(GROUP, Effort::Complete).unwrap_err().is_damage());
 }
+
+#[test]
+fn the_manifest_of_a_failed_change_is_withdrawn_before_it_is_overwritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=1, 2000).unwrap();
+    let (tree, keeps_it_open) = (dir.path().join("groups/1.0"), store.view(GROUP).unwrap());
+    let late_failure = store.write(GROUP, 0, |_| {
+        fs::copy(tree.join("v1"), tree.join("v2")).unwrap();
+        manifest::put_in_force(&tree, 2).unwrap();
+        Err(StoreError::Full)
+    });
+    let early_failure = store.write(GROUP, 0, |_| {
+        fs::write(tree.join("v2"), "").unwrap();
+        Err(StoreError::Full)
+    });
+    assert!(late_failure.is_err() && early_failure.is_err());
+    drop(keeps_it_open);
+    store.close(GROUP);
+    assert_eq!(revisions(&store.view(GROUP).unwrap()), [1]);
+}

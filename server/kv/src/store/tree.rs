@@ -13,6 +13,7 @@ use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, KvSeparationOptions, SeqNo,
     SequenceNumberCounter,
 };
+use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
@@ -67,6 +68,8 @@ pub(super) struct Tree {
     /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
     is_created: AtomicBool,
     is_retired: AtomicBool,
+    /// A change has failed, and its manifest may be in force on disk.
+    is_unsettled: AtomicBool,
     disk_bytes: AtomicU64,
     /// Held for merges and for all of [`Self::tidy`]. Locked first.
     pub(super) merging: Mutex<()>,
@@ -133,6 +136,7 @@ impl Tree {
             caches: Arc::clone(caches),
             is_created: has(manifest::CURRENT)?,
             is_retired: has(RETIRED)?,
+            is_unsettled: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
             merging: Mutex::default(),
             writing: Mutex::default(),
@@ -156,13 +160,16 @@ impl Tree {
 
     /// Marks the tree as deleted, durably. Its directory goes when the last reference does.
     pub fn retire(&self) -> Result<(), StoreError> {
-        let marked = File::create(self.dir.join(RETIRED)).and_then(|_| sync_dir(&self.dir));
-        // A disk without a free inode can still rename.
-        let renamed = |_| {
-            fs::rename(self.dir.join(manifest::CURRENT), self.dir.join(RETIRED))?;
-            sync_dir(&self.dir)
+        let mark = self.dir.join(RETIRED);
+        let marked = match File::create(&mark) {
+            // A disk without a free inode can still rename.
+            Err(error) if !is_shortage(&error) && !mark.exists() => {
+                fs::rename(self.dir.join(manifest::CURRENT), mark)
+            }
+            created => created.map(drop),
         };
-        marked.or_else(renamed).map_err(storage_error)?;
+        let synced = marked.and_then(|()| sync_dir(&self.dir));
+        synced.map_err(|error| self.failed(storage_error(error)))?;
         self.is_retired.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -264,18 +271,36 @@ impl Tree {
         &self,
         change: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (lsm, watermark) = {
+        let (lsm, visible, watermark) = {
             let mut state = self.state.lock();
             let open = self.opened(&mut state)?;
-            (open.lsm.clone(), open.watermark())
+            (open.lsm.clone(), open.visible.clone(), open.watermark())
         };
-        let done = change(&lsm, watermark)?;
+        let done = (self.settle(&lsm, &visible).map_err(E::from))
+            .and_then(|()| change(&lsm, watermark))
+            .inspect_err(|_| self.is_unsettled.store(true, Ordering::Relaxed))?;
         let waste = Waste::measure(&lsm);
         self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
         let watermark = self.publish(waste);
         let mut versions = lsm.get_version_history_lock();
         (versions.maintenance(&self.dir, watermark)).map_err(|error| self.failed(error))?;
         Ok(done)
+    }
+
+    /// Withdraws the manifest of a failed change. Otherwise: 1. the library puts a manifest in force, and finds no descriptor
+    /// to sync it; 2. the next change overwrites that file, and fails too; 3. the file no longer matches its checksum.
+    fn settle(&self, lsm: &AnyTree, visible: &SequenceNumberCounter) -> Result<(), StoreError> {
+        if !self.is_unsettled.swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
+        loop {
+            let (seen, number) = (visible.get(), lsm.current_version().id());
+            let _versions = lsm.get_version_history_lock();
+            if visible.get() == seen {
+                return manifest::put_in_force(&self.dir, number)
+                    .map_err(|error| self.failed(error));
+            }
+        }
     }
 
     /// As [`Self::change`], for new rows.

@@ -175,6 +175,11 @@ impl ConnectionSlots {
         }
     }
 
+    /// The budget from which each further port takes a slot, because it is an open file too.
+    pub fn budget(&self) -> Arc<Budget<IpAddr>> {
+        Arc::clone(&self.all)
+    }
+
     /// A slot for a connection that has finished its handshake.
     pub fn take(&self, from: IpAddr, is_anonymous: bool) -> Option<ConnectionSlot> {
         Some([

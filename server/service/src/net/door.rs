@@ -1,6 +1,7 @@
 //! The addresses of the API, and what each of them serves.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Request;
@@ -14,6 +15,7 @@ use tonic::transport::server::TcpIncoming;
 
 use super::gateway;
 use super::socket::Socket;
+use crate::admission::budget::Budget;
 use crate::methods::is_grpc;
 
 /// After so much silence the kernel asks whether a client is still there.
@@ -82,11 +84,15 @@ impl Door {
 
 /// Brings the connections of further addresses to a [`Listener`](super::listener::Listener).
 #[derive(Clone)]
-pub(crate) struct Doors(pub(super) mpsc::Sender<(Accepted, Door)>);
+pub(crate) struct Doors(
+    pub(super) mpsc::Sender<(Accepted, Door)>,
+    pub(super) Arc<Budget<IpAddr>>,
+);
 
 impl Doors {
     /// Until it is dropped, or the listener is.
     pub async fn accept(self, listener: TcpListener, mut door: Door) {
+        let _slot = self.1.overdraw(Ipv4Addr::UNSPECIFIED.into(), 1);
         let serving = watch::Sender::new(());
         door.open = Some(serving.subscribe());
         let mut incoming = incoming(listener);

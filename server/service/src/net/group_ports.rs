@@ -11,6 +11,7 @@ use tokio::net::TcpListener;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::door::{Door, Doors};
+use super::listener::files_for_clients;
 use crate::groups::route::host_of;
 use crate::groups::{Backend, NodeParts};
 
@@ -48,9 +49,12 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
                     return Err(format!("another group on this node has port {port} too"));
                 }
                 let shifted = backend.shifted_port(port)?;
+                let others = open.len();
                 if let Entry::Vacant(place) = open.entry((group, port)) {
                     let door = Door::of_group(group);
-                    let accepting = doors.clone().accept(bind(&node, port).await?, door);
+                    let accepting = doors
+                        .clone()
+                        .accept(bind_beside(others, &node, port).await?, door);
                     place.insert(tasks.spawn(accepting));
                 }
                 let host = host_of(&node.about.api_address)
@@ -82,6 +86,18 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
 
 /// Listens where this node serves a group's port.
 pub(crate) async fn bind(node: &NodeParts, port: u16) -> Result<TcpListener, String> {
+    bind_beside(node.gate.backend().ports().len(), node, port).await
+}
+
+/// The same beside so many other ports. Ports take at most half of the clients' files, so that clients can still connect.
+async fn bind_beside(others: usize, node: &NodeParts, port: u16) -> Result<TcpListener, String> {
+    let most = files_for_clients() / 2;
+    if others >= most {
+        return Err(format!(
+            "node {} has open files for only {most} group ports: raise its limit (LimitNOFILE, ulimit -n)",
+            node.about.node
+        ));
+    }
     let backend = node.gate.backend();
     let (host, port) = (backend.listen_host(), backend.shifted_port(port)?);
     let bound = TcpListener::bind((host, port)).await;

@@ -174,15 +174,16 @@ impl Listener {
         toll: ConnectionRate,
     ) -> Self {
         let (sender, others) = mpsc::channel(1);
+        let slots = ConnectionSlots::new(files);
         Self {
             incoming: incoming(listener),
             door: Door::default(),
-            others: (Doors(sender), others),
+            others: (Doors(sender, slots.budget()), others),
             certificates,
             toll,
             greetings: JoinSet::new(),
             greeting_time: GREETING_TIME,
-            slots: ConnectionSlots::new(files),
+            slots,
             warnings: Throttle::default(),
         }
     }
@@ -395,6 +396,29 @@ mod tests {
                 ended = timeout(Duration::from_secs(60), client.read_u8()) => drop(ended.unwrap().unwrap_err()),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_further_port_takes_the_slot_of_a_connection() {
+        let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = Listener::new(
+            bind().await,
+            None,
+            64,
+            ConnectionRate::of_api(Arc::default()),
+        );
+        let free = || {
+            let slots = std::iter::from_fn(|| port.slots.take([127, 0, 0, 1].into(), false));
+            slots.collect::<Vec<_>>().len()
+        };
+        let before = free();
+        let further = bind().await;
+        tokio::select! {
+            biased;
+            () = port.doors().accept(further, Door::default()) => panic!("it has ended"),
+            () = async { assert_eq!(free(), before - 1) } => {}
+        }
+        assert_eq!(free(), before);
     }
 
     #[tokio::test]
