@@ -174,7 +174,9 @@ impl<M: StateMachine> Host<M> {
             let log = Arc::clone(&inner.parts.log);
             let seed = seed.wrapping_add(u64::from(id) << 40);
             let keeps_state = inner.parts.machine.keeps_state();
+            let machine = Arc::clone(&inner.parts.machine);
             Shard::new(id, inner.config.clone(), log, keeps_state, seed)
+                .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
         };
         let mut shards: Vec<_> = (0..inner.config.shards).map(new_shard).collect();
         let stored_groups = inner.parts.log.take_stored_groups();

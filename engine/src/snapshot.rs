@@ -359,6 +359,14 @@ impl SnapshotTask {
     }
 }
 
+/// Whether a log is long enough to justify a snapshot of the whole state: about a quarter of that state. A logged byte then
+/// costs at most four written ones, beyond 4 MiB for each snapshot.
+#[doc(hidden)]
+pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
+    const CHEAP_BYTES: u64 = 4 << 20;
+    log_bytes >= state_bytes.saturating_sub(CHEAP_BYTES) / 4
+}
+
 /// So often a snapshot is taken over anew that found no room: the machine waits for some each time.
 const MOST_RESTORES: u32 = 10;
 

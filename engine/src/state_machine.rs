@@ -54,6 +54,14 @@ pub trait StateMachine: Send + Sync + 'static {
         false
     }
 
+    /// About how many bytes a snapshot of a group would take; zero if that is unknown. Called on a shard's thread, so it must
+    /// not wait.
+    #[doc(hidden)]
+    fn snapshot_bytes(&self, group: GroupId) -> u64 {
+        let _ = group;
+        0
+    }
+
     /// Whether [`StateMachine::apply`] touches memory only, takes microseconds for an entry, and waits for nothing. The
     /// shard's own thread calls it then, which saves two wake-ups a write. A slow call there delays the heartbeats of
     /// all groups of the shard. Snapshots and long backlogs stay on other threads in any case.

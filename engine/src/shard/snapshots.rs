@@ -20,7 +20,7 @@ use crate::description::Description;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::effects::{Input, Snapshot, SnapshotOutcome, Source};
 use crate::raft::message::{Envelope, Message};
-use crate::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling};
+use crate::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling, is_worth_saving};
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index};
 
@@ -191,16 +191,20 @@ impl<P, R> Replica<P, R> {
         let unreadable = self.raft.log().unreadable();
         // The only one with data has flushed its state while there were others. What is left when that fails is a snapshot.
         let is_bare = self.snapshots.index() < self.raft.log().first().prev() && !self.has_heirs();
+        let is_long = applying.0.saturating_sub(covered.0) >= turn.config.snapshot_entries
+            || bytes >= turn.config.snapshot_bytes;
+        let only_flushes = || turn.keeps_state && self.has_heirs();
+        let is_cheap =
+            || only_flushes() || is_worth_saving(bytes, (turn.snapshot_bytes)(self.group));
         let is_due = is_bare
             || self.snapshots.shorten_to.is_some()
-            || applying.0.saturating_sub(covered.0) >= turn.config.snapshot_entries
-            || bytes >= turn.config.snapshot_bytes
+            || (is_long && is_cheap())
             || (covered < unreadable && unreadable <= applying);
         let is_wanted = self.snapshots.index() < wanted && wanted <= applying;
         // In turns, where a peer wants one: a snapshot that cannot be written must not keep the log from going, nor a busy
         // group, for which there is always something to flush, its peer from getting one.
         let is_next = is_wanted && self.snapshots.was_kept;
-        if is_due && !is_next && turn.keeps_state && self.has_heirs() {
+        if is_due && !is_next && only_flushes() {
             self.keep(turn);
         } else if is_due || is_wanted {
             self.save(turn);
@@ -496,6 +500,15 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
+    /// Lets the thresholds of a log grow with the size of the snapshot that would replace it.
+    pub(crate) fn with_snapshot_bytes(
+        mut self,
+        of: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
+    ) -> Self {
+        self.turn.snapshot_bytes = Box::new(of);
+        self
+    }
+
     /// Has a group make its state durable, and keep at most so many applied entries in its log. Entries that a live peer
     /// still needs stay, or for a while if `kept` is zero. The next turn gives the effects.
     pub fn shorten_log(&mut self, group: GroupId, kept: u64) {

@@ -28,6 +28,8 @@ pub(super) struct Turn<P, R> {
     pub log: Arc<dyn Log>,
     /// Whether the state machine keeps what was flushed.
     pub keeps_state: bool,
+    /// The size of a group's snapshot, as the state machine estimates it.
+    pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
     pub ticks: u64,
     pub now: Moment,
     /// Whether the log takes new entries, as it said when the turn began.
@@ -75,6 +77,7 @@ impl<P, R> Turn<P, R> {
         Self {
             limits: Arc::new(config.limits),
             keeps_state,
+            snapshot_bytes: Box::new(|_| 0),
             ticks: 0,
             now: Moment::UNKNOWN,
             room: Room::Free,

@@ -447,3 +447,20 @@ async fn a_snapshot_that_a_peer_could_not_use_is_looked_at_and_no_other() {
         .await;
     assert!(world.done.try_recv().is_err(), "each was looked at once");
 }
+
+#[tokio::test]
+async fn a_large_state_is_not_written_again_for_a_short_log() {
+    let mut world = World::new();
+    world.config.snapshot_entries = 2;
+    *world.machine.snapshot_bytes.lock() = 1 << 30;
+    let host = led(&mut world).await;
+    for _ in 0..100 {
+        propose(&host).await.unwrap();
+    }
+    assert_eq!(host.status(&[]).await[0].snapshot, Index::ZERO);
+    *world.machine.snapshot_bytes.lock() = 1 << 20;
+    propose(&host).await.unwrap();
+    world
+        .event(|e| is_snapshot(e, SnapshotEvent::Created))
+        .await;
+}

@@ -50,6 +50,10 @@ impl StateMachine for KvMachine {
         true // in the store
     }
 
+    fn snapshot_bytes(&self, group: GroupId) -> u64 {
+        self.bytes_now(group)
+    }
+
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
         let view = match self.snapshot_group(group) {
             Err(error) if is_shortage(&error) => {

@@ -41,6 +41,7 @@ pub struct Machine {
     pub wishes: Mutex<Vec<(GroupId, Bytes)>>,
     /// It cannot tell what it has applied of this group.
     pub damaged: Mutex<Option<GroupId>>,
+    pub snapshot_bytes: Mutex<u64>,
     pub is_inline: Mutex<bool>,
     /// Each command, and the name of the thread that applied it.
     pub seen: Mutex<Vec<(Bytes, String)>>,
@@ -120,6 +121,10 @@ impl StateMachine for Machine {
 
     fn applies_inline(&self) -> bool {
         *self.is_inline.lock()
+    }
+
+    fn snapshot_bytes(&self, _: GroupId) -> u64 {
+        *self.snapshot_bytes.lock()
     }
 
     fn flush(&self) -> io::Result<()> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use multiraft_engine::host::Host;
 use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::snapshot::is_worth_saving;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::KvMachine;
 use multiraft_logdb::LogDb;
@@ -54,7 +55,7 @@ impl Planner {
                 .map_or(0, |peak| *peak)
                 .max(size.state_bytes);
             let has_shrunk = size.state_bytes + size.state_bytes.max(SHRUNK_BYTES) <= peak;
-            let is_cheap = !size.is_alone || size.log_bytes >= size.state_bytes / 4;
+            let is_cheap = !size.is_alone || is_worth_saving(size.log_bytes, size.state_bytes);
             let is_emptied =
                 has_shrunk || (lacks_room && is_cheap && size.log_bytes >= SMALL_BYTES);
             self.peaks
