@@ -369,3 +369,18 @@ fn the_manifest_of_a_failed_change_is_withdrawn_before_it_is_overwritten() {
     store.close(GROUP);
     assert_eq!(revisions(&store.view(GROUP).unwrap()), [1]);
 }
+
+#[test]
+fn a_get_reads_little_of_a_large_table() {
+    let read_bytes = || -> u64 {
+        let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counts.split_whitespace().nth(1).unwrap().parse().unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), 0).unwrap();
+    put(&store, 1..=5000, 900).unwrap();
+    let (view, before) = (store.view(GROUP).unwrap(), read_bytes());
+    view.expect_change(at(2500)).unwrap();
+    let read = read_bytes() - before;
+    assert!(read < 12 << 10, "{read}");
+}

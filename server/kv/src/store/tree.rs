@@ -229,6 +229,8 @@ impl Tree {
             .use_descriptor_table(Some(Arc::clone(&self.caches.files)))
             .filter_policy(FilterPolicy::disabled())
             .index_block_pinning_policy(PinningPolicy::disabled())
+            // A restore writes tables of 64 MiB. The cache would reject their whole index, and each get would read it.
+            .index_block_partitioning_policy(PinningPolicy::all(true))
             .with_kv_separation(Some(values))
             .open()?;
         let first = lsm.get_highest_persisted_seqno().unwrap_or(0) + 1;
