@@ -3,6 +3,8 @@
 //! 1. A merge of all tables drops the deleted rows, and the value files in which nothing is live.
 //! 2. If the other value files hold too much garbage, their live values are written again. That takes steps which fit
 //!    the free space, so it works on a nearly full disk.
+//!
+//! Each step reserves its space first, so the rewrites of several groups do not count on the same bytes.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -104,7 +106,9 @@ impl Tree {
         if !self.waste().is_worth(effort) {
             return Ok(());
         }
+        let reserved = space.reserve(self.waste().table_bytes);
         self.purge(space)?;
+        drop(reserved);
         let values_only = Waste {
             deleted_bytes: 0,
             unmerged: 0,
@@ -115,13 +119,14 @@ impl Tree {
         }
         let mut next = Some(Slice::empty());
         while next.is_some() && !self.is_retired() && !space.is_stopping() {
+            let _reserved = space.reserve(self.disk_bytes());
             let mut room = space.room_to_rewrite().max(1);
             while room > 0
                 && let Some(first) = next.take()
             {
                 let bytes = room.min(STEP_BYTES);
                 next = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
-                room -= bytes;
+                room = (room - bytes).min(space.room_to_rewrite());
             }
             self.purge(space)?;
             if next.is_some() && !self.outlasts_old_views() {

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use multiraft_engine::shortage::is_shortage;
+use parking_lot::{Condvar, Mutex};
 
 use crate::disk_space::free_bytes;
 use crate::error::{StoreError, io_cause};
@@ -30,6 +31,24 @@ pub(crate) struct Space {
     is_reserve_used: AtomicBool,
     is_nearly_full: AtomicBool,
     is_stopping: AtomicBool,
+    /// Held while a rewrite waits for its reservation, so that small ones cannot starve a large one.
+    queue: Mutex<()>,
+    reserved_bytes: Mutex<u64>,
+    released: Condvar,
+}
+
+/// The space that one merge or rewrite may fill until this is dropped.
+#[must_use]
+pub(super) struct Reservation<'a> {
+    space: &'a Space,
+    bytes: u64,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        *self.space.reserved_bytes.lock() -= self.bytes;
+        self.space.released.notify_one();
+    }
 }
 
 impl Space {
@@ -40,6 +59,9 @@ impl Space {
             is_reserve_used: AtomicBool::new(false),
             is_nearly_full: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
+            queue: Mutex::default(),
+            reserved_bytes: Mutex::default(),
+            released: Condvar::new(),
         }
     }
 
@@ -56,11 +78,28 @@ impl Space {
         Ok(())
     }
 
-    /// The bytes that a rewrite may add before it frees any. It stays out of the reserves, unless they are used already.
+    /// The bytes that all rewrites may add before they free any. They stay out of the reserves, unless they are used already.
     pub fn room_to_rewrite(&self) -> u64 {
         let free = self.free_bytes();
         let spare = free.saturating_sub(RESERVE_BYTES + CLEARING_BYTES);
         (spare / 2).max((free / 3).min(CLEARING_BYTES / 2))
+    }
+
+    /// Waits until a rewrite of at most `bytes` fits into [`Self::room_to_rewrite`] beside the others. A larger one waits until
+    /// it is alone, and must limit itself.
+    pub(super) fn reserve(&self, bytes: u64) -> Reservation<'_> {
+        let _queue = self.queue.lock();
+        let mut reserved = self.reserved_bytes.lock();
+        while *reserved > 0 && *reserved + bytes > self.room_to_rewrite() {
+            self.released.wait(&mut reserved);
+        }
+        *reserved += bytes;
+        Reservation { space: self, bytes }
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_awaited(&self) -> bool {
+        self.queue.is_locked()
     }
 
     /// Fails while less than half of the reserve is free.

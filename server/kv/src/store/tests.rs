@@ -384,3 +384,26 @@ fn a_get_reads_little_of_a_large_table() {
     let read = read_bytes() - before;
     assert!(read < 12 << 10, "{read}");
 }
+
+#[test]
+fn a_rewrite_waits_while_another_has_reserved_the_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=4, 2000).unwrap();
+    delete(&store, 1..=1, 2000);
+    let small = store.space.reserve(1);
+    store.tidy(GROUP, Effort::Complete).unwrap();
+    drop(small);
+    delete(&store, 2..=2, 2000);
+    let before = store.disk_bytes();
+    std::thread::scope(|scope| {
+        let _all = store.space.reserve(u64::MAX / 2);
+        let rewrite = scope.spawn(|| store.tidy(GROUP, Effort::Complete).unwrap());
+        while !store.space.is_awaited() {
+            assert!(!rewrite.is_finished());
+            std::thread::yield_now();
+        }
+        assert_eq!(store.disk_bytes(), before);
+    });
+    assert!(store.disk_bytes() < before);
+}

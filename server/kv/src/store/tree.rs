@@ -407,7 +407,9 @@ impl Tree {
         let step = |lsm: &AnyTree, watermark| {
             let before = lsm.current_version();
             let base_bytes = 2 * TABLE_BYTES * u64::from(MERGED_TABLES);
-            space.check((before.l0().size() + base_bytes).min(self.waste().table_bytes))?;
+            let bytes = (before.l0().size() + base_bytes).min(self.waste().table_bytes);
+            let _reserved = space.reserve(bytes);
+            space.check(bytes)?;
             guarded(|| lsm.compact(strategy.clone(), watermark))?;
             Ok::<_, StoreError>(lsm.current_version().id() != before.id())
         };
