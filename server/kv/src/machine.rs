@@ -15,6 +15,8 @@ pub use budget::Usage;
 pub use consult::Consultation;
 pub use corruption::AppliedCheck;
 use corruption::MOST_CHECKS;
+#[doc(hidden)]
+pub use displace::IndexPin;
 pub use hash::{Hash, HashedPart, Part};
 pub use history::{Changes, CompactedAt};
 use jobs::Jobs;
@@ -47,6 +49,7 @@ mod budget;
 mod checkpoint;
 mod consult;
 mod corruption;
+mod displace;
 mod hash;
 mod history;
 mod jobs;

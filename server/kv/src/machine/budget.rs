@@ -42,6 +42,11 @@ impl Budget {
         self.unstored.min(8 * MIB + written_groups * (128 << 10))
     }
 
+    /// The bytes of indexes above which a load does not wait for groups to become idle.
+    pub fn index_limit(self) -> usize {
+        self.indexes + self.indexes / 2
+    }
+
     /// The limit of cached values. It grows with the bytes that readers have lately missed in the cache.
     pub fn value_limit(self, missed_bytes: usize) -> usize {
         self.values.min(8 * MIB + missed_bytes)

@@ -83,6 +83,7 @@ impl KvMachine {
             let may_succeed = known.all(|compare| holds_by_index(group, compare));
             Ok::<_, KvError>((reader, may_succeed))
         };
+        let _pin = self.pin(id);
         let (mut reader, may_succeed) = self.inner.look(id, begin)??;
         match reader.answer(txn, may_succeed, goes_on) {
             Ok(response) => Ok(Some(response)),

@@ -67,6 +67,7 @@ impl KvMachine {
     /// A number that is the same on all members whose keys are the same at a revision, and were compacted at the same
     /// one. Gives the revision too: the newest for 0. Reads all values.
     pub fn hash(&self, id: GroupId, revision: i64) -> Result<Hash, KvError> {
+        let _pin = self.pin(id);
         loop {
             let (state, header) = self.inner.look(id, |group| (group.state, group.header()))?;
             let at = match revision {

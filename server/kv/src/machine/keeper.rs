@@ -29,7 +29,7 @@ const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
 const PATIENCE: Duration = Duration::from_millis(2);
 /// A group that is unused for so long is unloaded.
 const IDLE_TIME: Duration = Duration::from_secs(120);
-/// The same while indexes exceed their budget. It outlasts the proposals that have found the group loaded.
+/// The same while indexes exceed their budget.
 pub(super) const LEAST_IDLE_TIME: Duration = Duration::from_secs(10);
 /// Previous values stay for watchers for one to two of these periods.
 const AGING_PERIOD: Duration = Duration::from_secs(3);
@@ -156,11 +156,11 @@ impl Inner {
         let mut loaded = Vec::new();
         for (id, slot) in slots {
             if slot.is_loaded.load(Ordering::Relaxed) {
-                let mut last_used = slot.last_used.lock();
-                if slot.is_used.swap(false, Ordering::SeqCst) {
-                    *last_used = now;
-                }
-                loaded.push((*last_used, *id, slot.index_bytes.load(Ordering::Relaxed)));
+                loaded.push((
+                    slot.take_use(now),
+                    *id,
+                    slot.index_bytes.load(Ordering::Relaxed),
+                ));
             }
         }
         (self.keeper.loaded_groups).store(loaded.len(), Ordering::Relaxed);
@@ -199,15 +199,21 @@ impl Inner {
     /// A flusher's work.
     pub(super) fn flush_job(&self, id: GroupId) {
         self.attempt(id, "a checkpoint has failed", |slot| {
-            if slot.edit(|group| group.unstored.has_edits()) == Some(true) {
-                self.checkpoint(id)?;
-            }
+            self.store_edits(id, slot)?;
             let before = *self.keeper.unload_before.lock();
             if before.is_some_and(|before| *slot.last_used.lock() <= before) {
                 self.unload(id, slot);
             }
             Ok(())
         });
+    }
+
+    /// Writes a checkpoint, unless the group could be unloaded without one.
+    pub(super) fn store_edits(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
+        if slot.edit(|group| group.unstored.has_edits()) == Some(true) {
+            self.checkpoint(id)?;
+        }
+        Ok(())
     }
 
     /// A tidier's work.
@@ -218,7 +224,12 @@ impl Inner {
     }
 
     /// Background work that fails is repeated after a pause.
-    fn attempt(&self, id: GroupId, failure: &str, work: impl FnOnce(&Slot) -> Result<(), KvError>) {
+    pub(super) fn attempt(
+        &self,
+        id: GroupId,
+        failure: &str,
+        work: impl FnOnce(&Slot) -> Result<(), KvError>,
+    ) {
         let Some(slot) = self.find(id) else {
             return;
         };

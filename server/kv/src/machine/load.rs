@@ -12,7 +12,7 @@
 
 use std::sync::atomic::Ordering;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use multiraft_engine::block::Entry;
 use multiraft_engine::shortage::is_shortage;
@@ -57,13 +57,9 @@ impl Late {
 }
 
 impl KvMachine {
-    /// Whether a group's index is in memory. If so, it stays there for some seconds at least. Never waits.
+    /// Whether a group's index is in memory. If so, it stays there for some seconds, unless memory is short. Never waits.
     pub fn is_loaded(&self, group: GroupId) -> bool {
-        let slots = self.inner.slots.read();
-        slots.get(&group).is_some_and(|slot| {
-            slot.touch();
-            slot.is_loaded.load(Ordering::SeqCst)
-        })
+        self.pin(group).is_loaded()
     }
 
     /// Brings a group into memory, if there is anything of it. Takes as long as it is large.
@@ -101,6 +97,7 @@ impl Inner {
         let Some(slot) = self.find(id) else {
             return Ok(look(&Group::begin(id, &self.cached)));
         };
+        let mut pin = None;
         loop {
             if needs_keys {
                 slot.touch();
@@ -112,6 +109,9 @@ impl Inner {
                 Memory::Damaged => return Err(damaged(id)),
                 Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {}
             }
+            pin.get_or_insert_with(|| self.pin(id));
+            slot.on_wanted();
+            self.displace(slot.keys.load(Ordering::Relaxed));
             self.load(id, &slot)?;
         }
     }
@@ -186,21 +186,23 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees the index of a group that the store has, unless it was used since the keeper's last round.
+    /// Frees the index of a group that the store has, unless it is pinned or was used since the keeper's last round.
     pub(super) fn unload(&self, id: GroupId, slot: &Slot) {
         let storing = slot.storing.lock();
         let mut memory = slot.memory.write();
         let Memory::Loaded(group) = &mut *memory else {
             return;
         };
-        // A proposer sets its flag and then reads this one: one of the two sees the other.
+        // A proposer sets its pin and then reads this flag: one of the two sees the other.
         slot.is_loaded.store(false, Ordering::SeqCst);
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
+            && slot.pins.load(Ordering::SeqCst) == 0
             && !group.unstored.has_edits()
             && !group.is_unswept();
         let freed = is_idle.then(|| group.unload_keys());
         if is_idle {
             memory.turn(Memory::Idle);
+            *slot.unloaded_at.lock() = Some(Instant::now());
         }
         slot.note(&memory);
         drop((memory, storing));
@@ -271,6 +273,7 @@ impl Inner {
             };
             memory.turn(Memory::Loading);
             slot.note(&memory);
+            slot.on_wanted();
             if slot.late.lock().entries.is_some() {
                 drop(memory);
                 thread::sleep(PATIENCE); // too much is late, or the store fails
@@ -290,6 +293,9 @@ impl Inner {
         if matches!(memory, Memory::Unknown) {
             return true;
         }
+        if self.is_crowded_by(0) {
+            self.loads.add(id); // displacing may take checkpoints
+        }
         !self
             .build(id, memory)
             .is_err_and(|error| is_shortage(&error))
@@ -297,6 +303,7 @@ impl Inner {
 
     /// A loader's work. A group of which nothing is here any more has no late entries either.
     pub(super) fn load_job(&self, id: GroupId) {
+        let _pin = self.pin(id);
         while let Err(error) = self.store.space.outlast_shortage(|| self.look(id, |_| ())) {
             tracing::error!(group = %id, %error, "the group does not come into memory");
             let is_awaited = self
@@ -307,6 +314,7 @@ impl Inner {
             }
             thread::sleep(RETRY_PERIOD);
         }
+        self.displace(0);
     }
 }
 

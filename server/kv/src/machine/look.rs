@@ -304,6 +304,7 @@ impl Inner {
         request: &RangeRequest,
         begin: impl Fn(&Group) -> Result<Search, E>,
     ) -> Result<(Search, View), E> {
+        let _pin = self.pin(id);
         let mut search = None;
         loop {
             let step = self.look(id, |group| {

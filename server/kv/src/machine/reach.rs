@@ -136,6 +136,7 @@ impl KvMachine {
 
     /// Counts the work of a request by the group's present state, and refuses too much.
     pub fn work(&self, id: GroupId, reach: &Reach) -> Result<Work, KvError> {
+        let _pin = self.pin(id);
         reach.count(&|step| self.inner.look(id, step))
     }
 

@@ -54,8 +54,8 @@ impl KvMachine {
         check_position(state, index, term)?;
         let slot = inner.discard(group);
         inner.store.clear(group).map_err(fatal)?;
+        let mut summary = Summary::without_rows(state);
         let written = inner.store.write(group, 0, |batch| {
-            let mut summary = Summary::without_rows(state);
             while let Some(row) = reader.next().map_err(Failure::Snapshot)? {
                 batch.put_row(row.kind, row.key, row.value, &mut summary)?;
             }
@@ -67,6 +67,7 @@ impl KvMachine {
             Failure::Store(error) => fatal(error),
         })?;
         slot.news.send_replace(state.revision);
+        inner.displace(summary.changes);
         // The load checks the stored rows against the snapshot's. Here nobody waits for it; where entries are applied, all groups would.
         (inner.store.space.outlast_shortage(|| self.load(group))).map_err(fatal)
     }

@@ -75,6 +75,12 @@ pub(super) struct Slot {
     pub is_used: AtomicBool,
     /// The keeper's last round that found it used.
     pub last_used: Mutex<Instant>,
+    /// The requests in flight that need the index.
+    pub pins: AtomicUsize,
+    /// When the index was unloaded, until it is wanted again.
+    pub unloaded_at: Mutex<Option<Instant>>,
+    /// Whether the index was wanted again just after its last unloading.
+    pub is_busy: AtomicBool,
     /// Background work on the group has failed, and is not tried again before this time.
     pub paused_until: Mutex<Instant>,
     /// The bytes that count for its quota.
@@ -113,6 +119,9 @@ impl Slot {
             is_loaded: AtomicBool::new(false),
             is_used: AtomicBool::new(false),
             last_used: Mutex::new(Instant::now()),
+            pins: AtomicUsize::new(0),
+            unloaded_at: Mutex::default(),
+            is_busy: AtomicBool::new(false),
             paused_until: Mutex::new(Instant::now()),
             bytes: AtomicU64::new(0),
             keys: AtomicU64::new(0),
@@ -135,6 +144,15 @@ impl Slot {
         if !self.is_used.load(Ordering::SeqCst) {
             self.is_used.store(true, Ordering::SeqCst);
         }
+    }
+
+    /// Clears the mark of [`Self::touch`], and gives the time of the last use.
+    pub fn take_use(&self, now: Instant) -> Instant {
+        let mut last_used = self.last_used.lock();
+        if self.is_used.swap(false, Ordering::SeqCst) {
+            *last_used = now;
+        }
+        *last_used
     }
 
     /// Updates the copies. The caller holds the write lock.

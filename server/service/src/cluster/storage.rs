@@ -12,6 +12,7 @@ use bytes::Bytes;
 use multiraft_engine::host::Host;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::command::{Request, encode_command};
+use multiraft_kv::machine::IndexPin;
 use multiraft_kv::{KvMachine, Response};
 use multiraft_proto::cluster::Records;
 use multiraft_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -58,12 +59,15 @@ pub(super) struct Storage {
     host: Arc<Host<KvMachine>>,
     group: GroupId,
     fence: i64,
+    /// An entry for an unloaded group may have no outcome.
+    _pin: IndexPin,
 }
 
 impl Storage {
     /// Makes the writes of all earlier leaders fail.
     pub async fn fence(host: Arc<Host<KvMachine>>, group: GroupId) -> Result<Self, Status> {
         let mut storage = Self {
+            _pin: host.machine().pin(group),
             host,
             group,
             fence: 0,

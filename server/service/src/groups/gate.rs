@@ -14,6 +14,7 @@ use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::auth::{AuthRefusal, Caller, Need};
 use multiraft_kv::check::has_puts;
 use multiraft_kv::command::{self, by_caller, encode_within, format_of};
+use multiraft_kv::machine::IndexPin;
 use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, Response};
 use multiraft_proto::etcdserverpb::{ResponseHeader, TxnRequest, request_op};
 use multiraft_proto::kv_command::auth_change::Change;
@@ -202,7 +203,8 @@ impl<B: Backend> Gate<B> {
         };
         self.check_room(group, &request)?;
         let caller = self.caller(group, from).await?;
-        if self.is_corrupt(group).await && needs_sound_data(&request) {
+        let _pin = self.load(group).await;
+        if self.backend.machine().is_corrupt(group) && needs_sound_data(&request) {
             return Err(refused(Refusal::Corrupt));
         }
         let heavy = match self.backend.machine().reach(group, &request) {
@@ -276,20 +278,21 @@ impl<B: Backend> Gate<B> {
 
     /// Loads a group, and tells whether this member has the alarm CORRUPT in it.
     pub(crate) async fn is_corrupt(&self, group: GroupId) -> bool {
-        self.load(group).await;
+        drop(self.load(group).await);
         self.backend.machine().is_corrupt(group)
     }
 
     /// Waits until a group whose state is here is in memory: what becomes of entries that come before that, nobody is told.
-    async fn load(&self, group: GroupId) {
-        let is_loaded = self.backend.machine().is_loaded(group);
-        if is_loaded || self.backend.check_local(group).is_err() {
-            return;
+    async fn load(&self, group: GroupId) -> IndexPin {
+        let pin = self.backend.machine().pin(group);
+        if pin.is_loaded() || self.backend.check_local(group).is_err() {
+            return pin;
         }
         let loaded = self.ask(group, move |machine| machine.load(group));
         if let Err(status) = loaded.await {
             tracing::debug!(%group, %status, "the group does not come into memory");
         }
+        pin
     }
 
     /// Asks the machine about who sends a request.

@@ -167,3 +167,54 @@ fn the_cache_grows_for_values_that_are_read_and_not_for_those_that_are_written()
         bench.machine.usage().value_bytes >= 18 << 20
     });
 }
+
+/// A machine with room for two indexes, into which five groups were restored. The bench has the log of each.
+fn crowded() -> (Bench, [GroupId; 5]) {
+    let mut bench = Bench::new();
+    for key in 0..100 {
+        let key = format!("{key}").into();
+        bench.put(PutRequest { key, ..put("", "") }).unwrap();
+    }
+    let state = restore::state_of(&bench.machine, GROUP);
+    let dir = tempfile::tempdir().unwrap();
+    bench.machine = KvMachine::open_within(dir.path(), 1, 40_000).unwrap();
+    bench.dir = dir;
+    let groups = [1, 2, 3, 4, 5].map(GroupId);
+    for group in groups {
+        let source = crate::snapshot::tests::Source::new(&state);
+        restore::restore(&bench.machine, group, bench.last(), source).unwrap();
+        assert!(bench.machine.usage().loaded_groups <= 2);
+    }
+    (bench, groups)
+}
+
+fn set_unloaded_at(machine: &KvMachine, group: GroupId, at: Option<Instant>) {
+    *machine.inner.slot(group).unloaded_at.lock() = at;
+}
+
+#[test]
+fn a_walk_over_idle_groups_displaces_all_indexes_but_the_pinned_ones() {
+    let (mut bench, [walked @ .., pinned]) = crowded();
+    let (_, entry) = bench.request_entry(Request::Put(put("k", "v")));
+    let machine = &bench.machine;
+    let pin = machine.pin(pinned);
+    for count in [100, 101] {
+        for group in walked {
+            set_unloaded_at(machine, group, None);
+            assert_eq!(machine.range(group, &all_at(0)).unwrap().count, count);
+            machine.apply(&[(group, entry.clone())]).unwrap();
+            assert!(pin.is_loaded() && machine.usage().loaded_groups <= 2);
+        }
+    }
+}
+
+#[test]
+fn busy_groups_do_not_displace_each_other() {
+    let (bench, groups) = crowded();
+    for group in groups {
+        let just_now = Instant::now() + Duration::from_secs(3600);
+        set_unloaded_at(&bench.machine, group, Some(just_now));
+        bench.machine.load(group).unwrap();
+    }
+    assert_eq!(bench.machine.usage().loaded_groups, groups.len());
+}

@@ -44,7 +44,7 @@ impl<B: Backend> Gate<B> {
             .ticket(group, &Credentials::None, Kind::Write("Maintenance"), 0)
             .await?;
         self.await_format(group, 2).await?;
-        self.load(group).await;
+        let _pin = self.load(group).await;
         let outcome = self
             .backend
             .propose(group, encode_options(change), None)
