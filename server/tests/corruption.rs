@@ -296,3 +296,26 @@ async fn two_members_that_differ_refuse_their_clients_until_one_joins_anew() {
         .await
         .unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scrub_has_a_replica_refilled_that_nobody_reads() {
+    let mut cluster = written(2).await;
+    let value = format!("{LONG}{}", ".".repeat(2000));
+    let hurt = &mut cluster.nodes[1];
+    put(hurt.channel().await, GROUP, "long", &value)
+        .await
+        .unwrap();
+    compact_log(hurt);
+    hurt.arguments.push("--scrub-interval=1s".to_owned());
+    damage(&mut cluster, |node| {
+        rot_store(node, GROUP, LONG);
+        delete_snapshots(node);
+    });
+    let (hurt, began) = (&cluster.nodes[1], Instant::now());
+    while !hurt.log().contains("has its state again") {
+        assert!(began.elapsed() < PATIENCE, "{}", hurt.log());
+        tokio::time::sleep(LOOK).await;
+    }
+    assert!(hurt.log().contains("/blobs/"), "{}", hurt.log());
+    assert_eq!(read(hurt, GROUP).await["long"], value);
+}

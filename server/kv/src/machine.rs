@@ -36,6 +36,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub use reach::Reach;
 use replace::Claims;
 use scans::ScanBudget;
+use scrub::Scrubber;
 use slot::{Memory, Slot};
 use tokio::sync::broadcast;
 
@@ -63,6 +64,7 @@ mod reach;
 mod replace;
 mod room;
 mod scans;
+mod scrub;
 mod slot;
 mod tidy;
 
@@ -145,6 +147,7 @@ struct Inner {
     /// Groups that are being replaced or removed.
     claims: Claims,
     keeper: Keeper,
+    scrubber: Scrubber,
     /// Groups whose entries wait for their index.
     loads: Jobs,
     budget: Budget,
@@ -189,6 +192,7 @@ impl KvMachine {
             slots: RwLock::default(),
             claims: Claims::default(),
             keeper: Keeper::new(budget.checkpoint_threshold(0)),
+            scrubber: Scrubber::default(),
             loads: Jobs::default(),
             budget,
             scan_budget: ScanBudget::new(budget.scans),
@@ -208,6 +212,7 @@ impl KvMachine {
         };
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         machine.spawn("kv-keeper", 1, Inner::keep)?;
+        machine.spawn("kv-scrubber", 1, Inner::scrub)?;
         machine.spawn("kv-loader", cores.clamp(2, 8), |inner| {
             inner.loads.run(|id| inner.load_job(id));
         })?;
@@ -269,6 +274,7 @@ impl Drop for KvMachine {
         self.inner.keeper.close();
         self.inner.loads.close();
         self.stop_waiting();
+        self.inner.scrubber.close();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a thread of the key-value machine panicked");

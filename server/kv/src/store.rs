@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) use batch::Batch;
+pub(crate) use file::PIECE_BYTES;
 pub use legacy::downgrade;
 use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::types::GroupId;
@@ -35,6 +36,7 @@ mod format;
 mod legacy;
 mod manifest;
 mod reclaim;
+mod scrub;
 mod space;
 mod tree;
 mod view;

@@ -50,7 +50,7 @@ use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
 use crate::groups::{
     Backend, Gate, NodeInfo, NodeParts, auto_compaction, condition, corruption, log_size,
-    saturation,
+    saturation, scrub,
 };
 use crate::net::group_ports;
 use crate::net::listener::{Listener, files_for_clients};
@@ -387,6 +387,8 @@ fn watch(
     tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.backend().keep_directory().await });
+    let interval = node.gate.tuning().scrub_interval;
+    tasks.spawn(scrub::mend(node.gate.backend().clone(), interval));
     tasks.spawn(corruption::watch(
         node.gate.clone(),
         config.corrupt_check_time,

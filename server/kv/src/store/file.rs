@@ -5,11 +5,12 @@
 //! ```
 
 use std::fs::File;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use xxhash_rust::xxh3::xxh3_128;
+use rustix::fs::{OFlags, fcntl_setfl};
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 use super::manifest::{invalid, take};
 use super::storage_error;
@@ -18,6 +19,10 @@ use crate::error::StoreError;
 const TRAILER_BYTES: usize = 38;
 /// The end of a file that holds its table of contents. That lists at most ten sections, of about 30 bytes each.
 const TAIL_BYTES: u64 = 4096;
+/// The size of one read of a whole file.
+pub(crate) const PIECE_BYTES: usize = 256 << 10;
+/// The alignment of memory for a direct read.
+const PAGE_BYTES: usize = 4096;
 
 /// A file as the manifest lists it.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,6 +56,39 @@ impl ListedFile {
         let offset = u64::from_le_bytes(take(fields)?).checked_sub(start);
         let contents = offset.and_then(|offset| before.get(usize::try_from(offset).ok()?..));
         Ok(contents.map(xxh3_128) == Some(checksum))
+    }
+
+    /// Checks every byte. `goes_on` is asked after each piece, and may end the check without a finding.
+    pub fn check_whole(&self, goes_on: &dyn Fn() -> bool) -> Result<(), StoreError> {
+        let is_sound = self
+            .sum(goes_on)
+            .map(|sum| sum.is_none_or(|sum| sum == self.checksum));
+        self.judge(is_sound, "the file does not match its checksum")
+    }
+
+    fn sum(&self, goes_on: &dyn Fn() -> bool) -> io::Result<Option<u128>> {
+        let file = File::open(&self.path)?;
+        // The page cache would hide the disk's damage, and would lose the pages of active groups.
+        let mut is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
+        let mut room = vec![0; PIECE_BYTES + PAGE_BYTES];
+        let aligned = room.as_ptr().align_offset(PAGE_BYTES);
+        let piece = &mut room[aligned..][..PIECE_BYTES];
+        let (mut sum, mut offset) = (Xxh3Default::new(), 0);
+        loop {
+            match file.read_at(piece, offset) {
+                Ok(0) => return Ok(Some(sum.digest128())),
+                Ok(_) if !goes_on() => return Ok(None),
+                Ok(bytes) => {
+                    sum.update(&piece[..bytes]);
+                    offset += bytes as u64;
+                }
+                Err(error) if error.kind() == ErrorKind::InvalidInput && is_direct => {
+                    fcntl_setfl(&file, OFlags::empty())?;
+                    is_direct = false;
+                }
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     fn judge(&self, is_sound: io::Result<bool>, flaw: &str) -> Result<(), StoreError> {

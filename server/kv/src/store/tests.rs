@@ -407,3 +407,40 @@ fn a_rewrite_waits_while_another_has_reserved_the_free_space() {
     });
     assert!(store.disk_bytes() < before);
 }
+
+#[test]
+fn a_scrub_finds_a_flipped_bit_in_any_file_and_leaves_the_tree_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=3, 200_000).unwrap();
+    store.tidy(GROUP, Effort::Complete).unwrap();
+    put(&store, 4..=4, 2000).unwrap();
+    store.close(GROUP);
+    let scrub = || store.scrub(GROUP, &|| true);
+    for path in files(&dir.path().join(GROUPS)) {
+        scrub().unwrap();
+        let whole = fs::read(&path).unwrap();
+        let mut bytes = whole.clone();
+        bytes[whole.len() / 2] ^= 1;
+        fs::write(&path, bytes).unwrap();
+        assert!(scrub().is_err_and(|error| error.is_damage()), "{path:?}");
+        assert!(store.take_finding(GROUP).is_some());
+        fs::write(&path, whole).unwrap();
+    }
+    assert!(!store.is_untidy(GROUP, false), "the tree is open");
+    fs::remove_file(dir.path().join("groups/1.0/blobs/0")).unwrap();
+    scrub().unwrap_err();
+    store.clear(GROUP).unwrap();
+    assert_eq!(store.take_finding(GROUP), None, "the tree is a new one");
+}
+
+#[test]
+fn files_that_are_rewritten_during_a_scrub_are_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&store, 1..=2, 2000).unwrap();
+    delete(&store, 1..=1, 2000);
+    let rewrite = || store.tidy(GROUP, Effort::Complete).is_ok();
+    store.scrub(GROUP, &rewrite).unwrap();
+    assert!(!dir.path().join("groups/1.0/blobs/0").exists());
+}

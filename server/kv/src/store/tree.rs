@@ -76,6 +76,8 @@ pub(super) struct Tree {
     /// Held while rows are written, which goes on beside a merge. Locked before `state`.
     writing: Mutex<()>,
     state: Mutex<State>,
+    /// The damage that a scrub has found.
+    pub(super) finding: Mutex<Option<String>>,
 }
 
 #[derive(Default)]
@@ -141,6 +143,7 @@ impl Tree {
             merging: Mutex::default(),
             writing: Mutex::default(),
             state: Mutex::default(),
+            finding: Mutex::default(),
             dir,
         }))
     }
@@ -209,6 +212,12 @@ impl Tree {
             state.open = Some(open);
         }
         Ok(state.open.as_mut().expect("opened above"))
+    }
+
+    /// The files that the manifest on disk lists. Waits for a change under way.
+    pub fn files(&self) -> Result<Vec<ListedFile>, StoreError> {
+        let _unchanged = (self.merging.lock(), self.writing.lock());
+        manifest::files(&self.dir)
     }
 
     /// Names this tree in an error.

@@ -28,6 +28,8 @@ pub struct Tuning {
     pub memory: Option<u64>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
     pub watch_progress_interval: Duration,
+    /// The least time between the starts of two scrubs of the store. Zero: there is none.
+    pub scrub_interval: Duration,
     /// The most comparisons, and the most operations of each branch, of a transaction.
     pub max_txn_ops: usize,
     /// The largest write, in bytes.
@@ -92,6 +94,7 @@ impl Default for Tuning {
             max_streams: None,
             memory: None,
             watch_progress_interval: Duration::from_secs(60),
+            scrub_interval: Duration::from_secs(6 * 3600),
             max_txn_ops: MAX_TXN_OPS,
             max_request_bytes: MAX_REQUEST_BYTES,
             default_group: None,
@@ -111,6 +114,7 @@ impl Tuning {
             max_streams: args.limits.max_streams.map(Into::into),
             memory: args.limits.memory.map(|size| size.as_u64()),
             watch_progress_interval: args.limits.watch_progress_notify_interval,
+            scrub_interval: args.limits.scrub_interval,
             max_txn_ops: args.limits.max_txn_ops.into(),
             max_request_bytes: args.limits.max_request_bytes,
             default_group: DefaultGroup::parse(default_group.trim()).ok().flatten(),

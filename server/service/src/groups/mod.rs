@@ -20,6 +20,7 @@ mod parts;
 pub mod records;
 pub mod route;
 pub(crate) mod saturation;
+pub(crate) mod scrub;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

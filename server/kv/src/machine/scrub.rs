@@ -1,0 +1,107 @@
+//! The scrubber: a thread that slowly reads all files of the store, so that damage is mended before other replicas have some too.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::GroupId;
+use parking_lot::{Condvar, Mutex};
+
+use super::{Inner, KvMachine};
+use crate::store::PIECE_BYTES;
+
+const BYTES_PER_SECOND: u64 = 8 << 20;
+/// The pause after each read. A small file counts as a whole piece.
+const PAUSE: Duration = Duration::from_micros(1_000_000 * PIECE_BYTES as u64 / BYTES_PER_SECOND);
+/// The first pass leaves the disk to the node's start for so long.
+const FIRST_DELAY: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Scrubber {
+    state: Mutex<State>,
+    changed: Condvar,
+    /// Groups whose check has failed.
+    suspects: Mutex<BTreeSet<GroupId>>,
+}
+
+#[derive(Default)]
+struct State {
+    interval: Option<Duration>,
+    is_closed: bool,
+}
+
+impl Scrubber {
+    pub fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.changed.notify_one();
+    }
+
+    /// False: the machine is closed.
+    fn sleep(&self, time: Duration) -> bool {
+        let mut state = self.state.lock();
+        (self.changed).wait_while_for(&mut state, |state| !state.is_closed, time);
+        !state.is_closed
+    }
+
+    /// `None`: the machine was closed before the scrub began.
+    fn await_interval(&self) -> Option<Duration> {
+        let mut state = self.state.lock();
+        (self.changed).wait_while(&mut state, |state| {
+            state.interval.is_none() && !state.is_closed
+        });
+        state.interval
+    }
+}
+
+impl KvMachine {
+    /// Begins the scrub. `interval` is the least time between the starts of two passes. Only the first call counts.
+    #[doc(hidden)]
+    pub fn begin_scrub(&self, interval: Duration) {
+        self.inner
+            .scrubber
+            .state
+            .lock()
+            .interval
+            .get_or_insert(interval);
+        self.inner.scrubber.changed.notify_one();
+    }
+
+    /// The damage that the scrub has found in the groups that `is_wanted` accepts. Never waits.
+    #[doc(hidden)]
+    pub fn take_damage(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<(GroupId, String)> {
+        let mut suspects = self.inner.scrubber.suspects.lock();
+        let (wanted, others): (BTreeSet<GroupId>, _) = suspects
+            .iter()
+            .copied()
+            .partition(|group| is_wanted(*group));
+        *suspects = others;
+        let finding = |group| Some((group, self.inner.store.take_finding(group)?));
+        wanted.into_iter().filter_map(finding).collect()
+    }
+}
+
+impl Inner {
+    /// The scrubber's thread.
+    pub(super) fn scrub(&self) {
+        let Some(interval) = self.scrubber.await_interval() else {
+            return;
+        };
+        // Each process has its own order, so frequent restarts leave no group out.
+        let order = RandomState::new();
+        let mut delay = interval.min(FIRST_DELAY);
+        while self.scrubber.sleep(delay.max(PAUSE)) {
+            let (mut groups, began) = (self.store.groups(), Instant::now());
+            groups.sort_by_cached_key(|group| order.hash_one(group));
+            for group in groups {
+                if self.store.space.is_stopping() {
+                    return;
+                }
+                if let Err(error) = self.store.scrub(group, &|| self.scrubber.sleep(PAUSE)) {
+                    tracing::error!(%group, %error, "the scrub of the group's files has failed");
+                    self.scrubber.suspects.lock().insert(group);
+                }
+            }
+            delay = interval.saturating_sub(began.elapsed());
+        }
+    }
+}

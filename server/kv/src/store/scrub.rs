@@ -1,0 +1,47 @@
+//! The check of all bytes of a tree against the checksums in its manifest.
+//!
+//! The check neither opens the tree nor pins its files, so it delays no rewrite and keeps no group in memory.
+
+use multiraft_engine::types::GroupId;
+
+use super::Store;
+use super::tree::Tree;
+use crate::error::StoreError;
+
+impl Store {
+    /// Checks a group's files, and keeps any damage for [`Self::take_finding`]. `goes_on` is asked after each read.
+    pub fn scrub(&self, group: GroupId, goes_on: &dyn Fn() -> bool) -> Result<(), StoreError> {
+        let Some(tree) = self.tree(group).filter(|tree| tree.is_created()) else {
+            return Ok(());
+        };
+        let checked = self.check_files(&tree, &|| !tree.is_retired() && goes_on());
+        if tree.is_retired() {
+            return Ok(());
+        }
+        checked.inspect_err(|error| {
+            if error.is_damage() {
+                *tree.finding.lock() = Some(error.to_string());
+            }
+        })
+    }
+
+    fn check_files(&self, tree: &Tree, goes_on: &dyn Fn() -> bool) -> Result<(), StoreError> {
+        let files = || self.space.outlast_shortage(|| tree.files());
+        for file in files()? {
+            if tree.is_retired() || self.space.is_stopping() {
+                break;
+            }
+            let checked = self.space.outlast_shortage(|| file.check_whole(goes_on));
+            // A merge may have deleted the file meanwhile.
+            if checked.is_err() && files()?.contains(&file) {
+                return checked;
+            }
+        }
+        Ok(())
+    }
+
+    /// The damage of a group's present tree. A finding ends with its tree, so a group that was refilled has none.
+    pub fn take_finding(&self, group: GroupId) -> Option<String> {
+        self.tree(group)?.finding.lock().take()
+    }
+}

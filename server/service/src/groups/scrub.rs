@@ -1,0 +1,24 @@
+//! Has a replica refilled when the store's scrub finds damage in its files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::backend::Backend;
+
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Scrubs the store once in each `interval`, and never for zero.
+pub(crate) async fn mend<B: Backend>(backend: Arc<B>, interval: Duration) {
+    if interval.is_zero() {
+        return;
+    }
+    backend.machine().begin_scrub(interval);
+    // A replica without a leader keeps its intact keys, which may be the last copy.
+    let can_refill = |group| backend.has_leader(group) && backend.check_local(group).is_ok();
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        for (group, what) in backend.machine().take_damage(can_refill) {
+            backend.report_damage(group, what);
+        }
+    }
+}
