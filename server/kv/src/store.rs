@@ -189,6 +189,16 @@ impl Store {
         Ok(())
     }
 
+    /// Whether files of deleted trees wait for [`Self::empty_trash`]. Never waits.
+    pub fn has_trash(&self) -> bool {
+        self.caches.has_trash()
+    }
+
+    /// Deletes the trees that were left for lack of descriptors.
+    pub fn empty_trash(&self) {
+        self.caches.empty_trash();
+    }
+
     /// Closes a group's tree unless it is in use. The next view opens it again.
     pub fn close(&self, group: GroupId) {
         if let Some(tree) = self.tree(group) {

@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use multiraft_engine::block::{Entry, EntryKind};
 use multiraft_engine::raft::effects::Snapshot;
@@ -133,7 +133,16 @@ fn no_call_of_the_engine_fails_for_lack_of_descriptors() {
     put(&machine, 4);
     assert!(starved(|| restore(&*machine, &*snapshots, GROUP, &snapshot_at(3))).unwrap());
     assert_eq!(get(&machine).unwrap(), 3);
+    let last_view = machine.snapshot(GROUP).unwrap();
     starved(|| machine.remove(GROUP)).unwrap();
+    let taken = take_all_descriptors();
+    drop(last_view);
+    drop(taken);
+    let began = Instant::now();
+    while dir.path().join("kv/groups").read_dir().unwrap().count() > 0 {
+        assert!(began.elapsed().as_secs() < 120, "deleted files stay");
+        thread::sleep(Duration::from_millis(10));
+    }
     drop(machine);
     assert_eq!(open().groups().unwrap(), []);
 }

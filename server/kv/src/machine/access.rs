@@ -59,7 +59,8 @@ impl KvMachine {
 
     /// Whether somebody may have what changes nothing.
     pub fn check(&self, group: GroupId, from: &Credentials, need: &Need) -> Result<(), KvError> {
-        let checked = self.inner.look(group, |group| {
+        let needs_keys = matches!(need, Need::Lease(_) | Need::Leases);
+        let checked = self.inner.look_at(group, needs_keys, |group| {
             guarded(group, from, |guard| guard.check_need(need))
         });
         Ok(checked?.map_err(Refusal::from)?)

@@ -179,6 +179,9 @@ impl Inner {
     }
 
     fn find_chores(&self, slots: &Slots, now: Instant) {
+        if self.store.has_trash() {
+            self.keeper.tidies.offer(GroupId(0)); // the job of any group empties it
+        }
         for (id, slot) in slots {
             if now < *slot.paused_until.lock() {
                 continue;
@@ -218,6 +221,7 @@ impl Inner {
 
     /// A tidier's work.
     pub(super) fn tidy_job(&self, id: GroupId) {
+        self.store.empty_trash();
         self.attempt(id, "space is not reclaimed yet", |slot| {
             self.tidy(id, slot, self.store.effort())
         });

@@ -88,7 +88,7 @@ impl Inner {
         self.look_at(id, false, look)
     }
 
-    fn look_at<T>(
+    pub(super) fn look_at<T>(
         &self,
         id: GroupId,
         needs_keys: bool,

@@ -20,6 +20,8 @@ const RESERVE_BYTES: u64 = 256 << 20;
 const CLEARING_BYTES: u64 = 64 << 20;
 /// What a write needs beside its rows: indexes, manifests and directories.
 const OVERHEAD_BYTES: u64 = 1 << 20;
+/// The files and directories of a group's first checkpoint, with a margin.
+const CHECKPOINT_INODES: u64 = 16;
 /// Between two attempts on a full disk.
 const RETRY_PERIOD: Duration = Duration::from_millis(200);
 
@@ -121,7 +123,15 @@ impl Space {
         let is_nearly_full = free_bytes < RESERVE_BYTES + CLEARING_BYTES;
         self.is_reserve_used.store(is_used, Ordering::Relaxed);
         self.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
-        self.is_full.fetch_and(is_used, Ordering::Relaxed);
+        if self.is_full() && !is_used && !self.lacks_inodes() {
+            self.is_full.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// A file system without a fixed number of inodes reports none at all.
+    fn lacks_inodes(&self) -> bool {
+        rustix::fs::statvfs(&self.dir)
+            .is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < CHECKPOINT_INODES)
     }
 
     /// Whether the last checkpoint found no room.

@@ -64,9 +64,13 @@ pub struct Disk(tempfile::TempDir);
 impl Disk {
     /// Why there can be none.
     pub fn mount(mib: u64) -> Result<Self, String> {
+        Self::mount_with(&format!("size={mib}m"))
+    }
+
+    fn mount_with(options: &str) -> Result<Self, String> {
         let disk = Self(tempfile::tempdir().unwrap());
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "none"]);
+        mount.args(["-t", "tmpfs", "-o", options, "none"]);
         let output = mount.arg(disk.0.path()).output();
         let output = output.map_err(|error| error.to_string())?;
         let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
@@ -443,4 +447,32 @@ fn files_that_are_rewritten_during_a_scrub_are_no_damage() {
     let rewrite = || store.tidy(GROUP, Effort::Complete).is_ok();
     store.scrub(GROUP, &rewrite).unwrap();
     assert!(!dir.path().join("groups/1.0/blobs/0").exists());
+}
+
+#[test]
+fn a_start_deletes_the_temporary_files_of_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Store::open(dir.path(), CACHE_BYTES).unwrap();
+    put(&open(), 1..=1, 10).unwrap();
+    let left = dir.path().join("groups/1.0/.tmpAb12Cd");
+    fs::write(&left, "").unwrap();
+    assert_eq!(revisions(&open().view(GROUP).unwrap()), [1]);
+    assert!(!left.exists());
+}
+
+#[test]
+fn a_disk_without_inodes_stays_full() {
+    let disk = match Disk::mount_with("nr_inodes=64") {
+        Ok(disk) => disk,
+        Err(reason) => return skip::skip("a disk without inodes", &reason, &["mount"]),
+    };
+    let (space, ballast) = (Space::new(disk.path()), disk.path().join("ballast"));
+    fs::create_dir(&ballast).unwrap();
+    assert!((0..64).any(|name| File::create(ballast.join(name.to_string())).is_err()));
+    space.note_write(true);
+    space.note_free(1 << 30);
+    assert!(space.is_full());
+    fs::remove_dir_all(ballast).unwrap();
+    space.note_free(1 << 30);
+    assert!(!space.is_full());
 }

@@ -3,6 +3,7 @@
 //! The library removes unreferenced files when it opens a tree, so a tree is closed only while no view exists.
 
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -46,6 +47,8 @@ const MOST_UNMERGED: usize = 100;
 pub(super) struct Caches {
     blocks: Arc<Cache>,
     files: Arc<DescriptorTable>,
+    /// The directories of deleted trees whose removal has found no descriptor.
+    trash: Mutex<Vec<PathBuf>>,
 }
 
 impl Caches {
@@ -56,6 +59,28 @@ impl Caches {
         Self {
             blocks: Arc::new(Cache::with_capacity_bytes(block_bytes)),
             files: Arc::new(DescriptorTable::new(files)),
+            trash: Mutex::default(),
+        }
+    }
+
+    /// Repeats the removals that have found no descriptor.
+    pub fn empty_trash(&self) {
+        let trash = std::mem::take(&mut *self.trash.lock());
+        for dir in trash {
+            self.remove_trash(dir);
+        }
+    }
+
+    pub fn has_trash(&self) -> bool {
+        !self.trash.lock().is_empty()
+    }
+
+    fn remove_trash(&self, dir: PathBuf) {
+        let synced = dir.parent().map_or(Ok(()), sync_dir);
+        match synced.and_then(|()| fs::remove_dir_all(&dir)) {
+            Ok(()) => {}
+            Err(error) if is_shortage(&error) => self.trash.lock().push(dir),
+            Err(error) => warn_of_remains(&dir, &error),
         }
     }
 }
@@ -205,6 +230,8 @@ impl Tree {
             }
             let open = guarded(|| self.open()).map_err(|error| self.failed(error))?;
             if state.waste.is_none() {
+                self.remove_temporaries()
+                    .map_err(|error| self.failed(storage_error(error)))?;
                 state.waste = Some(Waste::read(&open.lsm).map_err(|error| self.failed(error))?);
             }
             let bytes = open.lsm.disk_space();
@@ -218,6 +245,17 @@ impl Tree {
     pub fn files(&self) -> Result<Vec<ListedFile>, StoreError> {
         let _unchanged = (self.merging.lock(), self.writing.lock());
         manifest::files(&self.dir)
+    }
+
+    /// Deletes what a crash has left of the library's atomic writes.
+    fn remove_temporaries(&self) -> io::Result<()> {
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            if entry.file_name().as_encoded_bytes().starts_with(b".tmp") {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     /// Names this tree in an error.
@@ -268,11 +306,19 @@ impl Tree {
         // The shared table of descriptors would keep deleted files on disk.
         let ids = |folder: &str| {
             let files = fs::read_dir(self.dir.join(folder)).into_iter().flatten();
-            let ids = files.filter_map(|file| file.ok()?.file_name().to_str()?.parse().ok());
-            ids.map(|id: u64| (open.lsm.id(), id).into())
+            files.filter_map(|file| file.ok()?.file_name().to_str()?.parse::<u64>().ok())
         };
-        ids(TABLES).for_each(|id| self.caches.files.remove_for_table(&id));
-        ids(VALUES).for_each(|id| self.caches.files.remove_for_blob_file(&id));
+        // A listing has the files of failed changes too, but needs a descriptor itself.
+        let version = open.lsm.current_version();
+        let global = |id: u64| (open.lsm.id(), id).into();
+        let tables = ids(TABLES).chain(version.iter_tables().map(lsm_tree::Table::id));
+        let values = ids(VALUES).chain(version.blob_files.list_ids().copied());
+        tables
+            .map(global)
+            .for_each(|id| self.caches.files.remove_for_table(&id));
+        values
+            .map(global)
+            .for_each(|id| self.caches.files.remove_for_blob_file(&id));
     }
 
     /// Makes a new version of the tree, shows it to later views, and deletes the versions that nobody reads.
@@ -451,11 +497,13 @@ impl Drop for Tree {
         // The rename comes first: a directory that had lost only its mark would count as a group again.
         let mut trash = self.dir.clone().into_os_string();
         trash.push(format!(".{TRASH}"));
-        let deleted = fs::rename(&self.dir, &trash)
-            .and_then(|()| self.dir.parent().map_or(Ok(()), sync_dir))
-            .and_then(|()| fs::remove_dir_all(&trash));
-        if let Err(error) = deleted {
-            tracing::warn!(group = %self.group, %error, "files of a deleted group stay until the next start");
+        match fs::rename(&self.dir, &trash) {
+            Ok(()) => self.caches.remove_trash(trash.into()),
+            Err(error) => warn_of_remains(&self.dir, &error),
         }
     }
+}
+
+fn warn_of_remains(dir: &Path, error: &io::Error) {
+    tracing::warn!(dir = %dir.display(), %error, "files of a deleted group stay until the next start");
 }

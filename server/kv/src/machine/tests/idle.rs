@@ -90,6 +90,11 @@ fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_n
     restore::state_of(&machine, GROUP);
     assert!(StateMachine::flush_group(&*machine, GROUP).unwrap());
     assert!(machine.is_open(GROUP));
+    let watch = crate::auth::Need::Read {
+        key: "k".into(),
+        range_end: Bytes::new(),
+    };
+    machine.check(GROUP, &Credentials::None, &watch).unwrap();
     assert_eq!(machine.usage().loaded_groups, 0);
     assert_eq!(
         crashed(bench.dir.path()).1.applied(GROUP).unwrap(),
