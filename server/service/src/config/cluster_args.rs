@@ -1,4 +1,6 @@
-//! The arguments of `serve` about the node's place in a cluster with a directory.
+//! The arguments of `serve` about the node's place in a cluster with a directory, and about the upkeep of its replicas.
+
+use std::time::Duration;
 
 use clap::Args;
 use multiraft_engine::traits::PeerAddress;
@@ -7,6 +9,7 @@ use multiraft_transport::credentials::SEAT_STRIDE;
 
 use super::RAFT_PORT;
 use super::args::heading;
+use super::values::parse_period;
 
 /// The longest name of a zone, as that of a label in Kubernetes.
 const ZONE_BYTES: usize = 63;
@@ -31,6 +34,12 @@ pub(super) struct ClusterArgs {
     #[arg(long, env = "MULTIRAFT_SEAT", value_name = "SEAT", value_parser = clap::value_parser!(u32).range(1..i64::from(SEAT_STRIDE)),
         help_heading = heading::CLUSTER)]
     pub seat: Option<u32>,
+    /// The time between two checks of all files of the store; 0 turns them off.
+    ///
+    /// A check reads at most 8MiB per second. A replica with a damaged file is refilled.
+    #[arg(long, env = "MULTIRAFT_SCRUB_INTERVAL", value_name = "TIME", value_parser = parse_period,
+        default_value = "6h", help_heading = heading::REPLICATION)]
+    pub scrub_interval: Duration,
 }
 
 fn parse_zone(text: &str) -> Result<String, String> {

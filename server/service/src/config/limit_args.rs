@@ -9,7 +9,7 @@ use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_server_client::GroupRef;
 
 use super::args::heading;
-use super::values::{parse_duration, parse_of_group, parse_period};
+use super::values::{parse_duration, parse_of_group};
 use crate::config::{ClientLimits, Quota, Quotas};
 
 /// Limits of clients and groups.
@@ -103,12 +103,6 @@ pub struct LimitArgs {
     #[arg(long, env = "MULTIRAFT_WATCH_PROGRESS_NOTIFY_INTERVAL", value_name = "TIME", value_parser = parse_duration,
         default_value = "60s", help_heading = heading::LIMITS)]
     pub watch_progress_notify_interval: Duration,
-    /// The time between two checks of all files of the store; 0 turns them off.
-    ///
-    /// A check reads at most 8MiB per second. A replica with a damaged file is refilled.
-    #[arg(long, env = "MULTIRAFT_SCRUB_INTERVAL", value_name = "TIME", value_parser = parse_period,
-        default_value = "6h", help_heading = heading::REPLICATION)]
-    pub scrub_interval: Duration,
     /// The memory for indexes, caches and buffers together, at least 128MiB.
     ///
     /// The default is half of the machine's or cgroup's memory. Idle groups are unloaded to stay within it. An explicit

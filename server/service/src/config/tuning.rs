@@ -114,7 +114,7 @@ impl Tuning {
             max_streams: args.limits.max_streams.map(Into::into),
             memory: args.limits.memory.map(|size| size.as_u64()),
             watch_progress_interval: args.limits.watch_progress_notify_interval,
-            scrub_interval: args.limits.scrub_interval,
+            scrub_interval: cluster.scrub_interval,
             max_txn_ops: args.limits.max_txn_ops.into(),
             max_request_bytes: args.limits.max_request_bytes,
             default_group: DefaultGroup::parse(default_group.trim()).ok().flatten(),
