@@ -319,3 +319,36 @@ async fn the_scrub_has_a_replica_refilled_that_nobody_reads() {
     assert!(hurt.log().contains("/blobs/"), "{}", hurt.log());
     assert_eq!(read(hurt, GROUP).await["long"], value);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_salvage_lists_an_unreadable_value_and_does_not_bring_the_older_one_back() {
+    let mut cluster = written(1).await;
+    let node = &cluster.nodes[0];
+    let intact = read(node, GROUP).await;
+    for value in ["older", &format!("{LONG}{}", ".".repeat(2000))] {
+        put(node.channel().await, GROUP, "long", value)
+            .await
+            .unwrap();
+    }
+    let (dir, file) = (node.data_dir.clone(), node.data_dir.join("salvaged.db"));
+    let salvage = || {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_multiraft"));
+        command
+            .args(["store", "salvage"])
+            .arg(&dir)
+            .arg("1")
+            .arg(&file);
+        let output = command.output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    assert!(salvage().contains("is in use") && !file.exists());
+    damage(&mut cluster, |node| {
+        rot_store(node, GROUP, LONG);
+        let told = salvage();
+        assert!(told.starts_with("Lost at revision 5: long\n"), "{told}");
+        assert!(salvage().contains("exists"));
+    });
+    let node = &cluster.nodes[0];
+    done(&[node], &["group", "import", "2", file.to_str().unwrap()]);
+    assert_eq!(read(node, 2).await, intact);
+}

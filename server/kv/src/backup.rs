@@ -22,10 +22,13 @@ use super::rows::Revision;
 mod auth;
 pub mod legacy;
 mod restore;
+mod salvage;
 mod save;
 mod state;
 
 pub use restore::{import, restore};
+#[doc(hidden)]
+pub use salvage::{Salvaged, salvage};
 pub use save::Backup;
 pub use state::{BEGINNING, Imported, Restored};
 

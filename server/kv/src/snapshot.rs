@@ -19,7 +19,7 @@
 //! The writer checks its rows against the group's digest before it writes the end. The checksum guards the way from
 //! there to the reader, which sums the rows again. The installed group is checked against that sum.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::sync::Arc;
 
@@ -62,6 +62,8 @@ pub(crate) struct GroupView {
     /// The digest's sum over all other changes.
     sum: Sum,
     settings: Rows,
+    /// Changes that stand in for unreadable ones.
+    substitutes: BTreeMap<Revision, Arc<Change>>,
 }
 
 impl GroupView {
@@ -76,7 +78,15 @@ impl GroupView {
             dropped: group.dropped.iter().map(|change| change.revision).collect(),
             sum: group.keys.sum(),
             settings: group.settings.rows().clone(),
+            substitutes: BTreeMap::new(),
         }
+    }
+
+    /// Shows this change in place of the stored one of its revision, whose checksum is `stored`.
+    pub fn substitute(&mut self, change: Arc<Change>, stored: u32) {
+        self.sum -= Sum::of_change(change.revision, stored);
+        self.sum += Sum::of_change(change.revision, checksum(change.row()));
+        self.substitutes.insert(change.revision, change);
     }
 
     /// How far the group was.
@@ -97,7 +107,14 @@ impl GroupView {
     ) -> io::Result<()> {
         let dropped: BTreeSet<&Revision> = self.dropped.iter().collect();
         let mut sum = Sum::default();
-        let stored = self.view.changes(Revision::default(), self.end);
+        let stored = self
+            .view
+            .heads_between(Revision::default(), self.end)
+            .map(|row| {
+                let (revision, head) = row?;
+                let substitute = self.substitutes.get(&revision).cloned();
+                substitute.map_or_else(|| self.view.complete(revision, head), Ok)
+            });
         for change in stored.chain(self.unstored.iter().cloned().map(Ok)) {
             let change = change.map_err(unreadable)?;
             if !dropped.contains(&change.revision) {

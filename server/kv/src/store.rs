@@ -67,6 +67,16 @@ impl Store {
         }
     }
 
+    /// As [`Self::open`], but neither creates nor migrates a store.
+    pub fn open_existing(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
+        if format::read(dir)? != format::Format::Current {
+            return Err(
+                io::Error::other(format!("{} is no store of this version", dir.display())).into(),
+            );
+        }
+        Self::open_trees(dir, cache_bytes)
+    }
+
     fn open_or_migrate(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         let store = Self::open_trees(dir, cache_bytes)?;
         match format::read(dir)? {

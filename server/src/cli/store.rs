@@ -1,8 +1,14 @@
 //! `multiraft store`: the key-value store of a stopped node.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueHint};
+use multiraft_engine::types::GroupId;
+use multiraft_kv::backup::{self, Salvaged};
+use sha2::{Digest, Sha256};
+use tempfile::NamedTempFile;
 
 use super::{Failure, print_line};
 
@@ -27,11 +33,53 @@ pub(crate) enum StoreCommand {
         #[arg(value_hint = ValueHint::DirPath)]
         dir: PathBuf,
     },
+    /// Write a backup of a damaged group, and list the values that cannot be read.
+    ///
+    /// The backup has the group's last checkpoint on this node. A put whose value is unreadable becomes a deletion of its
+    /// key. Use this only when no replica of the group is intact.
+    #[command(after_long_help = "Example:\n  multiraft store salvage data/node-1 7 salvaged.db")]
+    Salvage {
+        /// The node's data directory.
+        #[arg(value_hint = ValueHint::DirPath)]
+        dir: PathBuf,
+        /// The group's id.
+        group: u32,
+        /// The backup file, which must not exist.
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+    },
 }
 
 impl Store {
     pub(super) fn run(self) -> Result<(), Failure> {
-        let Self::Store(StoreCommand::Downgrade { dir }) = self;
+        match self {
+            Self::Store(StoreCommand::Downgrade { dir }) => Self::downgrade(&dir),
+            Self::Store(StoreCommand::Salvage { dir, group, file }) => {
+                Self::salvage(&dir, GroupId(group), &file)
+            }
+        }
+    }
+
+    fn salvage(dir: &Path, group: GroupId, file: &Path) -> Result<(), Failure> {
+        let salvaged = write_salvage(dir, group, file).map_err(|error| Failure::Refused {
+            what: "store salvage",
+            message: format!("{} is not written: {error}", file.display()),
+        })?;
+        for (key, revision) in &salvaged.lost {
+            print_line(&format!(
+                "Lost at revision {revision}: {}",
+                key.escape_ascii()
+            ))?;
+        }
+        print_line(&format!(
+            "{} has group {group} at revision {}. Lost values: {}.",
+            file.display(),
+            salvaged.revision,
+            salvaged.lost.len()
+        ))
+    }
+
+    fn downgrade(dir: &Path) -> Result<(), Failure> {
         let refused = |message| Failure::Refused {
             what: "store downgrade",
             message,
@@ -52,4 +100,24 @@ impl Store {
             |groups| format!("The store has the format of release 09a7341 now. Groups: {groups}."),
         ))
     }
+}
+
+/// Writes the backup and its hash. The file gets its name when it is whole and durable.
+fn write_salvage(dir: &Path, group: GroupId, path: &Path) -> io::Result<Salvaged> {
+    let path = std::path::absolute(path)?;
+    let parent = path.parent().unwrap_or(&path);
+    let mut file = NamedTempFile::new_in(parent)?;
+    let mut out = BufWriter::new(&mut file);
+    let salvaged = backup::salvage(&dir.join("kv"), group, &mut out)?;
+    out.into_inner()?;
+    let (mut written, mut hash) = (BufReader::new(file.reopen()?), Sha256::new());
+    while !written.fill_buf()?.is_empty() {
+        hash.update(written.buffer());
+        written.consume(written.buffer().len());
+    }
+    file.write_all(&hash.finalize())?;
+    file.as_file().sync_all()?;
+    file.persist_noclobber(&path)?;
+    File::open(parent)?.sync_all()?;
+    Ok(salvaged)
 }

@@ -110,6 +110,16 @@ impl View {
         })
     }
 
+    /// As [`Self::heads`], up to `end`.
+    pub fn heads_between(
+        &self,
+        first: Revision,
+        end: Revision,
+    ) -> impl Iterator<Item = Result<(Revision, Bytes), StoreError>> {
+        self.heads(first)
+            .take_while(move |row| !matches!(row, Ok((at, _)) if *at >= end))
+    }
+
     /// The change of a row of [`Self::heads`].
     pub fn complete(&self, revision: Revision, mut row: Bytes) -> Result<Arc<Change>, StoreError> {
         if is_head(&row) {
@@ -127,8 +137,7 @@ impl View {
         first: Revision,
         end: Revision,
     ) -> impl Iterator<Item = Result<Arc<Change>, StoreError>> {
-        let heads = self.heads(first);
-        let heads = heads.take_while(move |row| !matches!(row, Ok((at, _)) if *at >= end));
+        let heads = self.heads_between(first, end);
         heads.map(|row| row.and_then(|(revision, head)| self.complete(revision, head)))
     }
 
