@@ -31,6 +31,8 @@ pub use restore::{import, restore};
 pub use salvage::{Salvaged, salvage};
 pub use save::Backup;
 pub use state::{BEGINNING, Imported, Restored};
+#[doc(hidden)]
+pub use {restore::import_bumped, state::Bump};
 
 const BUCKET_KEY: &str = "key";
 const BUCKET_LEASE: &str = "lease";

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use multiraft_proto::etcdserverpb::AlarmRequest;
 pub use multiraft_proto::kv_command::command::Command as Request;
 use multiraft_proto::kv_command::command2::Command as Request2;
-use multiraft_proto::kv_command::{Command, Command2};
+use multiraft_proto::kv_command::{Command, Command2, Fence};
 use prost::Message;
 
 use super::auth::Caller;
@@ -39,6 +39,7 @@ pub(crate) enum Order {
         is_large: bool,
     },
     Options(OptionChange),
+    Fence(Fence, String),
 }
 
 /// Encodes a request from nobody in particular; see [`encode_command_of`].
@@ -119,7 +120,7 @@ pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
         Some(Order::Request {
             request, is_large, ..
         }) => encode_as(caller, request, is_large, MAX_LARGE_REQUEST_BYTES),
-        Some(Order::Options(_)) | None => Err(Refusal::Undecodable),
+        Some(Order::Options(_) | Order::Fence(..)) | None => Err(Refusal::Undecodable),
     }
 }
 
@@ -132,7 +133,7 @@ pub fn decode(payload: Bytes) -> Result<Option<(Caller, Request)>, Refusal> {
         Some(Order::Request {
             caller, request, ..
         }) => Some((caller, request)),
-        Some(Order::Options(_)) | None => None,
+        Some(Order::Options(_) | Order::Fence(..)) | None => None,
     })
 }
 
@@ -155,7 +156,7 @@ pub(crate) fn decode_order(payload: Bytes) -> Result<Option<Order>, Refusal> {
         return Ok(Some(order(request, false)));
     }
     // A replica of format 1 stops at whatever has no command of its own, so no replica may skip such an entry.
-    let command = Command2::decode(payload).ok();
+    let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
         Some(Request2::LargeTxn(txn)) => Some(order(Request::Txn(txn), true)),
         Some(Request2::SetPort(port)) => {
@@ -163,6 +164,6 @@ pub(crate) fn decode_order(payload: Bytes) -> Result<Option<Order>, Refusal> {
             port.map(|port| Order::Options(OptionChange::Port(port)))
         }
         Some(Request2::ClientAlarm(alarm)) => Some(Order::Options(OptionChange::Alarm(alarm))),
-        None => None,
+        None => crate::fence::decode(payload).map(|(fence, name)| Order::Fence(fence, name)),
     })
 }

@@ -41,6 +41,8 @@ mod digest;
 pub mod disk_space;
 mod engine;
 pub mod error;
+#[doc(hidden)]
+pub mod fence;
 mod group;
 mod keys;
 mod lease;

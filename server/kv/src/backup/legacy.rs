@@ -15,7 +15,7 @@ use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::state::{Imported, Position, StateWriter};
+use super::state::{Bump, Imported, Position, StateWriter};
 use crate::rows::{RowKind, revision_of};
 use crate::snapshot::Reader;
 
@@ -76,6 +76,16 @@ pub fn is_header(bytes: &[u8]) -> bool {
 pub fn import(
     file: impl Read,
     bump: u64,
+    out: &mut dyn SnapshotOut,
+) -> io::Result<(Imported, Checksum)> {
+    let (amount, least) = (bump, 0);
+    import_bumped(file, Bump { amount, least }, out)
+}
+
+#[doc(hidden)]
+pub fn import_bumped(
+    file: impl Read,
+    bump: Bump,
     out: &mut dyn SnapshotOut,
 ) -> io::Result<(Imported, Checksum)> {
     let mut data = Data::open(file)?;

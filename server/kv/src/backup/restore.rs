@@ -11,7 +11,7 @@ use multiraft_engine::types::Index;
 use multiraft_proto::mvccpb::KeyValue;
 use prost::Message;
 
-use super::state::{BEGINNING, Imported, Position, Restored, StateWriter};
+use super::state::{BEGINNING, Bump, Imported, Position, Restored, StateWriter};
 use super::{
     BUCKET_KEY, BUCKET_LEASE, BUCKET_META, Lease, META_FINISHED, META_INDEX, META_SCHEDULED, auth,
     revision_of,
@@ -41,9 +41,20 @@ pub fn restore<F: Read + Seek>(
 /// # Errors
 /// Those of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that leaves too few revisions.
 pub fn import<F: Read + Seek>(
-    (file, bytes): (F, u64),
+    file: (F, u64),
     token_key: [u8; 32],
     bump: u64,
+    out: &mut dyn SnapshotOut,
+) -> io::Result<Imported> {
+    let (amount, least) = (bump, 0);
+    import_bumped(file, token_key, Bump { amount, least }, out)
+}
+
+#[doc(hidden)]
+pub fn import_bumped<F: Read + Seek>(
+    (file, bytes): (F, u64),
+    token_key: [u8; 32],
+    bump: Bump,
     out: &mut dyn SnapshotOut,
 ) -> io::Result<Imported> {
     let mut file = Database::open(file, bytes)?;

@@ -44,6 +44,16 @@ pub struct Imported {
     pub oversized: BTreeSet<Bytes>,
 }
 
+/// How an import raises the revision.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct Bump {
+    /// What is added; 0: the revision and the history stay.
+    pub amount: u64,
+    /// The revision to which it is added if the source's is lower.
+    pub least: i64,
+}
+
 /// How far the source of a backup was.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Position {
@@ -63,7 +73,7 @@ pub(super) struct StateWriter<'a> {
 
 impl<'a> StateWriter<'a> {
     /// A `bump` above zero is added to the revision, and the new revision is marked compacted.
-    pub fn begin(out: &'a mut dyn SnapshotOut, from: Position, bump: u64) -> io::Result<Self> {
+    pub fn begin(out: &'a mut dyn SnapshotOut, from: Position, bump: Bump) -> io::Result<Self> {
         let (applied, term) = BEGINNING;
         let source = GroupState {
             applied,
@@ -72,8 +82,8 @@ impl<'a> StateWriter<'a> {
             compacted: from.compacted,
         };
         let mut state = source;
-        if bump > 0 {
-            state.revision = bumped(from.revision, bump)?;
+        if bump.amount > 0 {
+            state.revision = bumped(from.revision.max(bump.least), bump.amount)?;
             state.compacted = state.revision;
         }
         Ok(Self {

@@ -10,7 +10,7 @@ use multiraft_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, LeaseGrantRequest, LeaseGrantResponse,
     LeaseKeepAliveResponse, LeaseRevokeResponse, ResponseHeader,
 };
-use multiraft_proto::kv_command::{AuthChange, GroupName, LeaseExpiry};
+use multiraft_proto::kv_command::{AuthChange, LeaseExpiry};
 use parking_lot::RwLockWriteGuard;
 
 use super::{ApplyOutcome, Inner, KvMachine, Memory, Response, Slot, damaged};
@@ -23,7 +23,6 @@ use crate::contain::contain;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
 use crate::lease::checkpoint::Checkpoint;
-use crate::name::check_name;
 use crate::read::AnswerRoom;
 use crate::rows::Setting;
 use crate::txn::Writer;
@@ -232,7 +231,7 @@ impl Inner {
     /// Whoever looks for a group by name or port finds this one. A group that begins anew knows neither yet.
     pub(super) fn note_name(&self, group: &Group) {
         if group.state.applied > Index::ZERO {
-            self.names.note(group.id, &group.name);
+            self.names.note(group.id, &group.name, group.options.fence);
             self.ports.note(group.id, group.options.port);
         }
     }
@@ -258,7 +257,7 @@ pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
         Some(Ok(Some(Order::Request { request, .. }))) => {
             is_edit(group, &request) || group.is_unswept()
         }
-        Some(Ok(Some(Order::Options(_)))) => true,
+        Some(Ok(Some(Order::Options(_) | Order::Fence(..)))) => true,
         Some(Ok(None) | Err(_)) | None => false,
     }
 }
@@ -303,6 +302,12 @@ fn apply_entry(
                 }
                 Err(Refusal::LeaseNotFound.into()) // as in versions without checkpoints
             }
+            Ok(Some(Order::Request { request, .. }))
+                if writer.is_fenced_off(&request, &entry.payload) =>
+            {
+                Err(Refusal::Renamed.into())
+            }
+            Ok(Some(Order::Fence(fence, name))) => writer.fence(fence, name).map_err(Into::into),
             Ok(Some(Order::Request {
                 caller,
                 request,
@@ -471,25 +476,6 @@ impl Writer<'_> {
             return Ok(Response::LeaseRevoke(self.revoke(request.id)?));
         }
         Err(Refusal::LeaseNotFound)
-    }
-
-    fn rename(&mut self, request: GroupName) -> Result<Response, Refusal> {
-        let GroupName { name, replaces } = request;
-        if name == self.group.name {
-            return Ok(Response::Named); // asked for again
-        }
-        if replaces != self.group.name {
-            return Err(Refusal::Renamed);
-        }
-        let setting = if name.is_empty() {
-            None
-        } else {
-            check_name(&name)?;
-            Some(Setting::Name(name.clone()).encode())
-        };
-        self.group.settings.put(Setting::NAME_KEY.to_vec(), setting);
-        self.group.name = name;
-        Ok(Response::Named)
     }
 
     /// The store is to know what became of a lease.

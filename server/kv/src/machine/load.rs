@@ -57,6 +57,15 @@ impl Late {
 }
 
 impl KvMachine {
+    /// Whether entries that the engine counts as applied may still wait for the group's index.
+    #[doc(hidden)]
+    pub fn is_loading(&self, group: GroupId) -> bool {
+        let slots = self.inner.slots.read();
+        slots
+            .get(&group)
+            .is_some_and(|slot| slot.late.lock().entries.is_some())
+    }
+
     /// Whether a group's index is in memory. If so, it stays there for some seconds, unless memory is short. Never waits.
     pub fn is_loaded(&self, group: GroupId) -> bool {
         self.pin(group).is_loaded()

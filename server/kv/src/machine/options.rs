@@ -59,13 +59,17 @@ impl Writer<'_> {
                 header: Some(self.header()),
             }),
         };
+        self.store_options();
+        Ok(response)
+    }
+
+    pub(super) fn store_options(&mut self) {
         let options = Some(self.group.options.clone());
         let options = options.filter(|options| *options != GroupOptions::default());
         let row = options.map(|options| Setting::Options(options).encode());
         self.group.settings.put(Setting::OPTIONS_KEY.to_vec(), row);
         self.group.unstored.note_edit();
         self.group.unstored.note_urgent();
-        Ok(response)
     }
 
     /// Returns the alarm if it is raised now, or was raised until now.

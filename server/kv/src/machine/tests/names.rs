@@ -1,9 +1,10 @@
 //! A group's name is part of its state: it outlives restarts, and travels with snapshots.
 
-use multiraft_proto::kv_command::GroupName;
+use multiraft_proto::kv_command::{Fence, GroupName};
 
 use super::restore::{restore, state_of};
 use super::*;
+use crate::fence;
 use crate::snapshot::tests::Source;
 
 fn name(name: &str, replaces: &str) -> Request {
@@ -68,4 +69,56 @@ fn a_name_that_was_taken_away_leads_nowhere() {
     restore(&bench.machine, GROUP, at, Source::new(&nameless)).unwrap();
     assert_eq!(bench.machine.groups_named("orders"), []);
     assert_eq!(bench.machine.group_once_named("orders"), None);
+}
+
+/// Whether the command has taken effect.
+fn applies(bench: &mut Bench, command: Bytes) -> bool {
+    let entry = bench.entry(EntryKind::Normal, command);
+    let outcome = bench.machine.apply(&[entry]).unwrap().pop().unwrap();
+    outcome.unwrap().result.is_ok()
+}
+
+#[test]
+fn a_fence_refuses_older_names_and_older_fences() {
+    let at = |revision, is_sealed| Fence {
+        generation: 0,
+        revision,
+        is_sealed,
+    };
+    let by_id = encode_command(Request::Put(put("k", "v"))).unwrap();
+    let by_name = |name| fence::addressed(&by_id, name);
+    let mut bench = Bench::new();
+    for (step, (command, want)) in [
+        (by_name("orders"), true), // as on a replica of a version without fences
+        (fence::encode(at(5, false), "bills"), true),
+        (fence::encode(at(4, false), "orders"), false),
+        (encode_command(name("orders", "bills")).unwrap(), false),
+        (by_name("orders"), false),
+        (by_name("bills"), true),
+        (by_id.clone(), true),
+        (fence::encode(at(6, true), ""), true),
+        (by_name("bills"), false),
+        (by_id.clone(), false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(applies(&mut bench, command), want, "step {step}");
+    }
+    let (state, other) = (state_of(&bench.machine, GROUP), Bench::new());
+    restore(&other.machine, GROUP, bench.last(), Source::new(&state)).unwrap();
+    bench.machine.flush().unwrap();
+    let mut bench = bench.reopen();
+    for machine in [&bench.machine, &other.machine] {
+        assert_eq!(
+            machine.with_fence(GROUP, |fence, _| fence),
+            Some(at(6, true))
+        );
+    }
+    let recovered = Fence {
+        generation: 1,
+        ..at(2, false)
+    };
+    assert!(applies(&mut bench, fence::encode(recovered, "orders")));
+    assert!(applies(&mut bench, by_name("orders")));
 }
