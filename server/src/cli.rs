@@ -38,6 +38,7 @@ mod plan_verb;
 mod policy_args;
 mod record_text;
 mod recover_verb;
+mod replace_verb;
 mod set_verb;
 mod source;
 mod status_table;
@@ -200,7 +201,9 @@ pub async fn run_client(command: ClientCommand) -> Result<(), Failure> {
             GroupCommand::Create(args) => create_verb::create(args, CreateFlags::default()).await,
             GroupCommand::List(args) => list_verb::list(args).await,
             GroupCommand::Status(args) => status_verbs::groups(args).await,
-            GroupCommand::Rename(args) => set_verb::rename(args).await,
+            GroupCommand::Rename(args) => {
+                set_verb::rename(args, delete_verb::ForceArgs::default()).await
+            }
             GroupCommand::Delete(args) => delete_verb::delete(args).await,
             GroupCommand::Add(args) => member_verbs::add(args).await,
             GroupCommand::Join(args) => member_verbs::join(args).await,

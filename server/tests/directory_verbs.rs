@@ -1,6 +1,7 @@
 //! The verbs of a cluster with a directory, as an operator types them.
 
 mod credentials;
+mod recovery;
 
 use std::path::Path;
 use std::process::Command;
@@ -211,6 +212,12 @@ fn reach_other_nodes(shell: &Shell, nodes: &[Process]) {
     );
     assert_eq!(shell.group("far")["policy"]["rate"], 900);
     shell.done("kv put --group far a 1");
+    shell.done(&format!("group add orders --new {}", api(&nodes[1])));
+    assert_ne!(
+        shell.group("orders")["isPinned"],
+        true,
+        "no member has changed"
+    );
     shell.says(
         &format!("group add far --new {}", api(&nodes[3])),
         0,
@@ -240,6 +247,8 @@ fn delete_and_undelete(shell: &Shell) {
     );
     assert_eq!(shell.group("bills"), Value::Null);
     shell.says("group list --deleted", 0, "deleted, kept for");
+    shell.done("group create bills");
+    shell.done("group delete bills --confirm bills --now");
     shell.done("group undelete bills --name billing");
     assert_eq!(shell.done("kv get --group billing a"), "kept");
     shell.says("group delete billing --confirm billing --now", 0, "is gone");

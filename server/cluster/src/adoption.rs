@@ -43,11 +43,10 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
             .values()
             .max_by_key(|replica| replica.configuration);
         for replica in newest.iter().filter(|_| catalog.group(id).is_none()) {
-            let known = || catalog.named(&replica.name).to_vec();
-            names.entry(&replica.name).or_insert_with(known).push(id);
+            report.obstacles.extend(taken(catalog, replica));
+            names.entry(&replica.name).or_insert_with(Vec::new).push(id);
             let port = u16::try_from(replica.port).unwrap_or(0);
-            let taken = || catalog.ports().get(&port).cloned().unwrap_or_default();
-            ports.entry(port).or_insert_with(taken).push(id);
+            ports.entry(port).or_insert_with(Vec::new).push(id);
         }
     }
     names.retain(|name, groups| !name.is_empty() && groups.len() > 1);
@@ -61,6 +60,21 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
     report.conflicts = names.chain(ports).collect();
     report.groups = u32::try_from(replicas.len()).unwrap_or(u32::MAX);
     report
+}
+
+/// A name or a port that the cluster routes already. A second group with it would take it from its tenant.
+fn taken(catalog: &Catalog, replica: &Sighting) -> Option<String> {
+    let (id, name, port) = (replica.group_id, &replica.name, replica.port);
+    let named = catalog.named(name).first().copied();
+    if let Some(other) = named.or_else(|| catalog.former_holder(name)) {
+        return Some(format!(
+            "group {id} has the name {name}, which belongs to the cluster's group {other}: change it with `multiraft group rename`"
+        ));
+    }
+    let other = catalog.ports().get(&u16::try_from(port).ok()?)?.first()?;
+    Some(format!(
+        "group {id} has the port {port}, which belongs to the cluster's group {other}: change it with `multiraft group set`"
+    ))
 }
 
 /// Why the replicas of one id, by node, cannot become one record.

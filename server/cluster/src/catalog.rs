@@ -6,12 +6,14 @@ use std::num::NonZeroU64;
 use multiraft_engine::enrolment::Roster;
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{
     ClusterRecord, GroupRecord, NodeRecord, NodeState, Records, SurveyResponse,
 };
 use multiraft_server_client::GroupRef;
 use tonic::Status;
 
+use crate::internal::RECORDS_VERSION;
 use crate::record::{directory_group, is_directory, is_live, list, members, port};
 
 /// The order of copies: generation, then revision.
@@ -29,6 +31,10 @@ pub struct Catalog {
     /// The live groups. Only adopted groups can share a name or a port.
     by_name: BTreeMap<String, Vec<u32>>,
     by_port: BTreeMap<u16, Vec<u32>>,
+    /// The live groups that have taken over the tenant of another.
+    by_tenant: BTreeMap<u32, Vec<u32>>,
+    /// The groups with a pending fence.
+    pending: BTreeSet<u32>,
     /// How many groups each node is a member of.
     replicas: BTreeMap<u32, u32>,
     live_groups: u32,
@@ -81,6 +87,10 @@ impl Catalog {
             let named = self.by_name.entry(group.name.clone());
             named.or_default().push(id);
         }
+        if is_live(&group) && group.tenant_id != id && !is_directory(id) {
+            self.by_tenant.entry(group.tenant_id).or_default().push(id);
+        }
+        self.pending.extend(group.pending.as_ref().map(|_| id));
         if let Some(port) = port(&group) {
             self.by_port.entry(port).or_default().push(id);
         }
@@ -97,6 +107,8 @@ impl Catalog {
         };
         self.by_revision.remove(&(group.revision, id));
         remove(&mut self.by_name, &group.name, id);
+        remove(&mut self.by_tenant, &group.tenant_id, id);
+        self.pending.remove(&id);
         remove(&mut self.by_port, &port(&group).unwrap_or(0), id);
         for node in members(&group).filter(|_| group.state() != State::Purged) {
             *self.replicas.entry(node).or_default() -= 1;
@@ -185,6 +197,42 @@ impl Catalog {
     /// The live groups with this name.
     pub fn named(&self, name: &str) -> &[u32] {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// The live group of a tenant.
+    #[doc(hidden)]
+    pub fn of_tenant(&self, tenant: u32) -> Option<&GroupRecord> {
+        let successor = self
+            .by_tenant
+            .get(&tenant)
+            .and_then(|groups| groups.first());
+        let group = self.group(successor.copied().unwrap_or(tenant));
+        group.filter(|group| group.tenant_id == tenant && is_live(group))
+    }
+
+    /// The groups whose logs lack a change of their records.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = &GroupRecord> {
+        self.pending.iter().filter_map(|id| self.group(*id))
+    }
+
+    /// The group that may still take calls under a name that it has given up.
+    pub(crate) fn former_holder(&self, name: &str) -> Option<u32> {
+        let holds = |group: &&GroupRecord| {
+            group
+                .pending
+                .iter()
+                .flat_map(|pending| &pending.names)
+                .any(|held| held == name)
+        };
+        self.pending().find(holds).map(|group| group.group_id)
+    }
+
+    /// The nodes whose programs know no fences. They would drop the newer fields of records, and stop at a fence.
+    pub(crate) fn older_nodes(&self) -> Vec<u32> {
+        let older = self
+            .nodes()
+            .filter(|node| node.wish() != Wish::Retired && node.records_version < RECORDS_VERSION);
+        older.map(|node| node.node_id).collect()
     }
 
     /// The live groups of each port.

@@ -3,9 +3,12 @@
 //! A method that returns a [`Change`] has not made it. The caller writes its batches to the directory's log, and passes each to
 //! [`Directory::apply`]. After a failed write it builds a new `Directory`.
 
+mod fences;
 mod groups;
 mod moves;
 mod nodes;
+mod replacement;
+mod sightings;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +49,8 @@ pub struct Directory {
     bytes: BTreeMap<u32, u64>,
     /// The newest report of each group that the next tick looks at.
     sightings: BTreeMap<u32, Sighting>,
+    /// The replicas that nodes lack, by group and node, with the revision of the record that lists them.
+    absences: BTreeMap<(u32, u32), u64>,
     /// The groups that have a move.
     moves: BTreeMap<u32, Progress>,
     /// Groups whose move has stalled, with the time of the next try.
@@ -66,6 +71,7 @@ impl Directory {
             observed: BTreeMap::new(),
             bytes: BTreeMap::new(),
             sightings: BTreeMap::new(),
+            absences: BTreeMap::new(),
             moves: BTreeMap::new(),
             stalled: BTreeMap::new(),
             requested: BTreeSet::new(),
@@ -105,7 +111,13 @@ impl Directory {
             std::mem::take(&mut report.groups),
             std::mem::take(&mut report.group_bytes),
         );
-        if !self.observe_node(report) {
+        let absent = std::mem::take(&mut report.absent);
+        let node = report.node.as_ref().map_or(0, |node| node.node_id);
+        // The revisions of two generations say nothing about each other.
+        let is_comparable = report
+            .copy
+            .is_some_and(|copy| copy.generation == self.cluster().generation);
+        if !self.observe_node(report) || !is_comparable {
             return false;
         }
         for (group, bytes) in sizes {
@@ -114,7 +126,12 @@ impl Directory {
                 self.describe_group(group);
             }
         }
-        let has_news = !groups.is_empty();
+        let has_news = !groups.is_empty() || !absent.is_empty();
+        self.absences.extend(
+            absent
+                .into_iter()
+                .map(|(group, revision)| ((group, node), revision)),
+        );
         let groups = groups.into_iter().map(|group| (group.group_id, group));
         self.sightings.extend(groups);
         has_news
@@ -124,15 +141,21 @@ impl Directory {
     pub fn tick(&mut self, now: Now) -> Change {
         self.now = now;
         self.describe_nodes();
+        if let Some(change) = self.due_replacement() {
+            return change;
+        }
         let mut groups = BTreeMap::new();
         for sighting in std::mem::take(&mut self.sightings).into_values() {
             let record = self.after_sighting(&sighting);
             groups.extend(record.map(|record| (record.group_id, record)));
         }
+        self.after_absences(&mut groups);
         while let Some(&(at, id)) = self.purges.first().filter(|(at, _)| *at <= now.millis) {
             self.purges.pop_first();
             let due = |group: &&GroupRecord| {
-                group.state() == State::Deleted && group.purge_at_millis == at
+                group.state() == State::Deleted
+                    && group.purge_at_millis == at
+                    && group.pending.is_none()
             };
             let record = self.catalog.group(id).filter(due).cloned();
             groups.extend(record.map(|record| (id, groups::purged(record))));

@@ -18,6 +18,10 @@ const DEAD_AFTER_MILLIS: u64 = 600_000;
 const DEFAULT_VOTERS: u32 = 3;
 /// The group ids that a recovery skips. The lost directory may have given out some that no surviving copy has.
 const SKIPPED_IDS: u32 = 10_000_000;
+/// Each founder takes its generations and group ids from its own lane, as a proposer does its ballots. Otherwise: 1. a network
+/// splits, and each half is recovered with the other as lost; 2. both give out the same ids and revisions; 3. the halves meet, and
+/// merge their records. The number is a prime, so the ids of one seat have different lanes.
+const LANES: u32 = 97;
 
 fn directory(cluster: &ClusterRecord, founder: u32) -> GroupRecord {
     GroupRecord {
@@ -63,9 +67,13 @@ pub fn found(
 pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     let cluster = records.cluster.get_or_insert_default();
     let former = directory_group(cluster.generation);
-    cluster.generation += 1;
+    let lane = founder % LANES;
+    cluster.generation += LANES - (cluster.generation + LANES - lane) % LANES;
     cluster.revision += 1;
-    cluster.next_group_id = cluster.next_group_id.saturating_add(SKIPPED_IDS);
+    let block = cluster.next_group_id.div_ceil(SKIPPED_IDS) + 1;
+    cluster.next_group_id = block
+        .saturating_mul(SKIPPED_IDS)
+        .saturating_add(lane * (SKIPPED_IDS / LANES));
     for node in &mut records.nodes {
         if lost.contains(&node.node_id) {
             node.set_wish(Wish::Retired);

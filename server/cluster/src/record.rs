@@ -27,6 +27,11 @@ pub fn is_live(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Creating | State::Active)
 }
 
+/// Whether a group's log is to refuse clients.
+pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
+    !is_live(group) || group.successor != 0
+}
+
 /// The nodes that have a replica of a group, or are getting one.
 pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
     let present = group.nodes.iter().chain(&group.other_members).copied();

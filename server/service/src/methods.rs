@@ -225,6 +225,7 @@ const SERVICES: &[Service] = &[
             unary("UpdateGroup", Admin(Operate)),
             unary("DeleteGroup", Admin(Operate)),
             unary("UndeleteGroup", Admin(Operate)),
+            unary("ReplaceGroup", Admin(Operate)),
             unary("UpdateNode", Admin(Operate)),
             unary("UpdateCluster", Admin(Operate)),
         ],

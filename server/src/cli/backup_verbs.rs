@@ -191,7 +191,7 @@ pub(crate) struct BumpArgs {
 
 impl BumpArgs {
     /// The amount to add. As in `etcdutl`, each flag needs the other.
-    fn amount(self) -> Result<u64, Failure> {
+    pub(super) fn amount(self) -> Result<u64, Failure> {
         let message = match (self.bump_revision, self.mark_compacted) {
             (0, true) => "--mark-compacted needs a --bump-revision above 0",
             (1.., false) => {
@@ -252,13 +252,10 @@ async fn import_and_follow(
             GroupRef::Id(_) => String::new(),
         },
         bump_revision,
+        ..ImportOptions::default()
     };
-    let response = match &args.file {
-        Some(path) => import_at(&client, group_id, options, |to| input::send(path, to)).await?,
-        None => import_at(&client, group_id, options, |to| source.send_snapshot(to)).await?,
-    };
+    let response = upload(&client, group_id, options, &args, &source).await?;
     let revision = response.backup.as_ref().map_or(0, |backup| backup.revision);
-    warn_of_oversized(&response);
     // From here on the leases of the group would end by themselves.
     let target = Target {
         group: GroupRef::Id(GroupId(group_id)),
@@ -313,6 +310,22 @@ async fn import_and_follow(
     }
     check_members(&args.group, first, others, &missing)?;
     told
+}
+
+/// Starts a group on one node from the file, or else from the source.
+pub(super) async fn upload(
+    client: &Client,
+    group_id: u32,
+    options: ImportOptions,
+    args: &ImportArgs,
+    source: &Source,
+) -> Result<ImportResponse, Failure> {
+    let response = match &args.file {
+        Some(path) => import_at(client, group_id, options, |to| input::send(path, to)).await?,
+        None => import_at(client, group_id, options, |to| source.send_snapshot(to)).await?,
+    };
+    warn_of_oversized(&response);
+    Ok(response)
 }
 
 fn warn_of_oversized(response: &ImportResponse) {

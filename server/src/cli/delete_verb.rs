@@ -30,21 +30,22 @@ pub(crate) struct UndeleteArgs {
     connection: ConnectionArgs,
 }
 
+/// The flag of the commands that take a name from a group.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct ForceArgs {
+    /// Free the name of a group that has no quorum, in a cluster with a directory.
+    ///
+    /// Nodes that are cut off may serve the group under that name until they reach the cluster.
+    #[arg(long)]
+    pub force: bool,
+}
+
 /// Keeps the data for a day, if the cluster has a directory.
 pub(super) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     end(args, DeleteGroupRequest::default()).await
 }
 
-/// Deletes the data at once.
-pub(super) async fn purge(args: DeleteArgs) -> Result<(), Failure> {
-    let request = DeleteGroupRequest {
-        is_immediate: true,
-        ..DeleteGroupRequest::default()
-    };
-    end(args, request).await
-}
-
-async fn end(args: DeleteArgs, mut request: DeleteGroupRequest) -> Result<(), Failure> {
+pub(super) async fn end(args: DeleteArgs, mut request: DeleteGroupRequest) -> Result<(), Failure> {
     let (group, options, json) = (&args.group, args.connection.options(), args.connection.json);
     if args.confirm.as_ref() != Some(group) {
         return Err(Failure::Usage {

@@ -2,6 +2,7 @@
 
 use clap::builder::ArgPredicate;
 use clap::{Subcommand, value_parser};
+use multiraft_proto::cluster::DeleteGroupRequest;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_transport::credentials::SEAT_STRIDE;
 
@@ -10,15 +11,16 @@ use super::backup_verbs::{BumpArgs, announce, import_with};
 use super::cluster_verbs::ClusterVerb;
 use super::create_verb::{self, CreateFlags};
 use super::credentials_verb::{self, CredentialsArgs};
-use super::delete_verb::{self, UndeleteArgs};
+use super::delete_verb::{self, ForceArgs, UndeleteArgs};
 use super::documentation::Documentation;
 use super::node_verbs::{self, MaintainArgs, WishArgs};
 use super::placement_verbs::{self, ManageArgs, MoveArgs, PinArgs, WaitArgs};
+use super::replace_verb::{ReplaceArgs, replace};
 use super::set_verb::{self, SetArgs};
 use super::store::Store;
 use super::{
     ConnectionArgs, CreateArgs, DecommissionArgs, DeleteArgs, Failure, GroupListArgs, ImportArgs,
-    Invocation, NodeCertArgs, NodeStatusArgs, list_verb, status_verbs,
+    Invocation, NodeCertArgs, NodeStatusArgs, RenameArgs, list_verb, status_verbs,
 };
 use crate::bench::Tenants;
 use crate::certs;
@@ -70,6 +72,15 @@ pub(crate) enum GroupVerb {
         /// Delete the data at once, and not after a day.
         #[arg(long)]
         now: bool,
+        #[command(flatten)]
+        fence: ForceArgs,
+    },
+    /// Set or change the name of a group.
+    Rename {
+        #[command(flatten)]
+        args: RenameArgs,
+        #[command(flatten)]
+        fence: ForceArgs,
     },
     /// Create a group from the state of an etcd or of another group.
     Import {
@@ -77,6 +88,8 @@ pub(crate) enum GroupVerb {
         args: ImportArgs,
         #[command(flatten)]
         bump: BumpArgs,
+        #[command(flatten)]
+        flags: ReplaceArgs,
     },
     /// Change the settings of a group.
     Set(SetArgs),
@@ -177,9 +190,21 @@ impl GroupVerb {
                 args,
                 deleted: true,
             } => list_verb::list_with_deleted(args).await,
-            Self::Delete { args, now: false } => delete_verb::delete(args).await,
-            Self::Delete { args, now: true } => delete_verb::purge(args).await,
-            Self::Import { args, bump } => import_with(args, bump, announce).await,
+            Self::Delete { args, now, fence } => {
+                let request = DeleteGroupRequest {
+                    is_immediate: now,
+                    is_forced: fence.force,
+                    ..DeleteGroupRequest::default()
+                };
+                delete_verb::end(args, request).await
+            }
+            Self::Rename { args, fence } => set_verb::rename(args, fence).await,
+            Self::Import { args, bump, flags } if flags.replace => {
+                Box::pin(replace(args, bump, flags))
+                    .await
+                    .map_err(Failure::loud)
+            }
+            Self::Import { args, bump, .. } => import_with(args, bump, announce).await,
             Self::Set(args) => set_verb::set(args).await,
             Self::Credentials(args) => credentials_verb::credentials(args).await,
             Self::Move(args) => placement_verbs::move_group(args).await,

@@ -138,7 +138,7 @@ pub struct RenameArgs {
 /// The arguments of `multiraft group delete`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_long_help = "In a cluster with a directory, the group refuses its clients and frees its name at once. Its data is kept \
+    after_long_help = "In a cluster with a directory, the group logs its deletion and then frees its name. Its data is kept \
     for a day, and `group undelete` brings it back.\n\n\
     Without a directory, the data is deleted at once. Any node of the group accepts the request, but a witness \
     needs the group's id instead of its name. \

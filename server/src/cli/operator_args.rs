@@ -244,6 +244,7 @@ pub struct ExportArgs {
     second Ctrl-C aborts and leaves the group incomplete.\n\n\
     Examples:\n  \
     multiraft group import orders orders.db --endpoint a:8080,b:8080,c:8080\n  \
+    multiraft group import orders orders.db --replace --confirm orders\n  \
     multiraft group import orders orders.db.gz --bump-revision 1000000000 --mark-compacted \\\n    \
     --endpoint a:8080,b:8080,c:8080\n  \
     multiraft group import orders --from http://old:2379 --follow --endpoint a:8080,b:8080,c:8080"

@@ -111,6 +111,7 @@ pub(super) async fn recover_cluster(args: RecoverClusterArgs) -> Result<(), Fail
          These must respond: {}.\n\
          Retired for good: {}.\n\
          ! CHANGES OF RECORDS THAT ONLY THE RETIRED NODES HAD ARE LOST. The data of groups is not touched.\n\
+         ! RETIRED NODES THAT START AGAIN RUN THE OLD DIRECTORY UNTIL THEY REACH A SURVIVOR: destroy their data.\n\
          To do it, repeat the command with --confirm {}",
         directory.client().endpoint(),
         list(&plan.survivors),

@@ -7,6 +7,7 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::{Client, GroupRef, groups};
 use multiraft_server_service::config::values::parse_group;
 
+use super::delete_verb::ForceArgs;
 use super::output::print_answer;
 use super::policy_args::PolicyArgs;
 use super::record_text::{group_title, lines, print_changed, print_warnings, settings};
@@ -125,7 +126,7 @@ fn served_at(group: &GroupRef, port: u16, addresses: &[String]) -> Result<String
     ))
 }
 
-pub(super) async fn rename(args: RenameArgs) -> Result<(), Failure> {
+pub(super) async fn rename(args: RenameArgs, fence: ForceArgs) -> Result<(), Failure> {
     let (options, json) = (args.connection.options(), args.connection.json);
     let is_called = |group_id: u32| format!("group {group_id} is called {}", args.name);
     let Some(directory) = Directory::find("rename", &options).await? else {
@@ -135,6 +136,7 @@ pub(super) async fn rename(args: RenameArgs) -> Result<(), Failure> {
     let request = UpdateGroupRequest {
         group: args.group.to_string(),
         name: Some(args.name.clone()),
+        is_forced: fence.force,
         ..UpdateGroupRequest::default()
     };
     let changed = directory.update_group(request).await?;

@@ -209,6 +209,11 @@ fn rotate_and_delete(shell: &Shell) {
         "before generation 1",
     );
     shell.says(&get("h"), 1, "PERMISSION_DENIED");
+    shell.done("group export orders orders.db");
+    shell.done("kv put --group orders key damaged");
+    shell.done("group import orders orders.db --replace --confirm orders");
+    shell.opens_orders("next");
+    shell.says(&get("h"), 1, "PERMISSION_DENIED");
     shell.done("group rename orders shop");
     shell.opens_orders("next");
 

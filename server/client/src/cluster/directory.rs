@@ -3,8 +3,8 @@
 use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::cluster::{
     AdoptRequest, AdoptResponse, Changed, CreateGroupsRequest, DeleteGroupRequest, GroupRecord,
-    ListGroupsRequest, ListGroupsResponse, PlanRequest, PlanResponse, SurveyRequest,
-    SurveyResponse, UndeleteGroupRequest, UpdateClusterRequest, UpdateGroupRequest,
+    ListGroupsRequest, ListGroupsResponse, PlanRequest, PlanResponse, ReplaceGroupRequest,
+    SurveyRequest, SurveyResponse, UndeleteGroupRequest, UpdateClusterRequest, UpdateGroupRequest,
     UpdateNodeRequest,
 };
 use tonic::{Code, Request, Response, Status};
@@ -147,6 +147,15 @@ impl Directory {
     pub async fn undelete_group(&self, request: UndeleteGroupRequest) -> Result<Changed, Error> {
         self.work(request, |mut stub, request| async move {
             stub.undelete_group(request).await
+        })
+        .await
+    }
+
+    /// Takes one step of a replacement.
+    #[doc(hidden)]
+    pub async fn replace_group(&self, request: ReplaceGroupRequest) -> Result<Changed, Error> {
+        self.work(request, |mut stub, request| async move {
+            stub.replace_group(request).await
         })
         .await
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{Blocked, GroupRecord, Move, MoveState, NodeRecord};
 use tonic::Code;
@@ -96,6 +97,29 @@ impl Directory {
                 )),
             }
         };
+        self.wait(look, on_progress).await
+    }
+
+    /// Waits until an imported group runs with all its voters.
+    #[doc(hidden)]
+    pub async fn wait_for_voters(
+        &mut self,
+        group_id: u32,
+        on_progress: impl FnMut(&Progress),
+    ) -> Result<(), Error> {
+        let look =
+            async |directory: &Self| {
+                let (record, _) = directory.group(&group_id.into()).await?;
+                let left = (record.voters as usize).saturating_sub(record.nodes.len());
+                match record.state() {
+                    State::Active if left == 0 => Ok(Look::Done(())),
+                    State::Creating | State::Active => Ok(Look::Pending(
+                        directory.progress(left, |id, _| id == group_id),
+                    )),
+                    State::Deleted | State::Purged => Err(directory
+                        .incomplete(format!("another command has deleted group {group_id}"))),
+                }
+            };
         self.wait(look, on_progress).await
     }
 

@@ -7,17 +7,18 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::update_group_request::Setting;
 use multiraft_proto::cluster::{
-    CreateGroupsRequest, DeleteGroupRequest, GroupRecord, Policy, UndeleteGroupRequest,
-    UpdateGroupRequest,
+    ClusterRecord, CreateGroupsRequest, DeleteGroupRequest, GroupRecord, Policy,
+    UndeleteGroupRequest, UpdateGroupRequest,
 };
 use tonic::Status;
 
+use super::fences::Fencing;
 use super::{Directory, check_voters};
 use crate::record::{FIRST_DIRECTORY_ID, label, port};
 use crate::{Change, address, is_directory, is_live, list};
 
 /// How long the data of a deleted group is kept.
-const KEPT_MILLIS: u64 = 24 * 3600 * 1000;
+pub(super) const KEPT_MILLIS: u64 = 24 * 3600 * 1000;
 /// The keys and values of a group's labels together. Every node keeps them in memory.
 const LABEL_BYTES: usize = 4096;
 
@@ -29,8 +30,20 @@ pub(super) fn purged(group: GroupRecord) -> GroupRecord {
         destination: Vec::new(),
         labels: HashMap::new(),
         policy: None,
+        pending: None,
         ..group
     }
+}
+
+/// The id of a new group.
+pub(super) fn take_id(cluster: &mut ClusterRecord) -> Result<u32, Status> {
+    if cluster.next_group_id >= FIRST_DIRECTORY_ID {
+        return Err(Status::resource_exhausted(
+            "the directory has used all group ids",
+        ));
+    }
+    cluster.next_group_id += 1;
+    Ok(cluster.next_group_id - 1)
 }
 
 fn checked_name(name: &str) -> Result<(), Status> {
@@ -53,7 +66,7 @@ fn merged(old: Option<Policy>, new: Option<Policy>) -> Policy {
 
 impl Directory {
     /// A group that an operator may change.
-    fn tenant(&self, group: &str) -> Result<&GroupRecord, Status> {
+    pub(super) fn tenant(&self, group: &str) -> Result<&GroupRecord, Status> {
         let record = self.catalog.find(group)?;
         if is_directory(record.group_id) {
             return Err(Status::failed_precondition(format!(
@@ -64,13 +77,24 @@ impl Directory {
     }
 
     /// Checks what a record has gained over its `old` version.
-    fn check(&self, old: Option<&GroupRecord>, new: &GroupRecord) -> Result<(), Status> {
+    pub(super) fn check(&self, old: Option<&GroupRecord>, new: &GroupRecord) -> Result<(), Status> {
         let old = old.filter(|old| is_live(old));
         if !new.name.is_empty() && old.is_none_or(|old| old.name != new.name) {
             checked_name(&new.name)?;
             if let [other, ..] = self.catalog.named(&new.name) {
                 return Err(Status::already_exists(format!(
                     "the name {} is taken by group {other}",
+                    new.name
+                )));
+            }
+            if let Some(other) = self
+                .catalog
+                .former_holder(&new.name)
+                .filter(|other| *other != new.group_id)
+            {
+                return Err(Status::failed_precondition(format!(
+                    "the name {} is not free yet, because group {other} has not logged its deletion or rename: start that group's \
+                     nodes, or repeat that command with its id and --force",
                     new.name
                 )));
             }
@@ -82,7 +106,7 @@ impl Directory {
             ));
         }
         if let Some(port) = port(new).filter(|new| old.and_then(port) != Some(*new)) {
-            self.check_port(port)?;
+            self.check_port(port, new.group_id)?;
         }
         if policy.oldest_credential_generation > policy.credential_generation {
             return Err(Status::invalid_argument(
@@ -101,8 +125,15 @@ impl Directory {
         Ok(())
     }
 
-    fn check_port(&self, port: u16) -> Result<(), Status> {
+    fn check_port(&self, port: u16, group: u32) -> Result<(), Status> {
         let groups = self.catalog.ports().get(&port).into_iter().flatten();
+        let unsealed = self.catalog.pending().filter(|other| {
+            other.group_id != group
+                && other
+                    .policy
+                    .is_some_and(|policy| policy.port == u32::from(port))
+        });
+        let groups = groups.chain(unsealed.map(|other| &other.group_id));
         let groups = groups.map(|group| format!("group {group}"));
         let has_it = |text: &String| address(text).is_some_and(|address| address.port == port);
         let nodes = self.serving_nodes();
@@ -135,14 +166,10 @@ impl Directory {
                 change.response.existing.push(self.existing(name, request)?);
                 continue;
             }
-            if cluster.next_group_id >= FIRST_DIRECTORY_ID {
-                return Err(Status::resource_exhausted(
-                    "the directory has used all group ids",
-                ));
-            }
+            let id = take_id(&mut cluster)?;
             let group = GroupRecord {
-                group_id: cluster.next_group_id,
-                tenant_id: cluster.next_group_id,
+                group_id: id,
+                tenant_id: id,
                 name: name.clone(),
                 state: State::Creating.into(),
                 voters,
@@ -151,7 +178,6 @@ impl Directory {
                 ..GroupRecord::default()
             };
             self.check(None, &group)?;
-            cluster.next_group_id += 1;
             change.groups.push(group);
         }
         let placed =
@@ -239,7 +265,31 @@ impl Directory {
         new.labels.retain(|_, value| !value.is_empty());
         self.update_placement(&mut new, request)?;
         self.check(Some(old), &new)?;
-        Ok(Change::of_group(old, new))
+        if request.name.is_none() {
+            return Ok(Change::of_group(old, new));
+        }
+        if old.successor != 0 {
+            return Err(Status::failed_precondition(format!(
+                "group {} is being replaced: rename it afterwards",
+                label(old)
+            )));
+        }
+        self.fenced(old, new, Fencing::of(request.is_forced))
+    }
+
+    /// The voters that a group has under the planner. A pinned group on one node gets the cluster's default, if there are nodes for it.
+    pub(super) fn managed_voters(&self, group: &GroupRecord) -> u32 {
+        let default = self.cluster().default_voters;
+        let active = self
+            .serving_nodes()
+            .filter(|node| node.wish() == Wish::Active);
+        match group.nodes.len() {
+            _ if !group.is_pinned => group.voters,
+            1 if active.count() < default as usize => 1,
+            1 => default,
+            ..=3 => 3,
+            _ => 5,
+        }
     }
 
     fn update_placement(
@@ -260,12 +310,8 @@ impl Directory {
                 ));
             }
             Some(false) if group.is_pinned => {
+                group.voters = self.managed_voters(group);
                 group.is_pinned = false;
-                group.voters = match group.nodes.len() {
-                    1 => 1,
-                    ..=3 => 3,
-                    _ => 5,
-                };
             }
             Some(false) => group.destination.clear(),
             None => {}
@@ -311,9 +357,9 @@ impl Directory {
         Ok(())
     }
 
-    /// The group of this name that was deleted last.
-    fn last_deleted(&self, name: &str) -> Option<&GroupRecord> {
-        let deleted = (self.catalog.groups()).filter(|group| group.name == name && !is_live(group));
+    /// The group of this name that was deleted last, of those that pass a test.
+    fn last_deleted(&self, name: &str, test: fn(&GroupRecord) -> bool) -> Option<&GroupRecord> {
+        let deleted = (self.catalog.groups()).filter(|group| group.name == name && test(group));
         deleted.max_by_key(|group| (group.purge_at_millis, group.group_id))
     }
 
@@ -321,7 +367,7 @@ impl Directory {
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         let old = self.tenant(&request.group).or_else(|status| {
             let is_free = self.catalog.named(&request.group).is_empty();
-            let deleted = self.last_deleted(&request.group);
+            let deleted = self.last_deleted(&request.group, |group| !is_live(group));
             deleted
                 .filter(|_| is_free && !request.group.is_empty())
                 .ok_or(status)
@@ -330,18 +376,21 @@ impl Directory {
         if is_live(old) {
             new.set_state(State::Deleted);
             new.purge_at_millis = self.now.millis + KEPT_MILLIS;
+            new.successor = 0;
         }
         if request.is_immediate || old.state() == State::Creating {
-            new = purged(new);
+            new.pending.get_or_insert_default().purges = true;
         }
-        Ok(Change::of_group(old, new))
+        // An import that has not begun has no log, and no tenant.
+        let is_unstarted = old.state() == State::Creating && old.predecessor != 0;
+        self.fenced(old, new, Fencing::of(request.is_forced || is_unstarted))
     }
 
     /// Brings back a deleted group.
     pub fn undelete_group(&self, request: &UndeleteGroupRequest) -> Result<Change, Status> {
-        let deleted = self
-            .last_deleted(&request.group)
-            .filter(|group| group.state() == State::Deleted);
+        let deleted = self.last_deleted(&request.group, |group| {
+            group.state() == State::Deleted && group.successor == 0
+        });
         let old = match deleted.filter(|_| !request.group.is_empty()) {
             Some(group) => group,
             None => self.tenant(&request.group)?,
@@ -352,19 +401,28 @@ impl Directory {
                 request.group
             )));
         }
+        if old.successor != 0 {
+            return Err(Status::failed_precondition(format!(
+                "group {} was replaced by group {}, which has its tenant: import a backup",
+                request.group, old.successor
+            )));
+        }
         let mut new = old.clone();
         if old.state() == State::Deleted {
+            new.pending
+                .iter_mut()
+                .for_each(|pending| pending.purges = false);
             new.set_state(State::Active);
             new.purge_at_millis = 0;
             if !request.name.is_empty() {
                 new.name.clone_from(&request.name);
             }
             // Another group may have taken the port, and only a live group's port can be changed.
-            if port(&new).is_some_and(|port| self.check_port(port).is_err()) {
+            if port(&new).is_some_and(|port| self.check_port(port, new.group_id).is_err()) {
                 new.policy.get_or_insert_default().port = 0;
             }
         }
         self.check(Some(old), &new)?;
-        Ok(Change::of_group(old, new))
+        self.fenced(old, new, Fencing::Logged)
     }
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::r#move::Reason;
 use multiraft_proto::cluster::node_record::Wish;
-use multiraft_proto::cluster::{GroupRecord, Move, Policy, Sighting};
+use multiraft_proto::cluster::{GroupRecord, Move};
 use multiraft_server_planner::{self as planner, Hold, Step};
-use tonic::Status;
 
 use super::Directory;
-use crate::{Change, FIRST_GROUP_ID, is_directory, members, same_group};
+use crate::is_directory;
 
 /// A move without progress for so long is undone, and tried again after as long.
 const STALL: Duration = Duration::from_secs(180);
@@ -36,7 +35,7 @@ pub(super) struct Progress {
     pub percent: u32,
     pub waits_for: String,
     /// When `percent` last rose.
-    since: Duration,
+    pub since: Duration,
 }
 
 pub(super) fn recorded(step: planner::Move) -> Move {
@@ -58,92 +57,7 @@ fn planned(step: Move) -> planner::Move {
     }
 }
 
-/// Whether these members are the end of a move. One that was undone too late has ended like any other.
-fn has_ended(step: Move, group: &Sighting) -> bool {
-    let has_come = step.to == 0 || group.nodes.contains(&step.to);
-    let has_gone = !group.nodes.contains(&step.from);
-    group.other_members.is_empty() && (step.is_undone || (has_come && has_gone))
-}
-
-/// The record of a group that was bootstrapped by hand.
-fn adopted(group: &Sighting) -> Option<GroupRecord> {
-    (1..FIRST_GROUP_ID)
-        .contains(&group.group_id)
-        .then(|| GroupRecord {
-            group_id: group.group_id,
-            tenant_id: group.group_id,
-            name: group.name.clone(),
-            state: State::Active.into(),
-            voters: u32::try_from(group.nodes.len()).unwrap_or(u32::MAX),
-            nodes: group.nodes.clone(),
-            other_members: group.other_members.clone(),
-            configuration: group.configuration,
-            is_pinned: true,
-            policy: Some(Policy {
-                port: group.port,
-                ..Policy::default()
-            }),
-            ..GroupRecord::default()
-        })
-}
-
 impl Directory {
-    /// Gives a record to a group that was bootstrapped by hand, before its leader has reported it.
-    pub fn register(&self, group: &Sighting) -> Result<Change, Status> {
-        let id = group.group_id;
-        let mut change = Change::default();
-        match self.catalog.group(id) {
-            None => change.groups.extend(adopted(group)),
-            Some(record) if same_group(record, group) => {}
-            Some(_) => {
-                return Err(Status::already_exists(format!(
-                    "the id {id} belongs to another group of the cluster"
-                )));
-            }
-        }
-        Ok(change)
-    }
-
-    /// The record that a report leads to, if it changes. A report counts only for the version that its sender has seen.
-    pub(super) fn after_sighting(&mut self, seen: &Sighting) -> Option<GroupRecord> {
-        let Some(old) = self.catalog.group(seen.group_id) else {
-            return adopted(seen);
-        };
-        if seen.revision != old.revision || old.state() == State::Purged || !same_group(old, seen) {
-            return None;
-        }
-        // The members that a recovery has left behind may elect a leader among themselves.
-        let is_known = |node: &u32| members(old).any(|member| member == *node);
-        if seen.configuration < old.configuration && !seen.nodes.iter().all(is_known) {
-            return None;
-        }
-        let mut new = old.clone();
-        if old.state() == State::Creating {
-            new.set_state(State::Active);
-        }
-        if seen.has_met_all {
-            new.founders.clear();
-        }
-        new.r#move.take_if(|step| has_ended(*step, seen));
-        // The learner of a move is not worth a change, which every node would fetch.
-        if new.r#move.is_none() || new.nodes != seen.nodes {
-            new.nodes.clone_from(&seen.nodes);
-            new.other_members.clone_from(&seen.other_members);
-            new.configuration = seen.configuration;
-        }
-        if new.is_pinned {
-            new.voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
-        }
-        if let Some(progress) = self.moves.get_mut(&seen.group_id) {
-            if seen.percent > progress.percent {
-                progress.since = self.now.led;
-            }
-            progress.percent = seen.percent;
-            progress.waits_for.clone_from(&seen.waits_for);
-        }
-        (new != *old).then_some(new)
-    }
-
     /// The directory grows with the cluster. It does not shrink below three voters, which would leave it on one disk.
     pub(super) fn size_directory(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let Some(old) = self.catalog.directory() else {

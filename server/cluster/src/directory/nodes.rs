@@ -26,6 +26,8 @@ pub(super) struct Observed {
     /// Its last report, without groups.
     pub report: Option<ReportRequest>,
     pub copy: (u32, u64),
+    /// Its newest report says that its disk hangs or has failed.
+    has_failed: bool,
 }
 
 /// Why a node cannot have its id.
@@ -86,6 +88,10 @@ impl Directory {
         self.observed.get(&node)?.report.as_ref()
     }
 
+    fn has_failed(&self, node: u32) -> bool {
+        self.observed.get(&node).is_some_and(|seen| seen.has_failed)
+    }
+
     pub(super) fn health(&self, node: u32) -> Health {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
         let reprieve = self.observed.get(&node).map(|seen| seen.reprieve);
@@ -99,14 +105,17 @@ impl Directory {
             long if long >= dead_after && is_due() => Health::Dead,
             long if long >= ABSENT => Health::Absent,
             long if long >= SILENT => Health::Silent,
-            short if short < LATE && self.report(node).is_some() => Health::Up,
+            short if short < LATE && self.report(node).is_some() && !self.has_failed(node) => {
+                Health::Up
+            }
             _ => Health::Late,
         }
     }
 
     /// Whether a first report may still be on its way. A placement would then avoid a healthy node.
     pub fn awaits_reports(&self) -> bool {
-        (self.unheard()).any(|node| self.silence(node.node_id) < LATE)
+        (self.unheard())
+            .any(|node| self.silence(node.node_id) < LATE && !self.has_failed(node.node_id))
     }
 
     /// The nodes that are not up. They may not know of their adoption, or of a recovery.
@@ -124,6 +133,10 @@ impl Directory {
         if !is_enrolled || copy.directory_id != self.cluster().directory_id {
             return false;
         }
+        // The node's copy is from another history, and the leader is to fetch it.
+        if position(copy) > position(&self.cluster()) {
+            return false;
+        }
         let was_up = self.health(node.node_id) == Health::Up;
         let cell = record.map_or(0, |record| record.cell);
         // Else the first node of a zone that returns would get the replicas of those that start a little later.
@@ -134,12 +147,13 @@ impl Directory {
         }
         let observed = self.observed.entry(node.node_id).or_default();
         observed.copy = position(copy);
+        observed.has_failed = report.has_failed;
         let counts = !report.has_failed;
         if counts {
             (observed.since, observed.report) = (self.now.led, Some(report));
-            if !was_up {
-                self.describe_nodes(); // an order that has waited for this report comes before the next tick
-            }
+        }
+        if counts != was_up {
+            self.describe_nodes(); // an order that has waited for this report comes before the next tick
         }
         counts
     }
@@ -183,9 +197,12 @@ impl Directory {
         let current = |old: &NodeRecord| {
             let mut node = old.clone();
             let is_up = self.health(node.node_id) == Health::Up;
+            node.is_failing |=
+                self.has_failed(node.node_id) && self.health(node.node_id) == Health::Dead;
             let report = self.report(node.node_id).filter(|_| is_up);
             if let Some(told) = report.and_then(|report| report.node.as_ref()) {
-                node.is_confirmed_down = false;
+                (node.is_confirmed_down, node.is_failing) = (false, false);
+                node.records_version = told.records_version;
                 node.zone.clone_from(&told.zone);
                 // A node that listens on all addresses and advertises none tells none.
                 for (known, told) in [

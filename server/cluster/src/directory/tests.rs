@@ -61,6 +61,7 @@ fn a_name_is_used_again_and_an_id_is_not() {
     let request = DeleteGroupRequest {
         group: "orders".to_owned(),
         is_immediate: true,
+        ..DeleteGroupRequest::default()
     };
     let change = directory.delete_group(&request).unwrap();
     write(&mut directory, change);
@@ -260,7 +261,7 @@ fn a_deleted_group_is_reported_only_if_it_holds_up_a_node() {
     set_pinned(&mut directory, "t0", true);
     let request = DeleteGroupRequest {
         group: "t0".to_owned(),
-        is_immediate: false,
+        ..DeleteGroupRequest::default()
     };
     let change = directory.delete_group(&request).unwrap();
     write(&mut directory, change);

@@ -18,7 +18,8 @@ use multiraft_proto::cluster::r#move::Reason;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{GroupRecord, Move, Sighting};
 
-use super::{Agent, CURRENT};
+use super::follow::{CURRENT, News};
+use super::steward::{Action, Steward, report};
 
 /// Entries that a learner may lack when it gets its vote.
 const MOST_LAG: u64 = 200;
@@ -39,14 +40,14 @@ fn follower(status: &GroupStatus, node: NodeId) -> Option<&FollowerStatus> {
         .find(|follower| follower.node == node)
 }
 
-impl Agent {
+impl Steward<'_> {
     /// A member of a managed group whose node has another address now.
     pub(super) fn moved_member(
         &self,
         record: &GroupRecord,
         membership: &Membership,
     ) -> Option<(NodeId, PeerAddress)> {
-        let catalog = self.records().read();
+        let catalog = self.catalog;
         let members = membership.members.iter().filter(|_| !record.is_pinned);
         let mut moved = members.filter(|(node, member)| {
             catalog
@@ -59,17 +60,17 @@ impl Agent {
                 .values()
                 .all(|member| member.address != *address)
         };
-        moved.find_map(|(node, _)| Some((*node, self.address_of(node.get()).filter(is_free)?)))
+        moved.find_map(|(node, _)| Some((*node, self.address_of(*node).filter(is_free)?)))
     }
 
-    /// Takes one step for a managed group, and notes the progress in `seen`. Returns whether that may be reported.
-    pub(super) async fn advance(
+    /// The next step for a managed group. `waited` is the time for which it has been due.
+    pub(super) fn advance(
         &self,
         record: &GroupRecord,
         status: &GroupStatus,
-        seen: &mut Sighting,
+        mut seen: Sighting,
         waited: Duration,
-    ) -> Result<bool, String> {
+    ) -> Action {
         let step = record.r#move.filter(|step| !step.is_undone);
         let mut strays = seen
             .other_members
@@ -82,7 +83,7 @@ impl Agent {
         if let Some(stray) = strays.next().copied() {
             // Its node may have a record that is still on its way here.
             if waited < CURRENT && record.r#move.is_none_or(|step| step.to != stray) {
-                return Ok(false);
+                return Action::Wait;
             }
             change
                 .changes
@@ -93,25 +94,17 @@ impl Agent {
         } else if let Some(step) = step.filter(|_| seen.nodes == record.nodes) {
             match self.next(step, status) {
                 Next::Change(changes) => change.changes = changes,
-                Next::HandOver(heir) => self.node.host.transfer_leadership(status.group, heir),
+                Next::HandOver(heir) => return Action::HandOver(heir),
                 Next::Wait(percent, what) => {
                     (seen.percent, seen.waits_for) = (u32::try_from(percent).unwrap_or(0), what);
                 }
             }
         }
         if change.changes.is_empty() {
-            return Ok(true);
-        }
-        let changed = tokio::time::timeout(
-            2 * CURRENT,
-            self.node.host.change_membership(status.group, change),
-        )
-        .await;
-        if changed.map_err(|error| error.to_string())?.is_ok() {
-            return Ok(false);
+            return report(record, seen);
         }
         "a majority of the old and of the new voters".clone_into(&mut seen.waits_for);
-        Ok(step.is_some())
+        Action::Change(change.into(), step.map(|_| News::Seen(seen.into())))
     }
 
     fn next(&self, step: Move, status: &GroupStatus) -> Next {
@@ -120,7 +113,7 @@ impl Agent {
         let to = NodeId::new(step.to);
         if let Some(to) = to.filter(|to| !membership.members.contains_key(to)) {
             // A group refuses two members at one address. The former one cannot answer, so its removal costs no quorum.
-            let address = self.address_of(to.get());
+            let address = self.address_of(to);
             return match from
                 .filter(|from| Some(&membership.members[from].address) == address.as_ref())
             {
@@ -131,20 +124,20 @@ impl Agent {
         if let Some(wait) = to.and_then(|to| self.catching_up(status, to)) {
             return wait;
         }
-        let me = self.node.about.node;
-        let connected = self.node.events.connected();
+        let me = self.node;
         // It has acknowledged the last membership change, so it is more than a connection.
         let answers = |node: NodeId| {
             node == me
-                || (connected.contains(&node)
+                || (self.replicas.is_connected(node)
                     && follower(status, node).is_some_and(|it| it.matched >= membership.index))
         };
-        let is_retired = |node: NodeId| {
-            (self.records().read().node(node.get()))
-                .is_some_and(|node| node.wish() == Wish::Retired)
+        let is_given_up = |node: NodeId| {
+            self.catalog
+                .node(node.get())
+                .is_some_and(|node| node.wish() == Wish::Retired || node.is_failing)
         };
         if let Some(from) = from
-            .filter(|from| step.reason() == Reason::Heal && answers(*from) && !is_retired(*from))
+            .filter(|from| step.reason() == Reason::Heal && answers(*from) && !is_given_up(*from))
         {
             let what = format!(
                 "node {from} to fail: the directory takes it for dead, but the group's leader reaches it"
@@ -179,9 +172,10 @@ impl Agent {
             let what = format!("node {learner} to catch up");
             return (lacks > MOST_LAG).then_some(Next::Wait(COPY_PERCENT, what));
         }
-        let mut transfers = self.node.transport.transfers().into_iter();
-        let transfer = transfers.find(|(it, _)| (it.group, it.to) == (status.group, learner));
-        let (sent, all) = transfer.map_or((0, 1), |(_, bytes)| bytes);
+        let (sent, all) = self
+            .replicas
+            .copied(status.group, learner)
+            .unwrap_or((0, 1));
         let what = format!("the copy of the group's state to node {learner}");
         Some(Next::Wait(COPY_PERCENT * sent / all.max(1), what))
     }

@@ -7,8 +7,8 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
     AdoptRequest, AdoptResponse, Changed, CreateGroupsRequest, DeleteGroupRequest, GroupRecord,
     InitRequest, ListGroupsRequest, ListGroupsResponse, PlanRequest, PlanResponse, Policy,
-    RecoverRequest, SurveyRequest, SurveyResponse, UndeleteGroupRequest, UpdateClusterRequest,
-    UpdateGroupRequest, UpdateNodeRequest, group_record,
+    RecoverRequest, ReplaceGroupRequest, SurveyRequest, SurveyResponse, UndeleteGroupRequest,
+    UpdateClusterRequest, UpdateGroupRequest, UpdateNodeRequest, group_record,
 };
 use multiraft_server_cluster::{is_directory, is_live};
 use tonic::{Code, Request, Response, Status};
@@ -128,6 +128,10 @@ impl Directory for DirectoryService {
     async fn undelete_group(&self, request: Request<UndeleteGroupRequest>) -> Reply<Changed> {
         self.change(Order::UndeleteGroup(request.into_inner()))
             .await
+    }
+
+    async fn replace_group(&self, request: Request<ReplaceGroupRequest>) -> Reply<Changed> {
+        self.change(Order::ReplaceGroup(request.into_inner())).await
     }
 
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> Reply<Changed> {

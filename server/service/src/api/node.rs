@@ -76,10 +76,12 @@ impl Node for NodeService {
         if let Some(agent) = &self.agent {
             agent.check_new(group)?;
         }
+        let is_new = self.events.term(group).is_none();
         let started = self.host.bootstrap(group, membership.clone()).await;
         started.map_err(|error| convert::bootstrap_status(&error))?;
-        if let Some(agent) = &self.agent {
-            agent.note_new(group, &membership).await;
+        if let Some(agent) = self.agent.as_ref().filter(|_| is_new) {
+            let noted = agent.note_new(group, &membership).await;
+            noted.inspect_err(|_| self.host.discard(group))?;
         }
         Ok(Response::new(BootstrapResponse {}))
     }
@@ -88,7 +90,7 @@ impl Node for NodeService {
         let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
         let (group, membership) = convert::group(request.into_inner().group)?;
         if let Some(agent) = &self.agent {
-            agent.pin_to_join(group).await?;
+            agent.pin_to_join(group, &membership).await?;
         }
         let joining = self.host.join(group, membership);
         let Ok(joined) = tokio::time::timeout(patience, joining).await else {

@@ -11,23 +11,21 @@ use multiraft_engine::traits::{GroupWrite, PeerAddress};
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    AdoptRequest, AdoptResponse, DescribeRequest, Description, InitRequest, NodeRecord, Records,
+    AdoptRequest, AdoptResponse, ClusterRecord, DescribeRequest, Description, InitRequest,
+    NodeRecord, Records,
 };
+use multiraft_server_cluster::internal::recovery::refused;
 use multiraft_server_cluster::{address, adoption, founding};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::{Agent, specific, steward};
+use super::{Agent, specific};
 use crate::config::DefaultGroup;
 
 /// How long a node stays claimed by an adoption that has not enrolled it.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
 /// How long an adoption waits for the leaders of its groups to report them.
 const REGISTRATION_PATIENCE: Duration = Duration::from_secs(5);
-
-pub(super) fn refused(why: impl Into<String>) -> Status {
-    Status::failed_precondition(format!("nothing was changed: {}", why.into()))
-}
 
 /// A node's record with the Raft address under which it was reached, where it advertises none.
 pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord {
@@ -73,15 +71,19 @@ impl Agent {
                 "the directory knows this node with another data directory",
             ));
         }
-        if !self.is_enrolled() {
+        let new = records.cluster.unwrap_or_default();
+        let is_recovery = |own: ClusterRecord| {
+            own.directory_id == new.directory_id && own.generation < new.generation
+        };
+        if self.records().cluster().is_none_or(is_recovery) {
             self.store(&records).await?;
-            tracing::info!(target: "audit", "this node is enrolled in a directory");
+            tracing::info!(target: "audit", generation = new.generation, "this node is enrolled in a directory");
         }
         self.absorb(records);
         Ok(())
     }
 
-    pub(super) async fn store(&self, records: &Records) -> Result<(), Status> {
+    async fn store(&self, records: &Records) -> Result<(), Status> {
         let (copy, records) = (Arc::clone(self.records()), records.clone());
         let saved = tokio::task::spawn_blocking(move || copy.save(Some(&records))).await;
         let saved = saved.unwrap_or_else(|error| Err(error.into()));
@@ -124,7 +126,7 @@ impl Agent {
         }
         for replica in self.node.host.status(&[]).await {
             let membership = &replica.membership;
-            let mut sighting = steward::sighting(&self.node, replica.group, membership);
+            let mut sighting = self.sighting(replica.group, membership);
             sighting.incarnations = (membership.incarnations.iter())
                 .map(|(node, life)| (node.get(), *life))
                 .collect();

@@ -1,16 +1,18 @@
 //! The directory's part in the calls by which an operator starts and changes groups by hand. Without a directory it has none.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::types::GroupId;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{DeleteGroupRequest, UpdateGroupRequest};
-use multiraft_server_cluster::{FIRST_GROUP_ID, is_live, list, members};
+use multiraft_server_cluster::{FIRST_GROUP_ID, is_live, list, members, same_group};
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::{Agent, steward};
+use super::Agent;
 
 /// How long a call waits for the directory if it succeeds without it too.
 const COURTESY: Duration = Duration::from_secs(1);
@@ -56,24 +58,29 @@ impl Agent {
     }
 
     /// Gives a group that was just bootstrapped its record at once, if the directory is there, so that every node routes it.
-    pub async fn note_new(&self, group: GroupId, membership: &Membership) {
-        let is_fresh = self
-            .node
-            .events
-            .membership(group)
-            .is_none_or(|now| now.index.0 == 0);
-        if is_fresh && self.current_leader().is_some() {
-            drop(timeout(COURTESY, self.register(group, membership)).await);
+    ///
+    /// Fails if other nodes were first with the id.
+    pub async fn note_new(&self, group: GroupId, membership: &Membership) -> Result<(), Status> {
+        let sighting = self.sighting(group, membership);
+        let is_recorded = (self.records().read().group(group.0))
+            .is_some_and(|record| same_group(record, &sighting));
+        if !is_recorded && self.current_leader().is_some() {
+            match timeout(COURTESY, self.submit(Order::Register(sighting))).await {
+                Ok(Err(status)) if status.code() == Code::AlreadyExists => return Err(status),
+                Ok(_) | Err(_) => {}
+            }
         }
         self.note_new_groups();
+        Ok(())
     }
 
-    async fn register(&self, group: GroupId, membership: &Membership) -> Result<(), Status> {
-        if self.records().read().group(group.0).is_none() {
-            let sighting = steward::sighting(&self.node, group, membership);
-            self.submit(Order::Register(sighting)).await?;
-        }
-        Ok(())
+    /// Whether a record has this node import the replacement of a tenant's group.
+    pub fn awaits_import(&self, group: GroupId) -> bool {
+        (self.records().read().group(group.0)).is_some_and(|record| {
+            record.state() == State::Creating
+                && record.predecessor != 0
+                && record.nodes == [self.id()]
+        })
     }
 
     /// Changes the record of a group that has a replica here.
@@ -84,7 +91,7 @@ impl Agent {
     ) -> Result<(), Status> {
         self.node.gate.barrier(group, false).await?;
         let membership = self.node.events.membership(group).unwrap_or_default();
-        let sighting = steward::sighting(&self.node, group, &membership);
+        let sighting = self.sighting(group, &membership);
         self.submit(Order::Register(sighting)).await?;
         let group = group.to_string();
         let request = UpdateGroupRequest { group, ..request };
@@ -106,10 +113,27 @@ impl Agent {
         Ok(())
     }
 
-    /// The same before this node joins a group.
-    pub async fn pin_to_join(&self, group: GroupId) -> Result<(), Status> {
-        if self.node.events.term(group).is_none() {
-            self.check_not_joining()?;
+    /// The same before this node joins a group, unless it has that role already.
+    pub async fn pin_to_join(&self, group: GroupId, wanted: &Membership) -> Result<(), Status> {
+        if (self.records().read().group(group.0))
+            .is_some_and(|record| record.outcasts.contains(&self.id()))
+        {
+            return Err(Status::unavailable(format!(
+                "group {group} was recovered without this node, which first deletes its old replica: try again in some seconds"
+            )));
+        }
+        let role = |membership: &Membership| {
+            membership
+                .members
+                .get(&self.node.about.node)
+                .map(|member| member.role)
+        };
+        match self.node.events.membership(group) {
+            None => self.check_not_joining()?,
+            Some(present) if self.node.events.is_ready(group) && role(&present) == role(wanted) => {
+                return Ok(());
+            }
+            Some(_) => {}
         }
         self.pin(group).await
     }
@@ -127,11 +151,26 @@ impl Agent {
         is_alone() == Some(true)
     }
 
+    /// Waits a little until the record of a recovered group has only its survivors.
+    pub async fn await_members(&self, group: GroupId, survivors: &BTreeSet<NodeId>) {
+        let is_recorded = || {
+            let catalog = self.records().read();
+            let mut voters = catalog
+                .group(group.0)
+                .into_iter()
+                .flat_map(|record| &record.nodes);
+            voters.all(|node| survivors.iter().any(|survivor| survivor.get() == *node))
+        };
+        self.note_new_groups();
+        drop(timeout(COURTESY, self.until(is_recorded)).await);
+    }
+
     /// Ends the record of a group whose last member has left it. Without the directory, `group delete` does that later.
     pub async fn note_end(&self, group: GroupId) {
         let request = DeleteGroupRequest {
             group: group.to_string(),
             is_immediate: true,
+            is_forced: true,
         };
         drop(timeout(COURTESY, self.submit(Order::DeleteGroup(request))).await);
     }

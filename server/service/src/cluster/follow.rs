@@ -1,18 +1,21 @@
 //! The reports to the directory's leader, and the records that come back.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use multiraft_engine::types::NodeId;
-use multiraft_proto::cluster::node_record::Wish;
-use multiraft_proto::cluster::{ReportRequest, ReportResponse, Sighting};
-use rand::seq::IteratorRandom;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::{ReportRequest, ReportResponse};
+use multiraft_server_cluster::internal::follow::{self, CURRENT, Contact, News};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Agent, CURRENT, Contact};
+use super::Agent;
+use super::adoption::reached_at;
+use crate::groups::condition::condition;
+use crate::groups::records::now;
 
 /// The pause between two searches for a leader grows from the first to the second.
 const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
@@ -22,33 +25,31 @@ const TELL_PAUSE: Duration = Duration::from_millis(20);
 const SIZE_PERIOD: Duration = Duration::from_secs(5);
 /// A smaller change of a group's size is not reported, nor is one of less than a tenth.
 const SIZE_STEP: u64 = 64 << 10;
-/// Nodes outside the directory that a search asks, for their records and for their idea of the leader.
-const FURTHER_PEERS: usize = 2;
 
 impl Agent {
-    /// Has the leader told of a group soon. A report may get lost, so the caller repeats it until the record changes.
-    pub(super) fn publish(&self, sighting: Sighting) {
-        self.outbox.0.lock().insert(sighting.group_id, sighting);
+    /// Has the leader told of a group soon.
+    pub(super) fn publish(&self, group: GroupId, news: News) {
+        self.outbox.0.lock().insert(group, news);
         self.outbox.1.notify_one();
     }
 
-    fn report(&self, is_urgent: bool) -> ReportRequest {
+    pub(super) fn report(&self, is_urgent: bool) -> ReportRequest {
         let disk = rustix::fs::statvfs(self.node.about.data_dir.as_str());
         let (capacity_bytes, free_bytes) = disk.map_or((0, 0), |disk| {
             (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize)
         });
         let mut node = self.own_record();
         node.api_address = super::specific(&node.api_address);
-        ReportRequest {
+        let report = ReportRequest {
             node: Some(node),
             copy: self.records().cluster(),
             capacity_bytes,
             used_bytes: capacity_bytes.saturating_sub(free_bytes),
             leaders: u32::try_from(self.node.events.led().len()).unwrap_or(u32::MAX),
             is_urgent,
-            has_failed: self.node.host.metrics().fenced.get() != 0,
             ..ReportRequest::default()
-        }
+        };
+        follow::with_condition(report, condition(&self.node.host, &self.node.log))
     }
 
     /// Sends a report, and takes the records of the response.
@@ -59,6 +60,7 @@ impl Agent {
         } else {
             CURRENT
         };
+        let sent = now();
         let mut response = timeout(patience, self.report_to(peer, report))
             .await
             .ok()?
@@ -66,37 +68,27 @@ impl Agent {
         if let Some(records) = response.records.take() {
             self.absorb(records);
         }
-        if response.term != 0 {
-            self.contact.send_replace(Some(Contact {
-                leader: peer,
-                term: response.term,
-                at: Instant::now(),
-            }));
+        match Contact::of(peer, &response, &self.cluster().ok()?, sent) {
+            Some(contact) => self.records().note_contact(contact),
+            None => response.term = 0,
         }
         Some(response)
     }
 
     /// Asks the directory's members and a few other nodes, and then each node that one of them names as the leader.
     pub(crate) async fn search(&self) -> Option<NodeId> {
-        let mut asked: BTreeSet<u32> = {
-            let catalog = self.records().read();
-            let nodes = catalog.nodes().filter(|node| node.wish() != Wish::Retired);
-            let others = nodes
-                .map(|node| node.node_id)
-                .filter(|node| *node != self.id());
-            let further = others.choose_multiple(&mut rand::rng(), FURTHER_PEERS);
-            let members = catalog.directory()?.nodes.iter().copied();
-            members.chain(further).chain([self.id()]).collect()
-        };
+        self.directory()?;
+        let draw = rand::random::<u16>().into();
+        let mut asked = follow::search_targets(&self.records().read(), self.node.about.node, draw);
         let ask = async |peer: NodeId| (peer, self.exchange(peer, self.report(true)).await);
-        let peers = asked.iter().copied().filter_map(NodeId::new);
+        let peers = asked.iter().copied();
         let mut asking: FuturesUnordered<_> = peers.map(ask).collect();
         while let Some((peer, response)) = asking.next().await {
             let response = response.unwrap_or_default();
             if response.term != 0 {
                 return Some(peer);
             }
-            let named = NodeId::new(response.leader).filter(|node| asked.insert(node.get()));
+            let named = NodeId::new(response.leader).filter(|node| asked.insert(*node));
             asking.extend(named.map(ask));
         }
         None
@@ -146,6 +138,16 @@ impl Agent {
             let Some(Contact { leader, term, .. }) = self.current_leader() else {
                 continue;
             };
+            // A recovery has lost this node's enrolment, and the leader ignores its reports.
+            if is_due
+                && self.records().read().node(self.id()).is_none()
+                && let Ok(address) = self.own_address("")
+            {
+                drop(
+                    self.submit(Order::Enrol(reached_at(self.own_record(), &address)))
+                        .await,
+                );
+            }
             if told_to.replace((leader, term)) != Some((leader, term)) {
                 told.clear();
             }
@@ -158,9 +160,8 @@ impl Agent {
                 continue;
             }
             let report = ReportRequest {
-                groups: groups.into_values().collect(),
                 group_bytes: group_bytes.clone(),
-                ..self.report(true)
+                ..follow::with_news(self.report(true), groups)
             };
             if self.exchange(leader, report).await.is_some() {
                 told.extend(group_bytes);

@@ -9,14 +9,15 @@ use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    AdoptRequest, AdoptResponse, Changed, CreateGroupsRequest, NotifyRequest, Outcome,
-    ReportRequest, SurveyResponse,
+    AdoptRequest, AdoptResponse, Changed, NotifyRequest, Outcome, ReportRequest, ReportResponse,
+    SurveyResponse,
 };
+use multiraft_server_cluster::internal::leading::{self, Completion};
 use multiraft_server_cluster::{Change, Directory, Now, list, position};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::storage::Storage;
 use super::{Agent, READ_PATIENCE, no_leader};
@@ -31,6 +32,8 @@ const NOTIFY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_sec
 const SPREAD_PATIENCE: Duration = Duration::from_secs(3);
 /// How long a creation waits without any group becoming active.
 const CREATION_PATIENCE: Duration = Duration::from_secs(20);
+/// How long a change waits for the log of its group.
+const FENCE_PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_PERIOD: Duration = Duration::from_millis(5);
 
 fn millis() -> u64 {
@@ -48,6 +51,8 @@ pub(super) struct Leader {
     storage: tokio::sync::Mutex<Storage>,
     /// A write has failed, so `directory` may differ from the log.
     has_failed: AtomicBool,
+    /// The start of the last round. A leader that has stood still since may be deposed.
+    awake: Mutex<Instant>,
     /// Asks for a round.
     news: Notify,
 }
@@ -101,6 +106,11 @@ impl Leader {
             records = agent.records().read().since(0); // only the founder is a member so far
             storage.seed(&records).await?;
         }
+        leading::check_log(
+            group,
+            &records.cluster.unwrap_or_default(),
+            &agent.cluster()?,
+        )?;
         agent.absorb(records.clone());
         let now = Now {
             led: Duration::ZERO,
@@ -113,15 +123,33 @@ impl Leader {
             directory: Directory::new(records, now).into(),
             storage: storage.into(),
             has_failed: AtomicBool::new(false),
+            awake: Instant::now().into(),
             news: Notify::new(),
         }))
     }
 
     fn check(&self) -> Result<(), Status> {
+        let copy = self.agent.cluster()?;
+        leading::check_log(self.group, &self.directory.lock().cluster(), &copy)?;
         let leads = self.agent.led_directory() == Some((self.group, self.term));
         (leads && !self.has_failed.load(Ordering::Relaxed))
             .then_some(())
             .ok_or_else(no_leader)
+    }
+
+    fn is_awake(&self) -> bool {
+        self.awake.lock().elapsed() < 2 * HOLD
+    }
+
+    async fn confirm(&self) -> Result<(), Status> {
+        let confirmed = self
+            .agent
+            .node
+            .host
+            .read_index_within(self.group, READ_PATIENCE)
+            .await;
+        confirmed.map_err(|_| no_leader())?;
+        self.check()
     }
 
     /// Until the term is over.
@@ -132,6 +160,10 @@ impl Leader {
             led += std::mem::replace(&mut last, Instant::now())
                 .elapsed()
                 .min(HOLD);
+            if !self.is_awake() && self.confirm().await.is_err() {
+                return;
+            }
+            *self.awake.lock() = last;
             let now = Now {
                 led,
                 millis: millis(),
@@ -182,30 +214,41 @@ impl Leader {
             let has_news = || self.agent.cluster().is_ok_and(|own| position(&own) > copy);
             drop(timeout(HOLD, self.agent.until(has_news)).await);
         }
-        self.check().map_or(0, |()| self.term.0)
+        let leads = if self.is_awake() {
+            self.check()
+        } else {
+            self.confirm().await
+        };
+        leads.map_or(0, |()| self.term.0)
     }
 
     pub fn survey(&self) -> SurveyResponse {
         self.directory.lock().survey(self.agent.id())
     }
 
-    /// Sends all records to the nodes that do not report. An adopted node learns so that it is enrolled.
+    /// Compares copies with the nodes that do not report. Returns whether there are any.
     async fn notify(&self) -> bool {
-        let (records, nodes) = {
-            let directory = self.directory.lock();
-            let nodes = directory
-                .unheard()
-                .filter_map(|node| NodeId::new(node.node_id));
-            let nodes: Vec<_> = nodes.filter(|node| node.get() != self.agent.id()).collect();
-            if nodes.is_empty() {
-                return false;
-            }
-            (Some(directory.catalog().since(0)), nodes)
+        let nodes = leading::strangers(&self.directory.lock(), self.agent.node.about.node);
+        let compared = nodes
+            .iter()
+            .map(|node| timeout(NOTIFY_PAUSES[1], self.compare(*node)));
+        !join_all(compared).await.is_empty()
+    }
+
+    /// Takes a node's records if they are newer, and else sends all. An adopted node learns so that it is enrolled.
+    async fn compare(&self, node: NodeId) -> Result<(), Status> {
+        let agent = &self.agent;
+        let response = match agent.report_to(node, agent.report(true)).await {
+            Err(status) if status.code() == Code::FailedPrecondition => ReportResponse::default(),
+            response => response?,
         };
-        let request = NotifyRequest { records };
-        let tell = async |node| self.agent.peer(node)?.notify(request.clone()).await;
-        join_all(nodes.into_iter().map(tell)).await;
-        true
+        if let Some(records) = response.records {
+            agent.absorb(records);
+        } else if response.copy.as_ref().map(position) < Some(position(&agent.cluster()?)) {
+            let records = Some(agent.records().read().since(0));
+            agent.peer(node)?.notify(NotifyRequest { records }).await?;
+        }
+        Ok(())
     }
 
     async fn keep_notifying(&self) {
@@ -222,14 +265,7 @@ impl Leader {
 
     pub async fn carry_out(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
         // Else a deposed leader would answer from records that are out of date.
-        let confirmed = self
-            .agent
-            .node
-            .host
-            .read_index_within(self.group, READ_PATIENCE)
-            .await;
-        confirmed.map_err(|_| no_leader())?;
-        self.check()?;
+        self.confirm().await?;
         let mut outcome = Outcome::default();
         let mut changed = match order {
             Order::Barrier(_) => Changed::default(),
@@ -246,32 +282,17 @@ impl Leader {
                 outcome.adoption = Some(self.adopt(request).await?);
                 Changed::default()
             }
-            Order::CreateGroups(request) => self.create(request).await?,
-            Order::Enrol(node) => self.write(|directory| directory.enrol(vec![node])).await?,
-            Order::Register(group) => {
-                self.write(move |directory| directory.register(&group))
-                    .await?
-            }
-            Order::UpdateGroup(request) => {
-                self.change(move |directory| directory.update_group(&request))
-                    .await?
-            }
-            Order::DeleteGroup(request) => {
-                self.change(move |directory| directory.delete_group(&request))
-                    .await?
-            }
-            Order::UndeleteGroup(request) => {
-                self.change(move |directory| directory.undelete_group(&request))
-                    .await?
-            }
-            Order::UpdateNode(request) => {
+            Order::CreateGroups(ref request) => self.create(&order, &request.names).await?,
+            Order::UpdateGroup(_)
+            | Order::DeleteGroup(_)
+            | Order::UndeleteGroup(_)
+            | Order::ReplaceGroup(_) => self.change(&order).await?,
+            Order::UpdateNode(_) => {
                 self.await_reports().await;
-                self.write(move |directory| directory.update_node(&request))
-                    .await?
+                self.decide(&order).await?
             }
-            Order::UpdateCluster(request) => {
-                self.write(move |directory| directory.update_cluster(&request))
-                    .await?
+            Order::Enrol(_) | Order::Register(_) | Order::UpdateCluster(_) => {
+                self.decide(&order).await?
             }
         };
         changed.cluster = Some(self.directory.lock().cluster());
@@ -286,15 +307,46 @@ impl Leader {
         }
     }
 
-    /// Makes a change that tenants notice, and waits until the nodes have it.
-    async fn change(
-        self: &Arc<Self>,
-        decide: impl FnOnce(&mut Directory) -> Result<Change, Status> + Send + 'static,
-    ) -> Result<Changed, Status> {
+    async fn decide(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
+        let order = order.clone();
+        self.write(move |directory| leading::decide(directory, &order))
+            .await
+    }
+
+    /// Waits until the log of each changed group has its fence. The copy also shows what a later leader writes.
+    async fn await_fences(&self, order: &Order, changed: &mut Changed) -> Result<(), Status> {
+        let records = self.agent.records();
+        for group in &mut changed.groups {
+            let id = GroupId(group.group_id);
+            let is_over = || {
+                matches!(
+                    leading::completion(&records.read(), order, id),
+                    Ok(Completion::Done(_)) | Err(_)
+                )
+            };
+            drop(timeout(FENCE_PATIENCE, self.agent.until(is_over)).await);
+            match leading::completion(&records.read(), order, id)? {
+                Completion::Done(record) => group.clone_from(record),
+                Completion::Unlogged(record) => {
+                    group.clone_from(record);
+                    changed.warnings.push(format!(
+                        "group {} has not logged the change yet, and does so when it has a quorum",
+                        record.group_id
+                    ));
+                }
+                Completion::Pending(status) => return Err(status),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a change that tenants notice, and waits until the group's log and the nodes have it.
+    async fn change(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
         self.await_reports().await;
-        let mut changed = self.write(decide).await?;
+        let mut changed = self.decide(order).await?;
         self.news.notify_one();
-        let (cluster, began) = (changed.cluster.unwrap_or_default(), Instant::now());
+        self.await_fences(order, &mut changed).await?;
+        let (cluster, began) = (self.directory.lock().cluster(), Instant::now());
         let behind = loop {
             let (up, behind) = self.directory.lock().behind(&cluster);
             if up == 0 || began.elapsed() > SPREAD_PATIENCE {
@@ -311,14 +363,11 @@ impl Leader {
         Ok(changed)
     }
 
-    async fn create(self: &Arc<Self>, request: CreateGroupsRequest) -> Result<Changed, Status> {
+    async fn create(self: &Arc<Self>, order: &Order, names: &[String]) -> Result<Changed, Status> {
         self.await_reports().await;
-        let names = request.names.clone();
-        let mut changed = self
-            .write(move |directory| directory.create_groups(&request))
-            .await?;
+        let mut changed = self.decide(order).await?;
         let records = self.agent.records();
-        for name in &names {
+        for name in names {
             let find = || records.read().find(name).cloned();
             let has_begun = || !find().is_ok_and(|group| group.state() == State::Creating);
             // Groups are started in parallel, so the first wait is the long one.
@@ -327,7 +376,7 @@ impl Leader {
             waited.map_err(|_| {
                 Status::deadline_exceeded(format!(
                     "group {name} is recorded, but most of its nodes {} have not started it: repeat the command when they run, or \
-                     delete the group",
+                     delete the group with --force",
                     list(&group.nodes)
                 ))
             })?;

@@ -6,6 +6,7 @@
 //!            └─ steward ◀── its copy of the records ◀── the leader, or any peer ◀┘
 //! ```
 //! The leader commands nobody. It writes records, and each node's [`steward`] makes its replicas agree with them.
+//! This module has the clocks and the calls. The decisions are in [`multiraft_server_cluster::internal`].
 
 mod adoption;
 mod by_hand;
@@ -13,7 +14,6 @@ mod follow;
 pub(crate) mod joining;
 mod leader;
 pub(crate) mod links;
-mod moves;
 mod peer;
 mod recovery;
 mod steward;
@@ -24,16 +24,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_engine::types::GroupId;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    ClusterRecord, NodeRecord, Outcome, Records, Sighting, SubmitRequest, SurveyRequest,
-    SurveyResponse,
+    ClusterRecord, NodeRecord, Outcome, Records, SubmitRequest, SurveyRequest, SurveyResponse,
 };
 use multiraft_server_client::NOT_ENROLLED;
+use multiraft_server_cluster::internal::RECORDS_VERSION;
+use multiraft_server_cluster::internal::follow::{CURRENT, Contact, News};
 use multiraft_server_cluster::{address, position};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataValue;
@@ -41,34 +42,23 @@ use tonic::{Code, Status};
 
 use self::leader::Leader;
 use self::links::Links;
-use crate::groups::records::LocalRecords;
+use crate::groups::records::{LocalRecords, now};
 use crate::groups::{Backend, NodeParts};
 
-/// A leader answers each node at least once a second. A copy counts as current for this long after that.
-const CURRENT: Duration = Duration::from_millis(2500);
 /// How long an order waits for a leader.
 const LEADER_PATIENCE: Duration = Duration::from_secs(8);
 /// How long a read waits for the leader's answer, and a copy for the records that the leader has named.
 const READ_PATIENCE: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The directory's leader, as it last answered.
-#[derive(Debug, Clone, Copy)]
-struct Contact {
-    leader: NodeId,
-    term: u64,
-    at: Instant,
-}
-
 /// See the module's documentation.
 pub(crate) struct Agent {
     node: NodeParts,
     pub links: Links,
-    contact: watch::Sender<Option<Contact>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
     /// What the leader is to be told of groups, and the signal that there is something.
-    outbox: (Mutex<BTreeMap<u32, Sighting>>, Notify),
+    outbox: (Mutex<BTreeMap<GroupId, News>>, Notify),
     /// Wakes the steward for replicas that were started by hand.
     new_replicas: Notify,
     /// When the last confirmation of the copy began, and its result.
@@ -108,7 +98,6 @@ impl Agent {
         Arc::new(Self {
             links: Links::new(Arc::clone(&node.transport)),
             node,
-            contact: watch::Sender::default(),
             leading: Mutex::default(),
             outbox: Default::default(),
             new_replicas: Notify::new(),
@@ -159,6 +148,7 @@ impl Agent {
             raft_address: specific(&about.raft_address),
             api_address: about.api_address.clone(),
             zone: self.node.gate.tuning().zone.clone(),
+            records_version: RECORDS_VERSION,
             ..NodeRecord::default()
         }
     }
@@ -179,12 +169,14 @@ impl Agent {
 
     /// The time since the directory's leader last answered.
     pub fn contact_age(&self) -> Option<Duration> {
-        self.contact.borrow().map(|contact| contact.at.elapsed())
+        self.records()
+            .contact()
+            .map(|contact| now().saturating_sub(contact.at))
     }
 
     /// The leader, if the copy is current.
     fn current_leader(&self) -> Option<Contact> {
-        (*self.contact.borrow()).filter(|contact| contact.at.elapsed() < CURRENT)
+        self.records().current_leader()
     }
 
     /// The directory's group.

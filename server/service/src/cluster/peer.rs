@@ -13,6 +13,7 @@ use multiraft_proto::cluster::{
 };
 use multiraft_server_client::ANSWER_BYTES;
 use multiraft_server_cluster::address;
+use multiraft_server_cluster::internal::follow;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
@@ -93,11 +94,12 @@ impl Peer for Agent {
             .directory()
             .and_then(|group| self.node.events.leader(group));
         let leader = own.or(self.current_leader().map(|contact| contact.leader));
-        Ok(Response::new(ReportResponse {
-            records: self.records().read().news_for(&copy),
-            leader: leader.map_or(0, NodeId::get),
+        Ok(Response::new(follow::response(
+            &self.records().read(),
+            &copy,
+            leader,
             term,
-        }))
+        )))
     }
 
     async fn submit(&self, request: Request<SubmitRequest>) -> Result<Response<Outcome>, Status> {

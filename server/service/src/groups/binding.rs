@@ -14,21 +14,20 @@ use crate::error::BackendError;
 
 /// A call's group, and the name by which the client chose it.
 pub(crate) struct Binding<B> {
-    gate: Gate<B>,
+    /// The gate of this call.
+    pub gate: Gate<B>,
     pub group: GroupId,
-    name: Option<String>,
 }
 
 impl<B: Backend> Binding<B> {
     /// Binds a request to its group, which must be on this node. Also returns the sender's credentials.
     pub fn of<T>(gate: &Gate<B>, request: &Request<T>) -> Result<(Self, Credentials), Status> {
-        let (group, from) = gate.sender(request)?;
+        let (gate, group, from) = gate.enter(request)?;
         match gate.backend().check_local(group) {
             Err(error) if error.is_absence() => return Err(error.into()),
             Ok(_) | Err(_) => {}
         }
-        let (gate, name) = (gate.clone(), gate.chosen_name(request)?);
-        Ok((Self { gate, group, name }, from))
+        Ok((Self { gate, group }, from))
     }
 
     /// Fails with UNAVAILABLE if the client's choice no longer leads to the group. etcd's clients open a new stream then.
@@ -39,8 +38,10 @@ impl<B: Backend> Binding<B> {
         let cause =
             if self.gate.backend().check_local(group) == Err(BackendError::UnknownGroup(group)) {
                 format!("group {group} was deleted")
-            } else if let Some(name) = self.name.as_ref().filter(|name| !self.has_name(name)) {
+            } else if let Some(name) = self.gate.chosen().filter(|name| !self.has_name(name)) {
                 format!("group {group} was renamed or deleted, and is no longer called {name}")
+            } else if self.gate.has_fence(group) {
+                return self.gate.check_fence(group);
             } else {
                 return Ok(());
             };

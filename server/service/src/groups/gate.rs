@@ -1,5 +1,6 @@
 //! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
 
+mod fence;
 mod identity;
 mod opening;
 mod options;
@@ -43,6 +44,8 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub struct Gate<B> {
     backend: Arc<B>,
+    /// In the gate of one call: the name by which it has chosen its group.
+    chosen: Option<Arc<str>>,
     pub(crate) admission: Arc<Admission>,
     /// One call at a time takes or leaves a place in a lock's line; by the hash of its key.
     pub(crate) lock_queues: Arc<ConcurrencyLimit<(GroupId, u64)>>,
@@ -55,6 +58,7 @@ impl<B> Clone for Gate<B> {
     fn clone(&self) -> Self {
         Self {
             backend: Arc::clone(&self.backend),
+            chosen: self.chosen.clone(),
             admission: Arc::clone(&self.admission),
             lock_queues: Arc::clone(&self.lock_queues),
             lookout: Arc::clone(&self.lookout),
@@ -77,6 +81,7 @@ impl<B: Backend> Gate<B> {
     pub(crate) fn tuned(backend: Arc<B>, limits: &ClientLimits, tuning: Tuning) -> Self {
         Self {
             backend,
+            chosen: None,
             admission: Admission::new(limits, tuning),
             lock_queues: Arc::new(ConcurrencyLimit::new(1)),
             lookout: Arc::default(),
@@ -166,6 +171,12 @@ impl<B: Backend> Gate<B> {
     /// Some clients want no answer where the group has no leader, not even an old one.
     pub fn sender<T>(&self, request: &Request<T>) -> Result<(GroupId, Credentials), Status> {
         let group = self.group(request)?;
+        if self
+            .node()
+            .is_some_and(|node| self.backend.records().is_sealed(group, node))
+        {
+            return Err(BackendError::Elsewhere(group).into());
+        }
         if needs_leader(request.metadata())
             && !self.backend.has_leader(group)
             && self.backend.check_local(group).is_ok()
@@ -224,7 +235,9 @@ impl<B: Backend> Gate<B> {
         let command = encode_within(caller, request, most_bytes).map_err(refused)?;
         ticket.stamp(&[Stage::Admission]);
         let propose = async |command| {
-            let outcome = self.propose_command(group, command, &ticket, &heavy).await;
+            let outcome = self
+                .propose_command(group, self.addressed(command), &ticket, &heavy)
+                .await;
             if let Some(counts) = outcome.is_err().then(|| self.counts(group)).flatten() {
                 counts.failed_proposals.fetch_add(1, Ordering::Relaxed);
             }
@@ -240,6 +253,7 @@ impl<B: Backend> Gate<B> {
             let command = by_caller(command, caller).map_err(refused)?;
             outcome = propose(command).await?;
         }
+        self.check_outcome(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
         let mut answer = A::take(response).map_err(|other| mismatched(group, &other))?;
         self.sign_for(group, answer.header());
@@ -399,9 +413,12 @@ impl<B: Backend> Gate<B> {
     /// only looks whether anything is. Gives the entry that a reader must find applied.
     pub async fn barrier(&self, group: GroupId, is_serializable: bool) -> Result<Index, Status> {
         if is_serializable {
-            return Ok(self.backend.check_local(group)?);
+            let needed = self.backend.check_local(group)?;
+            if self.may_read_locally(group) {
+                return Ok(needed);
+            }
         }
-        Ok(self.backend.read_barrier(group).await?)
+        self.fenced_barrier(group).await
     }
 
     /// Asks the machine something that may wait for the disk, or takes long.

@@ -169,7 +169,7 @@ impl Backend for HostBackend {
 
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
         if self.records.is_sealed(group, self.about.node) {
-            return Err(BackendError::UnknownGroup(group));
+            return Err(self.placed(BackendError::UnknownGroup(group)));
         }
         if let Some(members) = self.events.data_elsewhere(group) {
             return Err(read_error(ReadError::Witness(members)));

@@ -5,12 +5,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
-use multiraft_server_cluster::{Catalog, FIRST_GROUP_ID, address, is_live, members};
+use multiraft_server_cluster::internal::follow::Contact;
+use multiraft_server_cluster::internal::names;
+use multiraft_server_cluster::{Catalog, address, is_live};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,10 +28,17 @@ pub const FILE: &str = "cluster";
 /// The pause between two writes of the file: at least this long, and twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
 
+/// The time by which contacts and the steward's waits are measured.
+pub(crate) fn now() -> Duration {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed()
+}
+
 /// See the module's documentation. It is empty on a node that is not enrolled.
 #[derive(Debug, Default)]
 pub struct LocalRecords {
     catalog: RwLock<Catalog>,
+    contact: Mutex<Option<Contact>>,
     changes: watch::Sender<()>,
     /// Only the changes that can end a tenant's right. Each of its connections waits for these.
     revocations: watch::Sender<()>,
@@ -67,6 +77,23 @@ impl LocalRecords {
 
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
+    }
+
+    /// The directory's leader, as it last answered.
+    pub(crate) fn contact(&self) -> Option<Contact> {
+        *self.contact.lock()
+    }
+
+    /// The same if the copy is current.
+    pub(crate) fn current_leader(&self) -> Option<Contact> {
+        self.contact().filter(|contact| contact.is_current(now()))
+    }
+
+    pub(crate) fn note_contact(&self, contact: Contact) {
+        let mut known = self.contact.lock();
+        if known.is_none_or(|known| known.at <= contact.at) {
+            *known = Some(contact);
+        }
     }
 
     /// Returns whether the records were news.
@@ -132,50 +159,22 @@ impl LocalRecords {
         policy.unwrap_or_default()
     }
 
-    /// Looks at the record of a replica on `node`. A group that was bootstrapped by hand may have the id of another one.
-    fn of_replica<T>(
-        &self,
-        group: GroupId,
-        node: NodeId,
-        look: fn(&GroupRecord) -> T,
-    ) -> Option<T> {
-        let is_its = |record: &&GroupRecord| {
-            record.group_id >= FIRST_GROUP_ID || members(record).any(|member| member == node.get())
-        };
-        self.read().group(group.0).filter(is_its).map(look)
-    }
-
-    /// Whether a replica on `node` belongs to a deleted group.
+    /// Whether a replica on `node` belongs to a deleted group, or was left out by a recovery.
     pub(crate) fn is_sealed(&self, group: GroupId, node: NodeId) -> bool {
-        self.of_replica(group, node, is_live) == Some(false)
+        names::is_stopped(&self.read(), group, node)
     }
 
-    /// The groups that a name can mean on `node`, whose replicas `local` have it in their logs.
-    ///
-    /// A record overrides a replica's name. Where several groups have the name, one that is on this node comes first.
-    pub(crate) fn named(&self, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
-        let catalog = self.read();
-        let recorded = catalog.named(name);
-        local.retain(|group| {
-            recorded.contains(&group.0) || self.of_replica(*group, node, |_| ()).is_none()
-        });
-        if local.is_empty() {
-            local.extend(recorded.iter().copied().map(GroupId));
-        }
-        local
-    }
-
-    /// The ports that `node` serves, by the same rules. `local` has those in the logs of its replicas.
+    /// The ports that `node` serves, by the rules of [`names::named`]. `local` has those in the logs of its replicas.
     pub(crate) fn ports(
         &self,
         node: NodeId,
         mut local: BTreeMap<GroupId, u16>,
     ) -> BTreeMap<GroupId, u16> {
         let catalog = self.read();
-        local.retain(|group, _| self.of_replica(*group, node, |_| ()).is_none());
+        local.retain(|group, _| names::record_of(&catalog, *group, node).is_none());
         for (port, groups) in catalog.ports() {
             let is_served = |group: &GroupId| {
-                groups.len() == 1 || self.of_replica(*group, node, |_| ()).is_some()
+                groups.len() == 1 || names::record_of(&catalog, *group, node).is_some()
             };
             for group in groups.iter().copied().map(GroupId).filter(is_served) {
                 local.entry(group).or_insert(*port);
@@ -199,10 +198,7 @@ impl LocalRecords {
         if claim.directory_id != cluster.directory_id {
             return refuse("is for a tenant of another cluster's directory".to_owned());
         }
-        let record = catalog
-            .group(tenant)
-            .filter(|record| record.tenant_id == tenant && is_live(record));
-        let Some(record) = record else {
+        let Some(record) = catalog.of_tenant(tenant) else {
             return Err(Status::not_found(format!(
                 "the client's certificate is for tenant {tenant}, which does not exist or was deleted"
             )));

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::{GroupId, Index};
-use multiraft_kv::backup::{self, BEGINNING};
+use multiraft_kv::backup::{self, BEGINNING, Bump};
 use multiraft_proto::admin::import_request::Part;
 use multiraft_proto::admin::{ImportOptions, ImportRequest, ImportResponse};
 use multiraft_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
@@ -34,7 +34,7 @@ use super::{AdminService, LOOK_PERIOD};
 use crate::admission::{MOST_BACKUPS, MOST_BACKUPS_OF_GROUP};
 use crate::api::etcd::ETCD_VERSION;
 use crate::error::BackendError;
-use crate::groups::convert;
+use crate::groups::{Backend, convert};
 
 /// Data in a part.
 const PART_BYTES: usize = 256 << 10;
@@ -170,16 +170,23 @@ impl AdminService {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
-        self.agent.check_new(group)?;
+        if !self.agent.awaits_import(group) {
+            self.agent.check_new(group)?;
+        }
         tracing::info!(target: "audit", call = "Import", group = group.0);
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         let (done, response) = oneshot::channel();
         let name = Some(options.name).filter(|name| !name.is_empty());
+        let backend = self.node.gate.backend();
         let view = Upload {
             parts: receiver,
             dir: PathBuf::from(&self.node.about.data_dir),
-            quota: self.node.gate.backend().quota_of(group, name),
-            bump: options.bump_revision,
+            quota: (backend.records().policy(group).quota_bytes)
+                .unwrap_or_else(|| backend.quota_of(group, name)),
+            bump: Bump {
+                amount: options.bump_revision,
+                least: options.least_revision,
+            },
             done: Some(done),
             _held: (self.place(group)?, self.only_import(group)?),
         };

@@ -12,6 +12,7 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 use multiraft_proto::admin::{RecoverQuorumRequest, RecoverQuorumResponse};
 use multiraft_proto::node::MemberConfig;
+use multiraft_server_cluster::internal::recovery::check_survivor;
 use tonic::Status;
 
 use super::{AdminService, PATIENCE};
@@ -209,15 +210,18 @@ impl AdminService {
             membership: Index(request.membership_index),
             last: (Index(request.last_index), Term(request.last_term)),
         };
+        let node = self.node.about.node;
+        let term = self.group(group).await?.term;
+        check_survivor(&self.node.gate.backend().catalog(), group, node, term)?;
         let begun = self.node.host.recover(group, survivors.clone(), seen).await;
         begun.map_err(|error| convert::recover_status(&error))?;
-        let node = self.node.about.node;
         let is_so = |status: &GroupStatus| {
             status.leader == Some(node)
                 && status.membership.joint.is_none()
                 && status.membership.members.keys().eq(&survivors)
         };
         let status = self.insist(group, || {}, is_so).await?;
+        self.agent.await_members(group, &survivors).await;
         Ok(RecoverQuorumResponse {
             term: status.term.0,
             members: convert::member_configs(&status.membership),

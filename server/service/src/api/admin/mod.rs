@@ -154,8 +154,8 @@ impl Admin for AdminService {
     ) -> Result<Response<JoinGroupsResponse>, Status> {
         let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
         let groups = memberships(request.into_inner().groups, convert::group)?;
-        for (group, _) in &groups {
-            self.agent.pin_to_join(*group).await?;
+        for (group, membership) in &groups {
+            self.agent.pin_to_join(*group, membership).await?;
         }
         let failed = self.node.host.join_all(groups, patience).await;
         let refused = refused_groups(&failed, convert::join_status);

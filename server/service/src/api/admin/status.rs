@@ -1,6 +1,7 @@
 //! The state of a node and its groups.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::traits::Log;
@@ -14,6 +15,8 @@ use super::AdminService;
 use crate::error::BackendError;
 use crate::groups::condition::condition;
 use crate::groups::convert;
+
+const REVISION_PATIENCE: Duration = Duration::from_millis(100);
 
 impl AdminService {
     /// The group of this name. If it is not here any more, the refusal tells its id.
@@ -38,6 +41,10 @@ impl AdminService {
             let refusal = Status::not_found(format!("group {missing} is not on this node"));
             return Err(about(*missing, refusal));
         }
+        let revision = match wanted {
+            [group] => self.revision(*group).await,
+            _ => None,
+        };
         let space = self.node.log.space();
         let ports = self.node.gate.backend().ports();
         let shown = groups.iter().map(|group| {
@@ -48,6 +55,7 @@ impl AdminService {
                 log_bytes.unwrap_or_default(),
                 name.unwrap_or_default(),
             );
+            shown.revision = revision.unwrap_or(0);
             if let Some(&port) = ports.get(&group.group) {
                 shown.port = port.into();
                 match self.node.gate.backend().port_state(group.group, port) {
@@ -73,6 +81,20 @@ impl AdminService {
             log: Some(self.log_status(&space)),
             condition: condition(&self.node.host, &self.node.log).into(),
         })
+    }
+
+    /// The revision of a replica that has its state. A status does not wait long for a group that loads, or for a disk.
+    async fn revision(&self, group: GroupId) -> Option<i64> {
+        let known = async {
+            while self.node.events.is_ready(group) {
+                if let Some(revision) = self.node.host.machine().revision_now(group) {
+                    return Some(revision);
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            None
+        };
+        tokio::time::timeout(REVISION_PATIENCE, known).await.ok()?
     }
 
     pub(crate) fn log_status(&self, space: &LogSpace) -> LogStatus {

@@ -80,10 +80,10 @@ impl<B: Backend> AuthService<B> {
         request: Request<T>,
         change: impl FnOnce(T) -> Change,
     ) -> Answered<A> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let change = Some(change(request.into_inner()));
         let request = command::Request::Auth(AuthChange { change });
-        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+        Ok(Reply::new(gate.propose(group, &from, request).await?))
     }
 
     /// Asks the rules something, once all that was committed before is applied here.
@@ -92,9 +92,9 @@ impl<B: Backend> AuthService<B> {
         request: Request<T>,
         ask: impl FnOnce(&Rules, &Caller, T) -> Result<A, AuthRefusal> + Send + 'static,
     ) -> Result<(Option<ResponseHeader>, A), Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let request = request.into_inner();
-        let needed = self.gate.barrier(group, false).await?;
+        let needed = gate.barrier(group, false).await?;
         let told = self.gate.ask(group, move |machine| {
             machine.ask_auth(group, needed, &from, |rules, caller| {
                 ask(rules, caller, request)
@@ -143,8 +143,8 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<AuthenticateRequest>,
     ) -> Answered<AuthenticateResponse> {
         let group = self.gate.group(&request)?;
+        let needed = self.gate.for_call(&request)?.barrier(group, false).await?;
         let AuthenticateRequest { name, password } = request.into_inner();
-        let needed = self.gate.barrier(group, false).await?;
         let member = self.gate.tuning().etcd.as_ref();
         if member.is_some_and(|member| member.refuses_passwords) {
             // A client goes on without a token after `NotEnabled`.

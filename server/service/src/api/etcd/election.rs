@@ -35,9 +35,9 @@ impl<B: Backend> ElectionService<B> {
     ) -> Result<MessageStream<LeaderResponse>, Status> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
-        self.gate.barrier(group, true).await?;
+        binding.gate.barrier(group, true).await?;
         let name = request.into_inner().name;
-        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(binding.gate.clone(), group, from, &name);
         let gate = self.gate.clone();
         // The line keeps the name, and so do both ends of its range.
         let room = gate.tenants().room_for_watch(group, 3 * name.len());
@@ -60,8 +60,8 @@ impl<B: Backend> Election for ElectionService<B> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = grant_if_none(&self.gate, group, &from, lease).await?;
-        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
+        let lease = grant_if_none(&binding.gate, group, &from, lease).await?;
+        let line = WaitQueue::new(binding.gate.clone(), group, from, &name);
         let (place, header) = binding
             .guard(line.join(lease, Some(value)).await?.wait())
             .await?;
@@ -79,10 +79,10 @@ impl<B: Backend> Election for ElectionService<B> {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Reply<ProclaimResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let (name, place) = place_of(leader)?;
-        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(gate, group, from, &name);
         let header = line.change(&place, value).await?;
         // As etcd says it: somebody else leads, or nobody.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
@@ -93,9 +93,9 @@ impl<B: Backend> Election for ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Reply<LeaderResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let name = request.into_inner().name;
-        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
+        let line = WaitQueue::new(gate, group, from, &name);
         let (header, first) = line.first().await?;
         let kv = Some(first.ok_or_else(|| Status::unknown("election: no leader"))?);
         let header = Some(header);
@@ -115,9 +115,9 @@ impl<B: Backend> Election for ElectionService<B> {
         &self,
         request: Request<ResignRequest>,
     ) -> Result<Reply<ResignResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let (name, place) = place_of(request.into_inner().leader)?;
-        let header = WaitQueue::new(self.gate.clone(), group, from, &name)
+        let header = WaitQueue::new(gate, group, from, &name)
             .resign(&place)
             .await?;
         Ok(Reply::new(ResignResponse { header }))

@@ -37,24 +37,30 @@ impl<B: Backend> KvService<B> {
         Self { gate }
     }
 
+    /// The service behind the gate of one call.
+    fn enter<T>(&self, request: &Request<T>) -> Result<(Self, GroupId, Credentials), Status> {
+        let (gate, group, from) = self.gate.enter(request)?;
+        Ok((Self { gate }, group, from))
+    }
+
     /// The answers of `RangeStream`.
     pub(super) async fn in_parts(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<MessageStream<RangeStreamResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         if is_in_key_order(&request) {
             let count = RangeRequest {
                 count_only: true,
                 ..request.clone()
             };
-            let (last, _) = self.read(group, from.clone(), count).await?;
+            let (last, _) = call.read(group, from.clone(), count).await?;
             return Ok(produce(|sink| {
-                Self::new(self.gate.clone()).read_parts(group, from, request, last, sink)
+                call.read_parts(group, from, request, last, sink)
             }));
         }
-        let (whole, held) = self.read(group, from, request).await?;
+        let (whole, held) = call.read(group, from, request).await?;
         Ok(produce(|sink| async move {
             for part in parts(whole) {
                 sink.send(streamed(part), held.clone()).await;
@@ -266,8 +272,8 @@ impl<B: Backend> Kv for KvService<B> {
     type RangeStreamStream = Messages<RangeStreamResponse>;
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Reply<RangeResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
-        let (response, held) = self.read(group, from, request.into_inner()).await?;
+        let (call, group, from) = self.enter(&request)?;
+        let (response, held) = call.read(group, from, request.into_inner()).await?;
         Ok(counted(response, held))
     }
 
@@ -279,10 +285,10 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Reply<PutResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         check_put(&request).map_err(refused)?;
-        self.write(group, &from, command::Request::Put(request))
+        call.write(group, &from, command::Request::Put(request))
             .await
     }
 
@@ -290,23 +296,23 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Reply<DeleteRangeResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         check_delete(&request).map_err(refused)?;
         let request = command::Request::DeleteRange(request);
-        self.write(group, &from, request).await
+        call.write(group, &from, request).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Reply<TxnResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
-        check_txn_within(&request, self.gate.tuning().max_txn_ops).map_err(refused)?;
+        check_txn_within(&request, call.gate.tuning().max_txn_ops).map_err(refused)?;
         if let Some(needs) = Consultation::of(&request)
-            && let Some(response) = self.consult(group, &from, needs, &request).await?
+            && let Some(response) = call.consult(group, &from, needs, &request).await?
         {
             return Ok(response);
         }
-        self.write(group, &from, command::Request::Txn(request))
+        call.write(group, &from, command::Request::Txn(request))
             .await
     }
 
@@ -316,9 +322,9 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Reply<CompactionResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (call, group, from) = self.enter(&request)?;
         let request = command::Request::Compact(request.into_inner());
-        self.write(group, &from, request).await
+        call.write(group, &from, request).await
     }
 }
 

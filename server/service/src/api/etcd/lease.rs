@@ -57,7 +57,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Reply<LeaseGrantResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let mut request = request.into_inner();
         check_lease(&request).map_err(refused)?;
         request.ttl = request.ttl.max(MIN_SECONDS);
@@ -65,16 +65,16 @@ impl<B: Backend> Lease for LeaseService<B> {
             request.id = rand::random_range(1..i64::MAX);
         }
         let request = command::Request::LeaseGrant(request);
-        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+        Ok(Reply::new(gate.propose(group, &from, request).await?))
     }
 
     async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Reply<LeaseRevokeResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let request = command::Request::LeaseRevoke(request.into_inner());
-        Ok(Reply::new(self.gate.propose(group, &from, request).await?))
+        Ok(Reply::new(gate.propose(group, &from, request).await?))
     }
 
     async fn lease_keep_alive(
@@ -83,7 +83,7 @@ impl<B: Backend> Lease for LeaseService<B> {
     ) -> Result<Reply<Self::LeaseKeepAliveStream>, Status> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let (group, binding) = (binding.group, Arc::new(binding));
-        let sender = Arc::new((self.gate.clone(), from));
+        let sender = Arc::new((binding.gate.clone(), from));
         let payer = Arc::clone(&sender);
         let requests = paid(request.into_inner(), move || {
             let payer = Arc::clone(&payer);
@@ -120,9 +120,9 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Reply<LeaseTimeToLiveResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let needed = self.gate.barrier(group, false).await?;
+        let needed = gate.barrier(group, false).await?;
         let need = if keys { Need::Lease(id) } else { Need::Known };
         let lease = self
             .gate
@@ -152,8 +152,8 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Reply<LeaseLeasesResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
-        let needed = self.gate.barrier(group, false).await?;
+        let (gate, group, from) = self.gate.enter(&request)?;
+        let needed = gate.barrier(group, false).await?;
         let leases = self.gate.ask(group, move |machine| {
             machine.check(group, &from, &Need::Leases)?;
             machine.leases(group, needed)

@@ -30,8 +30,8 @@ impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Reply<LockResponse>, Status> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
-        let lease = grant_if_none(&self.gate, group, &from, lease).await?;
-        let line = WaitQueue::new(self.gate.clone(), group, from, &name);
+        let lease = grant_if_none(&binding.gate, group, &from, lease).await?;
+        let line = WaitQueue::new(binding.gate.clone(), group, from, &name);
         let (place, header) = binding.guard(line.join(lease, None).await?.wait()).await?;
         let key = place.key;
         Ok(Reply::new(LockResponse { header, key }))
@@ -41,13 +41,13 @@ impl<B: Backend> Lock for LockService<B> {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Reply<UnlockResponse>, Status> {
-        let (group, from) = self.gate.sender(&request)?;
+        let (gate, group, from) = self.gate.enter(&request)?;
         let delete = DeleteRangeRequest {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
         let delete = command::Request::DeleteRange(delete);
-        let deleted: DeleteRangeResponse = self.gate.propose(group, &from, delete).await?;
+        let deleted: DeleteRangeResponse = gate.propose(group, &from, delete).await?;
         let header = deleted.header;
         Ok(Reply::new(UnlockResponse { header }))
     }

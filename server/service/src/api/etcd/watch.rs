@@ -77,7 +77,7 @@ impl<B: Backend> WatchService<B> {
     ) -> Result<http::Response<Body>, Status> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
-        self.gate.barrier(group, true).await?;
+        binding.gate.barrier(group, true).await?;
         let needs_leader = needs_leader(request.metadata());
         let (answers, stream) = mpsc::channel(MOST_WAITING);
         let dispatcher = self.dispatchers.of(&self.gate, group);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::Credentials;
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
+use multiraft_server_cluster::internal::names;
 use multiraft_server_cluster::{is_directory, is_live};
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
@@ -268,6 +269,10 @@ impl<B: Backend> Gate<B> {
         }
     }
 
+    pub(super) fn node(&self) -> Option<NodeId> {
+        NodeId::new(u32::try_from(self.backend.header_info().member_id).ok()?)
+    }
+
     /// The group that is named so.
     pub fn find(&self, named: GroupRef) -> Result<GroupId, BackendError> {
         let name = match named {
@@ -278,12 +283,9 @@ impl<B: Backend> Gate<B> {
             self.backend.records(),
             self.backend.machine().groups_named(&name),
         );
-        let node = u32::try_from(self.backend.header_info().member_id)
-            .ok()
-            .and_then(NodeId::new);
-        let enrolled = node.filter(|_| records.is_enrolled());
+        let enrolled = self.node().filter(|_| records.is_enrolled());
         if let Some(node) = enrolled {
-            groups = records.named(&name, node, groups);
+            groups = names::named(&records.read(), &name, node, groups);
         }
         match groups[..] {
             [group] => Ok(group),

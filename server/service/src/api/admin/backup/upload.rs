@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use multiraft_engine::snapshot::{SnapshotOut, SnapshotView};
-use multiraft_kv::backup::{self, Imported, Restored, legacy};
+use multiraft_kv::backup::{self, Bump, Imported, Restored, legacy};
 use multiraft_kv::disk_space::free_bytes;
 use multiraft_proto::admin::{Backup, ImportResponse};
 use sha2::{Digest, Sha256};
@@ -32,7 +32,7 @@ pub(super) struct Upload {
     /// Bytes that a group may have; 0: any.
     pub quota: u64,
     /// Added to the revision.
-    pub bump: u64,
+    pub bump: Bump,
     /// Told once all came and was right. Closed when the client has left.
     pub done: Option<oneshot::Sender<ImportResponse>>,
     /// Held until the group has begun, or nothing is left of it.
@@ -189,17 +189,17 @@ impl Incoming {
     }
 
     /// Writes the new group's snapshot from the file, in either format.
-    fn import(mut self, bump: u64, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
+    fn import(mut self, bump: Bump, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
         let mut magic = [0; legacy::MAGIC.len()];
         let is_legacy = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == legacy::MAGIC;
         let (imported, bytes, sha256) = if is_legacy {
             self.write(self.held.len())?;
             self.file.rewind()?;
-            let (imported, checksum) = legacy::import(BufReader::new(self.file), bump, out)?;
+            let (imported, checksum) = legacy::import_bumped(BufReader::new(self.file), bump, out)?;
             (imported, checksum.bytes, checksum.sha256)
         } else {
             let (file, bytes, sha256) = self.end()?;
-            let imported = backup::import((file, bytes), rand::random(), bump, out)?;
+            let imported = backup::import_bumped((file, bytes), rand::random(), bump, out)?;
             (imported, bytes, sha256)
         };
         let backup = Backup {

@@ -1,0 +1,98 @@
+//! A name goes to another group only after its former group has logged that it lost it.
+//!
+//! ```text
+//! delete, rename, replace ─▶ the record holds the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
+//! ```
+
+use multiraft_proto::cluster::GroupRecord;
+use multiraft_server_planner::Health;
+use tonic::Status;
+
+use super::Directory;
+use super::groups::purged;
+use crate::record::{is_sealed, label};
+use crate::{Change, is_live, list, members};
+
+/// Whether a change waits for the group's log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fencing {
+    Logged,
+    Forced,
+}
+
+impl Fencing {
+    pub fn of(is_forced: bool) -> Self {
+        if is_forced {
+            Self::Forced
+        } else {
+            Self::Logged
+        }
+    }
+}
+
+/// A record whose fence is not pending any more.
+pub(super) fn settled(mut group: GroupRecord) -> GroupRecord {
+    match group.pending.take() {
+        Some(pending) if pending.purges => purged(group),
+        Some(_) | None => group,
+    }
+}
+
+impl Directory {
+    /// The change to a record that may have another name or seal.
+    pub(super) fn fenced(
+        &self,
+        old: &GroupRecord,
+        mut new: GroupRecord,
+        fencing: Fencing,
+    ) -> Result<Change, Status> {
+        let differs = (&old.name, is_live(old), is_sealed(old))
+            != (&new.name, is_live(&new), is_sealed(&new));
+        if !(differs || old.pending.is_some()) || !self.catalog.older_nodes().is_empty() {
+            return Ok(Change::of_group(old, settled(new)));
+        }
+        if fencing == Fencing::Forced {
+            let mut change = Change::of_group(old, settled(new));
+            change.response.warnings.extend(self.unfenced_warning(old));
+            return Ok(change);
+        }
+        let pending = new.pending.get_or_insert_default();
+        if differs && is_live(old) {
+            self.check_quorum(old)?;
+            if !old.name.is_empty() && !pending.names.contains(&old.name) {
+                pending.names.push(old.name.clone());
+            }
+        }
+        Ok(Change::of_group(old, new))
+    }
+
+    fn down(&self, nodes: impl Iterator<Item = u32>) -> Vec<u32> {
+        nodes
+            .filter(|node| self.health(*node) != Health::Up)
+            .collect()
+    }
+
+    /// Refuses a group that evidently cannot log a fence. A record does not say which of the other members are witnesses.
+    pub(super) fn check_quorum(&self, group: &GroupRecord) -> Result<(), Status> {
+        let down = self.down(group.nodes.iter().copied());
+        if 2 * down.len() < group.nodes.len() + group.other_members.len() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "nothing was changed: group {} has no quorum to log this, because its nodes {} are down: start them, or add --force",
+            label(group),
+            list(&down)
+        )))
+    }
+
+    pub(super) fn unfenced_warning(&self, group: &GroupRecord) -> Option<String> {
+        let down = self.down(members(group));
+        (!down.is_empty()).then(|| {
+            format!(
+                "group {} has not logged the change: the nodes {} may serve it as before until they reach the cluster",
+                group.group_id,
+                list(&down)
+            )
+        })
+    }
+}

@@ -1,0 +1,198 @@
+//! A tenant moves to a group that was imported for it.
+//!
+//! ```text
+//! `restoring-ID` is recorded ─▶ imported on one node ─▶ given its voters ─▶ the old group is sealed ─▶ one transaction swaps both
+//! ```
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{GroupRecord, Policy, ReplaceGroupRequest, Sighting};
+use multiraft_server_planner::Health;
+use tonic::Status;
+
+use super::Directory;
+use super::fences::Fencing;
+use super::groups::{KEPT_MILLIS, purged, take_id};
+use super::sightings::is_credible;
+use crate::record::{is_sealed, label};
+use crate::{Change, is_live, list};
+
+fn import_name(id: u32) -> String {
+    format!("restoring-{id}")
+}
+
+/// Whether a group waits to replace this one. An operator keeps such a group by renaming it.
+fn is_import_for(group: &GroupRecord, old: &GroupRecord) -> bool {
+    group.predecessor == old.group_id
+        && !is_sealed(group)
+        && group.name == import_name(group.group_id)
+}
+
+fn refuse(why: String) -> Result<Change, Status> {
+    Err(Status::failed_precondition(why))
+}
+
+impl Directory {
+    pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
+        let old = self.tenant(&request.group_id.to_string())?;
+        let (older, fencing) = (self.catalog.older_nodes(), Fencing::of(request.is_forced));
+        if !older.is_empty() {
+            return refuse(format!(
+                "the nodes {} cannot replace a group: upgrade or retire them",
+                list(&older)
+            ));
+        }
+        let is_repeated = request.successor != 0 && old.successor == request.successor;
+        match (request.importer, request.successor) {
+            (0, 0) | (1.., 1..) => Err(Status::invalid_argument(
+                "name either an importer or a successor",
+            )),
+            _ if !is_live(old) && is_repeated => Ok(Change::of_group(old, old.clone())),
+            _ if !is_live(old) => refuse(format!(
+                "group {} was deleted or replaced meanwhile",
+                old.group_id
+            )),
+            _ if old.successor != 0 && !is_repeated && fencing == Fencing::Logged => {
+                refuse(format!(
+                    "group {} is being replaced by group {}, and has not logged that yet: start its nodes, or add --force",
+                    label(old),
+                    old.successor
+                ))
+            }
+            (0, _) => self.seal_for_successor(old, request, fencing),
+            (importer, 0) => self.prepare_import(old, importer, fencing),
+        }
+    }
+
+    fn prepare_import(
+        &self,
+        old: &GroupRecord,
+        importer: u32,
+        fencing: Fencing,
+    ) -> Result<Change, Status> {
+        if fencing == Fencing::Logged {
+            self.check_quorum(old)?;
+        }
+        let node = self.catalog.node(importer);
+        if node.is_none_or(|node| node.wish() != Wish::Active)
+            || self.health(importer) != Health::Up
+        {
+            return refuse(format!(
+                "node {importer} takes no new group: name an active, healthy node in --endpoint"
+            ));
+        }
+        let mut cluster = self.cluster();
+        let id = take_id(&mut cluster)?;
+        let new = GroupRecord {
+            group_id: id,
+            tenant_id: id,
+            name: import_name(id),
+            state: State::Creating.into(),
+            voters: self.managed_voters(old),
+            nodes: vec![importer],
+            policy: old.policy.map(|policy| Policy { port: 0, ..policy }),
+            predecessor: old.group_id,
+            ..GroupRecord::default()
+        };
+        self.check(None, &new)?;
+        let mut change = Change::of_group(&GroupRecord::default(), new);
+        let leftovers = self
+            .catalog
+            .groups()
+            .filter(|group| is_import_for(group, old));
+        change.groups.extend(leftovers.cloned().map(purged));
+        change.cluster = Some(cluster);
+        Ok(change)
+    }
+
+    fn seal_for_successor(
+        &self,
+        old: &GroupRecord,
+        request: &ReplaceGroupRequest,
+        fencing: Fencing,
+    ) -> Result<Change, Status> {
+        let id = request.successor;
+        let Some(new) = self.catalog.group(id).filter(|new| is_import_for(new, old)) else {
+            return refuse(format!(
+                "group {id} is no import for group {}: another command may have superseded it",
+                label(old)
+            ));
+        };
+        if new.state() != State::Active || new.nodes.len() < new.voters as usize {
+            return refuse(format!(
+                "group {id} does not have its {} voters yet",
+                new.voters
+            ));
+        }
+        let new = GroupRecord {
+            first_revision: request.first_revision,
+            ..new.clone()
+        };
+        if fencing == Fencing::Forced {
+            let mut change = self.swap(old, &new);
+            change.response.warnings.extend(self.unfenced_warning(old));
+            return Ok(change);
+        }
+        let sealed = GroupRecord {
+            successor: id,
+            ..old.clone()
+        };
+        let mut change = self.fenced(old, sealed, fencing)?;
+        change.groups.push(new);
+        Ok(change)
+    }
+
+    /// The end of one replacement whose old group has logged its seal. A change of its own is one transaction.
+    pub(super) fn due_replacement(&mut self) -> Option<Change> {
+        let is_due = |seen: &Sighting| {
+            let old = self.catalog.group(seen.group_id)?;
+            (seen.is_fenced && old.successor != 0 && is_live(old) && is_credible(old, seen))
+                .then_some(old)
+        };
+        let old = self.sightings.values().find_map(is_due)?;
+        self.sightings.remove(&old.group_id);
+        Some(
+            match self
+                .catalog
+                .group(old.successor)
+                .filter(|new| is_import_for(new, old))
+            {
+                Some(new) => self.swap(old, new),
+                // The import was deleted or renamed meanwhile, so the old group serves again.
+                None => Change::of_group(
+                    old,
+                    GroupRecord {
+                        successor: 0,
+                        ..old.clone()
+                    },
+                ),
+            },
+        )
+    }
+
+    /// The settings are those of this moment, so credentials that were revoked during the import stay revoked.
+    fn swap(&self, old: &GroupRecord, new: &GroupRecord) -> Change {
+        assert!(
+            is_live(old) && new.tenant_id == new.group_id,
+            "a tenant has one group, and a group one tenant"
+        );
+        let deleted = GroupRecord {
+            state: State::Deleted.into(),
+            purge_at_millis: self.now.millis + KEPT_MILLIS,
+            successor: new.group_id,
+            pending: None,
+            ..old.clone()
+        };
+        let mut change = Change::of_group(old, deleted);
+        change.groups.push(GroupRecord {
+            name: old.name.clone(),
+            tenant_id: old.tenant_id,
+            labels: old.labels.clone(),
+            policy: old.policy,
+            destination: old.destination.clone(),
+            pending: Some(new.pending.clone().unwrap_or_default()),
+            ..new.clone()
+        });
+        change
+    }
+}

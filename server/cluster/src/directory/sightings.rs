@@ -1,0 +1,163 @@
+//! The records follow what the leaders of groups report, and what nodes lack.
+
+use std::collections::BTreeMap;
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::r#move::Reason;
+use multiraft_proto::cluster::{GroupRecord, Move, Policy, Sighting};
+use tonic::Status;
+
+use super::Directory;
+use super::fences::settled;
+use crate::{Change, FIRST_GROUP_ID, members, same_group};
+
+fn has_member(seen: &Sighting, node: u32) -> bool {
+    seen.nodes.contains(&node) || seen.other_members.contains(&node)
+}
+
+/// Whether a report is about this version of a record, and from the history that the record follows.
+///
+/// The members that a recovery has left out may elect a leader among themselves. They can learn the survivors' term from a
+/// refused vote, so the epoch alone does not tell the two histories apart.
+pub(super) fn is_credible(old: &GroupRecord, seen: &Sighting) -> bool {
+    let is_known = |node: &u32| members(old).any(|member| member == *node);
+    let is_later = (seen.epoch, seen.configuration) >= (old.epoch, old.configuration);
+    seen.revision == old.revision
+        && old.state() != State::Purged
+        && same_group(old, seen)
+        && (is_later || seen.nodes.iter().all(is_known))
+        && !old.outcasts.iter().any(|node| has_member(seen, *node))
+}
+
+/// Notes a recovery: the term has leapt, and members are gone that no move has removed.
+fn note_recovery(group: &mut GroupRecord, seen: &Sighting) {
+    let mut present = group.nodes.iter().chain(&group.other_members);
+    let is_gone =
+        |node: &u32| !has_member(seen, *node) && group.r#move.is_none_or(|step| step.from != *node);
+    if seen.epoch > group.epoch && present.any(is_gone) {
+        let left_out: Vec<u32> = members(group)
+            .filter(|node| !has_member(seen, *node) && !group.outcasts.contains(node))
+            .collect();
+        group.outcasts.extend(left_out);
+        (group.epoch, group.r#move, group.destination) = (seen.epoch, None, Vec::new());
+        group.founders.clear();
+    }
+}
+
+/// Whether these members are the end of a move. One that was undone too late has ended like any other.
+fn has_ended(step: Move, group: &Sighting) -> bool {
+    let has_come = step.to == 0 || group.nodes.contains(&step.to);
+    let has_gone = !group.nodes.contains(&step.from);
+    group.other_members.is_empty() && (step.is_undone || (has_come && has_gone))
+}
+
+/// The record of a group that was bootstrapped by hand.
+fn adopted(group: &Sighting) -> Option<GroupRecord> {
+    (1..FIRST_GROUP_ID)
+        .contains(&group.group_id)
+        .then(|| GroupRecord {
+            group_id: group.group_id,
+            tenant_id: group.group_id,
+            name: group.name.clone(),
+            state: State::Active.into(),
+            voters: u32::try_from(group.nodes.len()).unwrap_or(u32::MAX),
+            nodes: group.nodes.clone(),
+            other_members: group.other_members.clone(),
+            configuration: group.configuration,
+            epoch: group.epoch,
+            is_pinned: true,
+            policy: Some(Policy {
+                port: group.port,
+                ..Policy::default()
+            }),
+            ..GroupRecord::default()
+        })
+}
+
+impl Directory {
+    /// Gives a record to a group that was bootstrapped by hand, before its leader has reported it.
+    pub fn register(&self, group: &Sighting) -> Result<Change, Status> {
+        let id = group.group_id;
+        let mut change = Change::default();
+        match self.catalog.group(id) {
+            None => change.groups.extend(adopted(group)),
+            Some(record) if same_group(record, group) => {}
+            Some(_) => {
+                return Err(Status::already_exists(format!(
+                    "the id {id} belongs to another group of the cluster"
+                )));
+            }
+        }
+        Ok(change)
+    }
+
+    /// The record that a report leads to, if it changes.
+    pub(super) fn after_sighting(&mut self, seen: &Sighting) -> Option<GroupRecord> {
+        let Some(old) = self.catalog.group(seen.group_id) else {
+            return adopted(seen);
+        };
+        if !is_credible(old, seen) {
+            return None;
+        }
+        let mut new = old.clone();
+        note_recovery(&mut new, seen);
+        if old.state() == State::Creating {
+            new.set_state(State::Active);
+        }
+        if seen.has_met_all {
+            new.founders.clear();
+        }
+        new.r#move.take_if(|step| has_ended(*step, seen));
+        // The learner of a move is not worth a change, which every node would fetch.
+        if new.r#move.is_none() || new.nodes != seen.nodes {
+            new.nodes.clone_from(&seen.nodes);
+            new.other_members.clone_from(&seen.other_members);
+            new.configuration = seen.configuration;
+        }
+        if new.is_pinned {
+            new.voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
+        }
+        if let Some(progress) = self.moves.get_mut(&seen.group_id) {
+            if seen.percent > progress.percent {
+                progress.since = self.now.led;
+            }
+            progress.percent = seen.percent;
+            progress.waits_for.clone_from(&seen.waits_for);
+        }
+        if seen.is_fenced && old.successor == 0 {
+            new = settled(new);
+        }
+        (new != *old).then_some(new)
+    }
+
+    /// An outcast without a replica may join again. A voter without one is removed, and the planner then grows its group.
+    pub(super) fn after_absences(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        for ((id, node), revision) in std::mem::take(&mut self.absences) {
+            let old = changed.get(&id).or(self.catalog.group(id));
+            let Some(old) =
+                old.filter(|old| old.revision == revision && old.state() != State::Purged)
+            else {
+                continue;
+            };
+            let mut new = old.clone();
+            new.outcasts.retain(|outcast| *outcast != node);
+            let may_shrink = old.nodes.len() > 2 && !old.is_pinned && !self.cluster().is_paused;
+            if may_shrink && old.nodes.contains(&node) {
+                let removal = Move {
+                    from: node,
+                    reason: Reason::Resize.into(),
+                    ..Move::default()
+                };
+                // A move that counts on this voter may never get its majority.
+                let other = old.r#move.map(|step| Move {
+                    is_undone: step.is_undone || step.from != node,
+                    ..step
+                });
+                new.r#move = other.or(Some(removal));
+            }
+            if new != *old {
+                changed.insert(id, new);
+            }
+        }
+    }
+}

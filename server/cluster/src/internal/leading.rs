@@ -1,0 +1,111 @@
+//! The decisions of the directory's leader: whether it may lead, what an order changes, and when the order is done.
+
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::{ClusterRecord, GroupRecord, NodeRecord};
+use tonic::Status;
+
+use crate::record::{is_sealed, label};
+use crate::{Catalog, Change, Directory, directory_group, is_live, list, position};
+
+/// Whether a node with this `copy` may lead from the records in the `log` of a group.
+///
+/// A copy is ahead of the log after a recovery, or after the log was rolled back. A leader would then give out ids and
+/// revisions a second time.
+pub fn check_log(group: GroupId, log: &ClusterRecord, copy: &ClusterRecord) -> Result<(), Status> {
+    if group.0 == directory_group(log.generation) && position(copy) <= position(log) {
+        return Ok(());
+    }
+    Err(Status::unavailable(
+        "multiraft: a copy of the records is newer than the directory's log: if no other node leads the directory, run \
+         `multiraft cluster recover`",
+    ))
+}
+
+/// The nodes with which the leader compares copies, because they do not report. The side with the newer copy sends it.
+///
+/// The nodes that a recovery has retired may run the former directory among themselves.
+pub fn strangers(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
+    let catalog = directory.catalog();
+    let is_retired = |node: &&NodeRecord| node.wish() == Wish::Retired;
+    let is_vacant = |node: &&NodeRecord| {
+        catalog
+            .nodes()
+            .all(|other| is_retired(&other) || other.raft_address != node.raft_address)
+    };
+    let retired = catalog
+        .nodes()
+        .filter(|_| directory.cluster().generation > 0)
+        .filter(is_retired)
+        .filter(is_vacant);
+    let nodes = directory
+        .unheard()
+        .chain(retired)
+        .filter_map(|node| NodeId::new(node.node_id));
+    nodes.filter(|node| *node != leader).collect()
+}
+
+/// The records that an order changes. An adoption takes the nodes' descriptions, and is decided by [`Directory::enrol`].
+pub fn decide(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
+    match order {
+        Order::Barrier(_) | Order::Survey(_) | Order::Plan(_) | Order::Adopt(_) => {
+            Ok(Change::default())
+        }
+        Order::CreateGroups(request) => directory.create_groups(request),
+        Order::UpdateGroup(request) => directory.update_group(request),
+        Order::DeleteGroup(request) => directory.delete_group(request),
+        Order::UndeleteGroup(request) => directory.undelete_group(request),
+        Order::ReplaceGroup(request) => directory.replace_group(request),
+        Order::UpdateNode(request) => directory.update_node(request),
+        Order::UpdateCluster(request) => directory.update_cluster(request),
+        Order::Enrol(node) => directory.enrol(vec![node.clone()]),
+        Order::Register(group) => directory.register(group),
+    }
+}
+
+/// How far an order is that has changed a group.
+#[derive(Debug)]
+pub enum Completion<'a> {
+    Done(&'a GroupRecord),
+    /// The group has not logged its new name or the end of its seal. Nothing else waits for that.
+    Unlogged(&'a GroupRecord),
+    /// The group has not logged that it gives up its name or its tenant. The status is for a caller that waits no longer.
+    Pending(Status),
+}
+
+/// The state of an order whose change has named this group.
+pub fn completion<'a>(
+    catalog: &'a Catalog,
+    order: &Order,
+    group: GroupId,
+) -> Result<Completion<'a>, Status> {
+    let record = catalog.find(&group.to_string())?;
+    let logged = |record: &'a GroupRecord| match record.pending {
+        Some(_) => Completion::Unlogged(record),
+        None => Completion::Done(record),
+    };
+    let holds = record
+        .pending
+        .as_ref()
+        .is_some_and(|pending| is_sealed(record) || !pending.names.is_empty());
+    Ok(match order {
+        Order::UpdateGroup(request) if request.name.is_none() => Completion::Done(record),
+        Order::ReplaceGroup(request) if request.successor != record.successor => {
+            return Err(Status::aborted(format!(
+                "group {} was not replaced: another command came between",
+                label(record)
+            )));
+        }
+        Order::ReplaceGroup(request) if request.successor != 0 && !is_live(record) => {
+            logged(catalog.find(&request.successor.to_string())?)
+        }
+        _ if holds => Completion::Pending(Status::failed_precondition(format!(
+            "the change is recorded, but group {} (id {group}) has not logged it, and keeps its former name reserved: the change \
+             completes when most of the nodes {} take writes, or when the command is repeated with --force",
+            label(record),
+            list(&record.nodes)
+        ))),
+        _ => logged(record),
+    })
+}

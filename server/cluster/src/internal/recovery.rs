@@ -1,0 +1,134 @@
+//! The rules of the two recoveries: of a group's quorum, and of the directory.
+
+use std::collections::BTreeMap;
+
+use multiraft_engine::raft::recovery::TERM_LEAP;
+use multiraft_engine::types::{GroupId, NodeId, Term};
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{NodeRecord, Records};
+use tonic::Status;
+
+use super::names::record_of;
+use crate::{Catalog, founding, is_directory, position};
+
+/// A refusal before any change.
+pub fn refused(why: impl std::fmt::Display) -> Status {
+    Status::failed_precondition(format!("nothing was changed: {why}"))
+}
+
+/// The epoch of a term. Each recovery of a quorum leaps into the next one, and needs no directory for that.
+pub(super) fn epoch(term: Term) -> u64 {
+    term.0 / TERM_LEAP
+}
+
+/// Whether the replica on `node`, which is in this term, may go on without its group's quorum.
+pub fn check_survivor(
+    catalog: &Catalog,
+    group: GroupId,
+    node: NodeId,
+    term: Term,
+) -> Result<(), Status> {
+    if catalog.cluster().is_some() && is_directory(group.0) {
+        return Err(refused(format!(
+            "group {group} is the cluster's directory, and other nodes may have newer records than this replica: run \
+             `multiraft cluster recover`"
+        )));
+    }
+    match record_of(catalog, group, node) {
+        Some(record) if record.outcasts.contains(&node.get()) || epoch(term) < record.epoch => {
+            Err(refused(format!(
+                "group {group} was recovered without the replica on node {node}: choose another survivor, or import a backup"
+            )))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// The recovery of a directory, from the newest copy of its records.
+#[derive(Debug)]
+pub struct Recovery {
+    founder: NodeId,
+    lost: Vec<u32>,
+    newest: Records,
+    /// The nodes that were asked, and whether each has answered.
+    asked: BTreeMap<u32, bool>,
+}
+
+/// What the founder does next.
+#[derive(Debug)]
+pub enum Next {
+    /// It claims a survivor and asks for its copy.
+    Claim(NodeRecord),
+    /// It asks a lost node for its copy.
+    Probe(NodeRecord),
+    /// These survivors store the records, and the founder does so last. Otherwise: 1. the founder alone has a generation, and
+    /// fails; 2. the others recover with a lower one, and run for months; 3. the founder returns, and its records win.
+    Found(Records, Vec<NodeId>),
+}
+
+impl Recovery {
+    pub fn new(founder: NodeId, copy: Records, lost: Vec<u32>) -> Self {
+        Self {
+            founder,
+            lost,
+            newest: copy,
+            asked: [(founder.get(), true)].into(),
+        }
+    }
+
+    /// Takes a node's copy. `None`: the node does not answer.
+    pub fn on_copy(&mut self, node: &NodeRecord, copy: Option<Records>) {
+        let own = self.newest.cluster.unwrap_or_default();
+        let copy = copy.filter(|copy| {
+            copy.cluster
+                .is_some_and(|other| other.directory_id == own.directory_id)
+        });
+        self.asked.insert(node.node_id, copy.is_some());
+        if let Some(copy) =
+            copy.filter(|copy| copy.cluster.as_ref().map(position) > Some(position(&own)))
+        {
+            self.newest = copy;
+        }
+    }
+
+    /// A newer copy may list nodes that the founder's lacks.
+    pub fn next(&self) -> Result<Next, Status> {
+        let find = |id: u32| self.newest.nodes.iter().find(|node| node.node_id == id);
+        let nodes = self.newest.nodes.iter();
+        let survivors =
+            nodes.filter(|node| node.wish() != Wish::Retired && !self.lost.contains(&node.node_id));
+        for node in survivors.clone() {
+            match self.asked.get(&node.node_id) {
+                None => return Ok(Next::Claim(node.clone())),
+                Some(true) => {}
+                Some(false) => {
+                    return Err(refused(format!(
+                        "node {} does not answer, or another recovery has claimed it: start it, or name it in --lost",
+                        node.node_id
+                    )));
+                }
+            }
+        }
+        for &id in &self.lost {
+            let node = find(id).ok_or_else(|| refused(format!("the cluster has no node {id}")))?;
+            match self.asked.get(&id) {
+                None => return Ok(Next::Probe(node.clone())),
+                Some(true) => return Err(refused(format!("node {id} answers, so it is not lost"))),
+                Some(false) => {}
+            }
+        }
+        if find(self.founder.get()).is_none_or(|node| node.wish() == Wish::Retired) {
+            return Err(refused(format!(
+                "node {} is retired: name another node in --endpoint",
+                self.founder
+            )));
+        }
+        let others = survivors
+            .filter_map(|node| NodeId::new(node.node_id))
+            .filter(|node| *node != self.founder);
+        Ok(Next::Found(
+            founding::recover(self.newest.clone(), self.founder.get(), &self.lost),
+            others.collect(),
+        ))
+    }
+}

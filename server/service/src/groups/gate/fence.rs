@@ -1,0 +1,100 @@
+//! A call is served only while its group's own log agrees with the client's choice. [`multiraft_kv::fence`] has the reason.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use multiraft_engine::types::{GroupId, Index};
+use multiraft_kv::{ApplyOutcome, Credentials, Refusal, fence};
+use tonic::{Request, Status};
+
+use super::Gate;
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
+
+impl<B: Backend> Gate<B> {
+    /// As [`Self::sender`], with the gate for the rest of this call.
+    pub(crate) fn enter<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<(Self, GroupId, Credentials), Status> {
+        let (group, from) = self.sender(request)?;
+        Ok((self.for_call(request)?, group, from))
+    }
+
+    /// A gate whose reads and writes fail once the group has lost the name by which this request chooses it.
+    pub(crate) fn for_call<T>(&self, request: &Request<T>) -> Result<Self, Status> {
+        let chosen = self.chosen_name(request)?.map(Arc::from);
+        Ok(Self {
+            chosen,
+            ..self.clone()
+        })
+    }
+
+    /// The name by which this call has chosen its group.
+    pub(crate) fn chosen(&self) -> Option<&str> {
+        self.chosen.as_deref()
+    }
+
+    pub(crate) fn has_fence(&self, group: GroupId) -> bool {
+        self.backend
+            .machine()
+            .with_fence(group, |fence, _| fence.is_some())
+    }
+
+    /// Whether the entries that are applied here admit this call.
+    pub(crate) fn check_fence(&self, group: GroupId) -> Result<(), Status> {
+        let admits = |fence, name: &str| fence::admits(fence, name, self.chosen());
+        let is_admitted = self.backend.machine().with_fence(group, admits);
+        is_admitted.then_some(()).ok_or_else(|| fenced_off(group))
+    }
+
+    /// Whether a serializable read needs no quorum. A node that is cut off cannot know that a name has gone to another tenant.
+    pub(super) fn may_read_locally(&self, group: GroupId) -> bool {
+        let records = self.backend.records();
+        let knows_name =
+            self.chosen.is_none() || !records.is_enrolled() || records.current_leader().is_some();
+        knows_name && self.check_fence(group).is_ok()
+    }
+
+    /// A read barrier, behind which the group still admits this call.
+    pub(super) async fn fenced_barrier(&self, group: GroupId) -> Result<Index, Status> {
+        let needed = self.backend.read_barrier(group).await?;
+        if self.backend.machine().is_loading(group) {
+            Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
+        }
+        self.check_fence(group).map(|()| needed)
+    }
+
+    /// A command with the name under which it came. Only a directory logs fences.
+    pub(super) fn addressed(&self, command: Bytes) -> Bytes {
+        match self.chosen() {
+            Some(name) if self.backend.records().is_enrolled() => fence::addressed(&command, name),
+            Some(_) | None => command,
+        }
+    }
+
+    /// A group without a fence has applied a command under any name. Its outcome is then withheld.
+    pub(super) fn check_outcome(
+        &self,
+        group: GroupId,
+        outcome: &ApplyOutcome,
+    ) -> Result<(), Status> {
+        if matches!(outcome.result, Err(Refusal::Renamed)) {
+            Err(fenced_off(group))
+        } else if self.chosen.is_some()
+            && !self.has_fence(group)
+            && self.check_fence(group).is_err()
+        {
+            Err(BackendError::Timeout.into())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn fenced_off(group: GroupId) -> Status {
+    BackendError::Unavailable(format!(
+        "group {group} was renamed, deleted or replaced: try again"
+    ))
+    .into()
+}

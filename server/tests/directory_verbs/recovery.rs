@@ -1,0 +1,164 @@
+//! Restores, and groups that have lost their quorum.
+
+use serde_json::{Value, json};
+
+use super::{Shell, api};
+use crate::support::cli::until;
+use crate::support::{Cluster, free_ports};
+
+impl Shell<'_> {
+    async fn awaits(&self, line: &str, words: &str) -> String {
+        let mut last = String::new();
+        until(line, || {
+            let (_, out, error) = self.run(line);
+            last = out + &error;
+            (last.contains(words), last.clone())
+        })
+        .await;
+        last
+    }
+
+    async fn awaits_voters(&self, name: &str, count: usize) {
+        until("the group has its voters", || {
+            let group = self.group(name);
+            (
+                group["nodes"].as_array().map(Vec::len) == Some(count),
+                group.to_string(),
+            )
+        })
+        .await;
+    }
+
+    /// Returns the revision with which the new group begins.
+    fn restore(&self, name: &str, flags: &str) -> u64 {
+        let changed = self.json(&format!(
+            "group import {name} good.db --replace --confirm {name} {flags}"
+        ));
+        changed["groups"][0]["firstRevision"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap()
+    }
+}
+
+#[tokio::test]
+async fn tenants_survive_restores_and_lost_quorums() {
+    let mut cluster = Cluster::start(5);
+    cluster.ready().await;
+    let dir = tempfile::tempdir().unwrap();
+    let shell = Shell::at(dir.path(), &cluster.nodes[0]);
+    let three = cluster.nodes[..3]
+        .iter()
+        .map(api)
+        .collect::<Vec<_>>()
+        .join(",");
+    shell.done(&format!("cluster init --endpoint {three}"));
+    shell.awaits("node list --json", r#""nodes":[1,2,3]"#).await;
+    restore(&shell).await;
+
+    let [four, five] = [3, 4].map(|at| &cluster.nodes[at]);
+    let adopt = format!(
+        "cluster adopt 127.0.0.1:{} 127.0.0.1:{}",
+        four.raft_port, five.raft_port
+    );
+    shell.done(&format!("group create orders --endpoint {}", api(five)));
+    shell.says(&adopt, 1, "belongs to the cluster's group");
+    shell.done(&format!("group rename orders own --endpoint {}", api(five)));
+    shell.done(&adopt);
+    for name in ["orders", "copy"] {
+        shell.done(&format!("group move {name} --to 1,4,5"));
+    }
+    for node in &mut cluster.nodes[3..] {
+        node.kill();
+    }
+    lose_quorum(&shell).await;
+
+    for node in &mut cluster.nodes[3..] {
+        node.start();
+    }
+    cluster.ready().await;
+    shell.awaits_voters("orders", 3).await;
+    for node in &cluster.nodes {
+        shell
+            .awaits(
+                &format!("kv get --group orders k --endpoint {}", api(node)),
+                "recovered",
+            )
+            .await;
+    }
+}
+
+async fn restore(shell: &Shell<'_>) {
+    shell.done(&format!(
+        "group create orders --quota 1GiB --label team=shop --port {}",
+        free_ports(1)[0]
+    ));
+    shell.done("kv put --group orders k good");
+    shell.done("group export orders good.db");
+    shell.done("kv put --group orders k damaged");
+    let old = shell.group("orders");
+    shell.says(
+        "group import orders good.db --replace",
+        2,
+        "--confirm orders",
+    );
+    shell.says(
+        "group import orders none.db --replace --confirm orders",
+        1,
+        "is unchanged",
+    );
+    assert!(!shell.done("group list").contains("restoring"));
+    assert_eq!(shell.done("kv get --group orders k"), "damaged");
+
+    assert_eq!(
+        [(); 2].map(|()| shell.restore("orders", "")),
+        [1_000_000_003, 2_000_000_003]
+    );
+    let new = shell.group("orders");
+    assert_eq!(
+        (&new["nodes"], &new["policy"], &new["labels"]),
+        (&json!([1, 2, 3]), &old["policy"], &old["labels"])
+    );
+    assert_eq!(shell.done("kv get --group orders k"), "good");
+    shell.says(
+        &format!("group undelete {} --name former", old["groupId"]),
+        1,
+        "was replaced",
+    );
+
+    shell.done("group import copy good.db");
+    shell.done("group manage copy");
+    shell.awaits_voters("copy", 3).await;
+}
+
+/// Of the voters of `orders` and `copy`, only node 1 runs.
+async fn lose_quorum(shell: &Shell<'_>) {
+    until("two nodes are silent", || {
+        let list = shell.done("node list --json");
+        (list.matches("SILENT").count() == 2, list)
+    })
+    .await;
+    for line in [
+        "group delete copy --confirm copy",
+        "group rename copy other",
+        "group import copy good.db --replace --confirm copy",
+    ] {
+        shell.says(line, 1, "or add --force");
+    }
+    shell.says(
+        "group delete copy --confirm copy --force",
+        0,
+        "the nodes 4, 5 may serve it",
+    );
+    assert_eq!(shell.group("copy"), Value::Null);
+
+    let recover = "group recover-quorum orders --survivors 1";
+    let plan = shell.awaits(recover, "--confirm ").await;
+    shell.done(&format!(
+        "{recover} --confirm {}",
+        plan.split_whitespace().last().unwrap()
+    ));
+    shell.done("kv put --group orders k recovered");
+    shell.awaits_voters("orders", 1).await;
+}
