@@ -1,0 +1,184 @@
+//! The faults that a seed draws. Each ends by itself, except a wipe.
+
+use multiraft_engine::shard::ShardInput;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::admin::NodeCondition;
+use multiraft_server_cluster::is_directory;
+use rand::Rng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+
+use crate::operator::NAMES;
+use crate::tenants::Choice;
+use crate::world::{SECOND, World};
+
+/// The time in which faults begin, and the longest of them.
+const FAULT_TIME: u64 = 60 * SECOND;
+const LONGEST: u64 = 25 * SECOND;
+
+impl World {
+    /// Each seed has its own kinds and rate of faults, so that some clusters work most of the time.
+    pub fn suffer(&mut self) {
+        for name in &NAMES[1..] {
+            self.create(NodeId::new(1).unwrap(), name);
+        }
+        self.pass(2 * SECOND);
+        self.lateness = *[0.0, 0.01, 0.1].choose(&mut self.rng).unwrap();
+        let kinds = (0..8).choose_multiple(&mut self.rng, 3);
+        let period = self.rng.random_range(40..200);
+        for tick in 0..FAULT_TIME + LONGEST {
+            self.pass(1);
+            self.judge_generations();
+            let Some(node) = self.any_node() else {
+                continue;
+            };
+            match self.rng.random_range(0..20) {
+                0..4 => {
+                    let name = self.any_name();
+                    self.put(node, Choice::Name(name));
+                }
+                4 | 5 => {
+                    let tenant = self.any_group().tenant_id;
+                    self.put(node, Choice::Tenant(tenant));
+                }
+                6 if self.is_awake(node) => self.any_command(node),
+                _ => {}
+            }
+            if tick < FAULT_TIME && self.rng.random_ratio(1, period) {
+                let kind = *kinds.choose(&mut self.rng).unwrap();
+                self.inflict(kind, node);
+            }
+        }
+        self.lateness = 0.0;
+    }
+
+    fn inflict(&mut self, kind: u32, id: NodeId) {
+        let length = self.rng.random_range(SECOND..LONGEST);
+        match kind {
+            0 => self.stop(id, length),
+            1 => {
+                self.note("pause", format_args!("node {id} for {length}"));
+                self.node(id).paused_until = self.tick + length;
+            }
+            2 | 3 => self.partition(length),
+            4 => {
+                self.hang(id);
+                self.at(id, length, move |world| world.end_hang(id));
+            }
+            5 if self.rng.random()
+                && self
+                    .machines
+                    .values()
+                    .filter(|machine| machine.saved.cluster.is_some())
+                    .count()
+                    > 3 =>
+            {
+                self.crash(id);
+                self.machines.remove(&id);
+                self.note("wipe", format_args!("node {id}"));
+                self.add_machine();
+            }
+            5 => self.lose_replica(id),
+            _ => self.lose_majority(),
+        }
+    }
+
+    fn stop(&mut self, id: NodeId, length: u64) {
+        self.crash(id);
+        self.after(length, move |world| world.start(id));
+    }
+
+    /// One partition in three loses the messages of one direction only.
+    fn partition(&mut self, length: u64) {
+        let count = self.rng.random_range(1..=3);
+        let side = self
+            .machines
+            .keys()
+            .copied()
+            .choose_multiple(&mut self.rng, count);
+        let others = self
+            .machines
+            .keys()
+            .copied()
+            .filter(|other| !side.contains(other));
+        let mut cuts: Vec<_> = others
+            .flat_map(|other| side.iter().map(move |id| (*id, other)))
+            .collect();
+        if self.rng.random_ratio(2, 3) {
+            cuts.extend(cuts.clone().into_iter().map(|(from, to)| (to, from)));
+        }
+        self.note("partition", format_args!("{side:?} for {length}"));
+        self.cuts.extend(&cuts);
+        self.after(length, move |world| {
+            world.cuts.retain(|cut| !cuts.contains(cut));
+            // A connection that has lost bytes has ended.
+            for (id, peer) in cuts
+                .into_iter()
+                .flat_map(|(from, to)| [(from, to), (to, from)])
+            {
+                world.at(id, 0, move |world| {
+                    world.node(id).engine.inbox.push(ShardInput::PeerDown(peer))
+                });
+            }
+        });
+    }
+
+    pub fn hang(&mut self, id: NodeId) {
+        self.note("hang", format_args!("node {id}"));
+        self.node(id).engine.is_hung = true;
+        self.at(id, SECOND, move |world| {
+            let node = world.node(id);
+            if node.engine.is_hung {
+                node.condition = NodeCondition::Stuck;
+                node.engine.inbox.push(ShardInput::GiveWay);
+            }
+        });
+    }
+
+    pub fn end_hang(&mut self, id: NodeId) {
+        self.trace(format_args!("the disk of node {id} goes on"));
+        let node = self.node(id);
+        (node.engine.is_hung, node.condition) = (false, NodeCondition::Serving);
+        node.engine.inbox.push(ShardInput::LeadAgain);
+    }
+
+    /// A node returns without one of its replicas.
+    fn lose_replica(&mut self, id: NodeId) {
+        let engine = &mut self.nodes.get_mut(&id).unwrap().engine;
+        if let Some(group) = engine.replicas.keys().copied().choose(&mut self.rng) {
+            engine.shard.discard(group);
+            engine.status(group, self.tick);
+            self.judge.destroyed.insert((group, id));
+            self.note("lost replica", format_args!("node {id}, group {group}"));
+            self.stop(id, 1);
+        }
+    }
+
+    /// One voter falls behind, the others fail, the operator recovers in one way or the other, and they return.
+    fn lose_majority(&mut self) {
+        let record = self.any_group();
+        let group = GroupId(record.group_id);
+        let mut voters: Vec<NodeId> = record
+            .nodes
+            .iter()
+            .copied()
+            .filter_map(NodeId::new)
+            .collect();
+        let survivor = voters.swap_remove(self.rng.random_range(0..voters.len()));
+        let lag = self.rng.random_range(1..10 * SECOND);
+        self.stop(survivor, lag + 1);
+        self.after(lag, move |world| {
+            let length = world.rng.random_range(5 * SECOND..LONGEST - lag);
+            for voter in voters {
+                world.stop(voter, length);
+            }
+        });
+        self.after(lag + 3 * SECOND, move |world| {
+            world.recover_quorum(survivor, group)
+        });
+        if is_directory(group.0) {
+            self.after(lag + 4 * SECOND, move |world| {
+                world.recover_directory(survivor)
+            });
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! The invariants that hold at every moment. A forced command or a recovery excuses only what its manual gives up.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::{GroupRecord, Records};
+use multiraft_server_cluster::{Catalog, is_directory, is_live, position};
+
+use crate::tenants::{Call, Choice};
+use crate::world::World;
+
+/// The label with which the operator tells its creations apart.
+pub const OWNER: &str = "owner";
+
+/// The recoveries of one group's quorum.
+#[derive(Debug, Default)]
+pub struct Recovered {
+    pub lost: BTreeSet<NodeId>,
+    /// The first copy whose record has none of the lost members.
+    pub recorded: Option<(u32, u64)>,
+}
+
+#[derive(Default)]
+pub struct Judge {
+    /// The newest copy that any node has had.
+    pub newest: Catalog,
+    /// The values that each group must keep.
+    pub kept: BTreeMap<GroupId, Vec<u64>>,
+    pub acknowledged: BTreeSet<u64>,
+    pub recovered: BTreeMap<GroupId, Recovered>,
+    /// The replicas that a fault has destroyed.
+    pub destroyed: BTreeSet<(GroupId, NodeId)>,
+    /// The groups that any directory has purged.
+    pub purged: BTreeSet<GroupId>,
+    /// The last tick at which a machine had the records of a former directory.
+    pub last_split: u64,
+    /// What each id was created for: an owner, or the replacement of a group.
+    origins: BTreeMap<u32, String>,
+    /// The groups that each name and each tenant were given to, with the tick.
+    holders: BTreeMap<Choice, Vec<(u64, GroupId)>>,
+    forced: BTreeSet<GroupId>,
+}
+
+impl Judge {
+    pub fn on_order(&mut self, order: &Order, groups: &[GroupRecord]) {
+        let is_forced = match order {
+            Order::UpdateGroup(request) => request.is_forced,
+            Order::DeleteGroup(request) => request.is_forced,
+            Order::ReplaceGroup(request) => request.is_forced,
+            _ => false,
+        };
+        self.forced.extend(
+            groups
+                .iter()
+                .filter(|_| is_forced)
+                .map(|group| GroupId(group.group_id)),
+        );
+    }
+}
+
+impl World {
+    /// An id has one tenant for ever, and a name or a tenant has one live group.
+    pub fn judge_records(&mut self, id: NodeId, records: &Records) {
+        for group in records
+            .groups
+            .iter()
+            .filter(|group| !is_directory(group.group_id))
+        {
+            if group.state() == State::Purged {
+                self.judge.purged.insert(GroupId(group.group_id));
+                continue;
+            }
+            let origin = match group.predecessor {
+                0 => group.labels[OWNER].clone(),
+                replaced => format!("the successor of {replaced}"),
+            };
+            let first = self
+                .judge
+                .origins
+                .entry(group.group_id)
+                .or_insert_with(|| origin.clone());
+            assert_eq!(*first, origin, "the id {} has two tenants", group.group_id);
+        }
+        let news = self.nodes[&id].catalog.news_for(
+            &self
+                .judge
+                .newest
+                .cluster()
+                .copied()
+                .or(records.cluster.map(|mut first| {
+                    first.revision = 0;
+                    first
+                }))
+                .unwrap(),
+        );
+        let Some(news) = news else { return };
+        let copy = position(&news.cluster.unwrap());
+        news.nodes
+            .iter()
+            .for_each(|node| self.trace(format_args!("{copy:?} {node:?}")));
+        news.groups
+            .iter()
+            .for_each(|group| self.trace(format_args!("{copy:?} {group:?}")));
+        let judge = &mut self.judge;
+        judge.newest.apply(news);
+        let mut taken = BTreeSet::new();
+        for record in judge
+            .newest
+            .groups()
+            .filter(|group| is_live(group) && !is_directory(group.group_id))
+        {
+            let group = GroupId(record.group_id);
+            for choice in [
+                Choice::Name(record.name.clone()),
+                Choice::Tenant(record.tenant_id),
+            ] {
+                assert!(taken.insert(choice.clone()), "{choice:?} has two records");
+                let holders = judge.holders.entry(choice).or_default();
+                if holders.last().is_none_or(|(_, holder)| *holder != group) {
+                    holders.push((self.tick, group));
+                }
+            }
+            if let Some(recovery) = judge.recovered.get_mut(&group)
+                && recovery
+                    .lost
+                    .iter()
+                    .all(|node| !record.nodes.contains(&node.get()))
+            {
+                recovery.recorded.get_or_insert(copy);
+            }
+        }
+    }
+
+    /// Notes whether two generations of the directory are about.
+    pub fn judge_generations(&mut self) {
+        let newest = self.judge.newest.cluster().unwrap().generation;
+        if self
+            .machines
+            .values()
+            .filter_map(|machine| machine.saved.cluster)
+            .any(|copy| copy.generation != newest)
+        {
+            self.judge.last_split = self.tick;
+        }
+    }
+
+    /// A name has one writable group at a time: a write that began after the name went to another group is not acknowledged.
+    pub fn judge_write(&mut self, id: NodeId, group: GroupId, call: &Call) {
+        self.note("write", format_args!("node {id}, group {group}: {call:?}"));
+        self.judge_generations();
+        let judge = &mut self.judge;
+        judge.acknowledged.insert(call.value);
+        let is_split = call.began <= judge.last_split;
+        let holders = judge
+            .holders
+            .get(&call.choice)
+            .map_or(&[][..], Vec::as_slice);
+        let first = holders
+            .iter()
+            .rposition(|(at, _)| *at < call.began)
+            .unwrap_or(0);
+        let is_holder = holders[first..].iter().any(|(_, holder)| *holder == group);
+        let recovery = judge.recovered.get(&group);
+        let is_unfenced = judge.forced.contains(&group)
+            || recovery.is_some()
+            || judge.newest.group(group.0).is_none();
+        assert!(
+            is_holder || is_unfenced || is_split,
+            "a name has two writable groups: {group} takes {call:?}; {holders:?}"
+        );
+        // A node that knows of a recovery never routes to the side that it has left out.
+        if recovery.is_none_or(|recovery| {
+            !is_split && recovery.recorded.is_some_and(|copy| copy <= call.copy)
+        }) {
+            judge.kept.entry(group).or_default().push(call.value);
+        }
+    }
+
+    /// No needed replica is deleted: the newest membership of a group that is not purged does not count on it.
+    pub fn judge_discard(&mut self, id: NodeId, group: GroupId) {
+        self.note("discard", format_args!("node {id}, group {group}"));
+        let is_former = is_directory(group.0)
+            && self
+                .judge
+                .newest
+                .directory()
+                .is_some_and(|it| it.group_id != group.0);
+        let lost = self
+            .judge
+            .recovered
+            .get(&group)
+            .map(|recovery| recovery.lost.clone())
+            .unwrap_or_default();
+        if is_former || self.judge.purged.contains(&group) || lost.contains(&id) {
+            return;
+        }
+        let others = self.nodes.iter().filter(|(node, _)| !lost.contains(node));
+        let memberships =
+            others.filter_map(|(_, node)| Some(&node.engine.replicas.get(&group)?.membership));
+        let record = self.judge.newest.group(group.0);
+        let is_voter = match memberships.max_by_key(|membership| membership.index) {
+            Some(newest) if record.is_none_or(|record| record.configuration <= newest.index.0) => {
+                newest
+                    .members
+                    .get(&id)
+                    .is_some_and(|member| member.role == MemberRole::Voter)
+            }
+            Some(_) | None => record.is_some_and(|record| record.nodes.contains(&id.get())),
+        };
+        assert!(
+            !is_voter,
+            "node {id} deletes a replica that group {group} needs"
+        );
+    }
+}

@@ -1,0 +1,80 @@
+//! A deterministic simulation of the control plane: the node's own decisions, on real shards and logs.
+//!
+//! ```text
+//! founding ─▶ faults, operator commands and tenants' writes ─▶ the faults end ─▶ rest ─▶ one hung disk ─▶ rest
+//! ```
+//! `SEEDS=FIRST..END` chooses the seeds, and `TRACE=1` prints what happens.
+
+#![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
+
+mod engine;
+mod faults;
+mod judge;
+mod node;
+mod office;
+mod operator;
+mod settle;
+mod tenants;
+mod world;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::catch_unwind;
+
+use world::World;
+
+/// How often each kind of event has happened.
+type Counts = BTreeMap<&'static str, u64>;
+
+const SEEDS: Range<u64> = 0..60;
+
+fn run(seed: u64) -> Counts {
+    let mut world = World::new(seed);
+    world.suffer();
+    world.settle();
+    world.counts
+}
+
+#[test]
+fn the_control_plane_survives_faults_and_operators() {
+    let chosen = std::env::var("SEEDS").ok().map(|text| {
+        let (first, end) = text.split_once("..").expect("SEEDS is FIRST..END");
+        first.parse().unwrap()..end.parse().unwrap()
+    });
+    let (mut all, mut failed) = (Counts::new(), Vec::new());
+    for seed in chosen.clone().unwrap_or(SEEDS) {
+        let Ok(counts) = catch_unwind(|| run(seed)) else {
+            eprintln!(
+                "replay: TRACE=1 SEEDS={seed}..{} cargo test -p multiraft-server-cluster --test simulation survives",
+                seed + 1
+            );
+            failed.push(seed);
+            continue;
+        };
+        for (event, count) in counts {
+            *all.entry(event).or_default() += count;
+        }
+    }
+    println!("{all:?}");
+    assert!(failed.is_empty(), "failed seeds: {failed:?}");
+    for event in [
+        "write",
+        "fenced write",
+        "replacement",
+        "wipe",
+        "quorum recovery",
+        "directory recovery",
+        "discard",
+        "hung node replaced",
+    ] {
+        assert!(
+            chosen.is_some() || all.contains_key(event),
+            "no seed has a {event}"
+        );
+    }
+}
+
+#[test]
+fn a_seed_replays() {
+    assert_eq!(run(1), run(1));
+}

@@ -1,0 +1,305 @@
+//! After the faults: one directory remains, the plan comes to rest, and each tenant is served with all its writes.
+
+use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::{
+    DeleteGroupRequest, GroupRecord, PlanRequest, UpdateClusterRequest, UpdateGroupRequest,
+};
+use multiraft_server_cluster::internal::steward::Replicas;
+use multiraft_server_cluster::{is_directory, is_live};
+use rand::Rng;
+use rand::seq::IteratorRandom;
+
+use crate::tenants::Choice;
+use crate::world::{SECOND, World};
+
+/// Long enough for a move that stalls, is undone and is tried again.
+const PATIENCE: u64 = 900 * SECOND;
+
+fn voters(record: &GroupRecord) -> impl Iterator<Item = NodeId> {
+    record.nodes.iter().copied().filter_map(NodeId::new)
+}
+
+impl World {
+    pub fn settle(&mut self) {
+        self.trace(format_args!("the faults have ended"));
+        self.pass(10 * SECOND);
+        self.come_to_rest();
+        self.check_service(None);
+        if self.rng.random_ratio(1, 4) {
+            self.outlive_hung_node();
+        }
+        self.pass(SECOND);
+        for record in self
+            .groups()
+            .filter(|record| !is_directory(record.group_id))
+        {
+            let group = GroupId(record.group_id);
+            let leader = self
+                .leader_of(&record)
+                .unwrap_or_else(|| panic!("group {group} has no leader"));
+            let values = self.nodes[&leader]
+                .engine
+                .machine
+                .peek(group, |state| state.values.clone())
+                .unwrap();
+            let lost = self
+                .judge
+                .kept
+                .get(&group)
+                .into_iter()
+                .flatten()
+                .find(|value| !values.contains(value));
+            assert_eq!(lost, None, "group {group} has lost an acknowledged write");
+        }
+    }
+
+    fn groups(&self) -> std::vec::IntoIter<GroupRecord> {
+        let groups = self
+            .judge
+            .newest
+            .groups()
+            .filter(|record| record.state() != State::Purged);
+        groups.cloned().collect::<Vec<_>>().into_iter()
+    }
+
+    fn active_nodes(&self) -> Vec<NodeId> {
+        let is_active = |id: &NodeId| {
+            self.judge
+                .newest
+                .node(id.get())
+                .is_none_or(|node| node.wish() == Wish::Active)
+        };
+        self.nodes.keys().copied().filter(is_active).collect()
+    }
+
+    fn leader_of(&self, record: &GroupRecord) -> Option<NodeId> {
+        let leads = |id: &NodeId| {
+            self.nodes
+                .get(id)
+                .and_then(|node| node.engine.replica(GroupId(record.group_id))?.1)
+                == Some(*id)
+        };
+        voters(record).find(leads)
+    }
+
+    fn come_to_rest(&mut self) {
+        let end = self.tick + PATIENCE;
+        loop {
+            self.repair();
+            self.pass(3 * SECOND);
+            self.judge_generations();
+            let Err(unrest) = self.check_rest() else {
+                return;
+            };
+            self.trace(format_args!("unrest: {unrest}"));
+            if self.tick > end {
+                for (id, node) in &self.nodes {
+                    node.engine
+                        .replicas
+                        .iter()
+                        .for_each(|replica| self.trace(format_args!("node {id}: {replica:?}")));
+                }
+                panic!("the cluster does not come to rest: {unrest}");
+            }
+        }
+    }
+
+    /// What the manual asks of an operator. Only a group that wipes have left without a majority is given up.
+    fn repair(&mut self) {
+        if self.active_nodes().len() < 6 {
+            self.add_machine();
+        }
+        let at = self.any_node().unwrap();
+        let resume = UpdateClusterRequest {
+            is_paused: Some(false),
+            confirms_failures: true,
+            ..UpdateClusterRequest::default()
+        };
+        self.submit(at, Order::UpdateCluster(resume), |_, _| {});
+        for record in self.groups() {
+            let group = record.group_id.to_string();
+            let is_abandoned = record.predecessor != 0 && record.state() == State::Creating;
+            let is_dead = self.leader_of(&record).is_none() && self.is_destroyed(&record);
+            if is_dead && is_directory(record.group_id) {
+                self.recover_directory(at);
+            } else if is_dead || is_abandoned {
+                self.note("group given up", format_args!("{group}"));
+                self.submit(
+                    at,
+                    Order::DeleteGroup(DeleteGroupRequest {
+                        group,
+                        is_immediate: true,
+                        is_forced: true,
+                    }),
+                    |_, _| {},
+                );
+            } else if record.is_pinned {
+                self.submit(
+                    at,
+                    Order::UpdateGroup(UpdateGroupRequest {
+                        group,
+                        is_pinned: Some(false),
+                        ..UpdateGroupRequest::default()
+                    }),
+                    |_, _| {},
+                );
+            }
+        }
+    }
+
+    fn is_destroyed(&self, record: &GroupRecord) -> bool {
+        let group = GroupId(record.group_id);
+        let is_gone = |id: &NodeId| {
+            self.nodes.get(id).is_none_or(|node| {
+                self.judge.destroyed.contains(&(group, *id)) && !node.engine.has_state(group)
+            })
+        };
+        let lacks_majority = |membership: &Membership| {
+            (membership.configuration().halves().iter()).any(|half| {
+                !half.is_empty() && 2 * half.iter().filter(|id| is_gone(id)).count() >= half.len()
+            })
+        };
+        let mut replicas = self
+            .nodes
+            .values()
+            .filter_map(|node| node.engine.replicas.get(&group));
+        self.judge.purged.contains(&group)
+            || 2 * voters(record).filter(is_gone).count() >= record.nodes.len()
+            || replicas.any(|replica| lacks_majority(&replica.membership))
+    }
+
+    fn check_rest(&self) -> Result<(), String> {
+        let directories: Vec<_> = self
+            .nodes
+            .values()
+            .filter_map(|node| node.office.as_ref()?.directory.as_ref())
+            .collect();
+        let [directory] = directories[..] else {
+            return Err(format!("{} directories", directories.len()));
+        };
+        if let Some((id, _)) = self
+            .nodes
+            .iter()
+            .find(|(_, node)| node.catalog.cluster() != self.judge.newest.cluster())
+        {
+            return Err(format!("node {id} has other records"));
+        }
+        let plan = directory.plan(PlanRequest::default()).unwrap();
+        if !(plan.moves.is_empty() && plan.steps.is_empty())
+            || directory.awaits_reports()
+            || self.active_nodes().len() < 6
+        {
+            return Err(format!("{plan:?}"));
+        }
+        for record in self.groups() {
+            let (group, unrest) = (GroupId(record.group_id), |what| {
+                format!("{what}: {record:?}")
+            });
+            let leader = self.leader_of(&record).ok_or_else(|| unrest("no leader"))?;
+            let membership = &self.nodes[&leader].engine.replicas[&group].membership;
+            if record.pending.is_some()
+                || record.state() == State::Creating
+                || !membership
+                    .configuration()
+                    .voters
+                    .iter()
+                    .copied()
+                    .eq(voters(&record))
+            {
+                return Err(unrest("the record differs from its group"));
+            }
+            let follows = |id| {
+                self.nodes.get(&id).is_some_and(|node| {
+                    node.engine.has_state(group)
+                        && !node.engine.is_hung
+                        && node.engine.replicas[&group].leader == Some(leader)
+                })
+            };
+            if self.is_managed(&record)
+                && (record.nodes.len() != record.voters as usize || !voters(&record).all(follows))
+            {
+                return Err(unrest("a voter is missing"));
+            }
+            let leaders = self.nodes.iter().filter(|(id, node)| {
+                !node.engine.is_hung
+                    && node
+                        .engine
+                        .replicas
+                        .get(&group)
+                        .is_some_and(|replica| replica.leader == Some(**id))
+            });
+            if leaders.count() > 1 {
+                return Err(unrest("two leaders"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The planner leaves a group alone if it is pinned, or if it counts on nodes that the operator has retired by mistake.
+    fn is_managed(&self, record: &GroupRecord) -> bool {
+        let counts = |id: &NodeId| {
+            self.nodes.contains_key(id)
+                && self
+                    .judge
+                    .newest
+                    .node(id.get())
+                    .is_some_and(|node| node.wish() != Wish::Retired)
+        };
+        !record.is_pinned && 2 * voters(record).filter(counts).count() > record.nodes.len()
+    }
+
+    /// Each tenant is served through each node but the `sick` one. A hung node is not replaced within this time.
+    fn check_service(&mut self, sick: Option<NodeId>) {
+        let tenants = self
+            .groups()
+            .filter(|record| is_live(record) && !is_directory(record.group_id));
+        let choices = tenants
+            .flat_map(|record| [Choice::Name(record.name), Choice::Tenant(record.tenant_id)]);
+        let nodes = self.nodes.keys().copied().filter(|id| Some(*id) != sick);
+        let mut waiting: Vec<_> = choices
+            .flat_map(|choice| nodes.clone().map(move |id| (id, choice.clone(), 0)))
+            .collect();
+        for _ in 0..10 {
+            for (id, choice, value) in &mut waiting {
+                *value = self.put(*id, choice.clone());
+            }
+            self.pass(SECOND);
+            waiting.retain(|(_, _, value)| !self.judge.acknowledged.contains(value));
+            if waiting.is_empty() {
+                return;
+            }
+        }
+        panic!("tenants are not served: {waiting:?}");
+    }
+
+    fn outlive_hung_node(&mut self) {
+        let active = self.active_nodes();
+        let is_sound = |record: &GroupRecord| {
+            !record.is_pinned
+                && record.nodes.len() > 2
+                && voters(record).all(|id| active.contains(&id))
+        };
+        let may_fail = |id: &NodeId| {
+            self.groups()
+                .all(|record| is_sound(&record) || !record.nodes.contains(&id.get()))
+        };
+        let candidates: Vec<NodeId> = active.iter().copied().filter(may_fail).collect();
+        let Some(sick) = candidates.into_iter().choose(&mut self.rng) else {
+            return;
+        };
+        let patient = UpdateClusterRequest {
+            dead_after_millis: 15_000,
+            ..UpdateClusterRequest::default()
+        };
+        self.submit(sick, Order::UpdateCluster(patient), |_, _| {});
+        self.pass(SECOND);
+        self.hang(sick);
+        self.check_service(Some(sick));
+        self.come_to_rest();
+        self.note("hung node replaced", format_args!("node {sick}"));
+    }
+}

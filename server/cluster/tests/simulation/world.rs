@@ -1,0 +1,323 @@
+//! Time, the network and the machines. A message is a closure that runs at its receiver.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Arguments;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::raft::message::{Envelope, Message};
+use multiraft_engine::shard::ShardInput;
+use multiraft_engine::snapshot::{SnapshotSending, Travelling};
+use multiraft_engine::types::NodeId;
+use multiraft_logdb::sim::SimDisk;
+use multiraft_proto::cluster::{InitRequest, Records};
+use multiraft_server_cluster::founding;
+use rand::rngs::SmallRng;
+use rand::seq::IteratorRandom;
+use rand::{Rng, SeedableRng};
+
+use crate::Counts;
+use crate::engine::INCARNATION;
+use crate::judge::Judge;
+use crate::node::{Node, own_record};
+
+/// Ticks of a second.
+pub const SECOND: u64 = 10;
+/// Messages that can follow each other within a tick.
+const HOPS: usize = 6;
+/// The silence after which a connection ends.
+const SILENCE: u64 = 4 * SECOND;
+
+pub type Event = Box<dyn FnOnce(&mut World)>;
+
+/// What outlives a process.
+pub struct Machine {
+    pub disks: [Arc<SimDisk>; 2],
+    /// The copy of the records in its file.
+    pub saved: Records,
+}
+
+pub struct World {
+    pub rng: SmallRng,
+    pub tick: u64,
+    /// A wiped machine is gone.
+    pub machines: BTreeMap<NodeId, Machine>,
+    pub nodes: BTreeMap<NodeId, Node>,
+    /// The directions in which messages are lost.
+    pub cuts: BTreeSet<(NodeId, NodeId)>,
+    /// The share of messages that are late.
+    pub lateness: f64,
+    pub judge: Judge,
+    pub counts: Counts,
+    /// By tick, and then in the order of their creation.
+    events: BTreeMap<(u64, u64), Event>,
+    /// When each node last heard from each peer.
+    heard: BTreeMap<(NodeId, NodeId), u64>,
+    serial: u64,
+    last_node: u32,
+    is_traced: bool,
+}
+
+impl World {
+    pub fn new(seed: u64) -> Self {
+        let mut world = Self {
+            rng: SmallRng::seed_from_u64(seed),
+            tick: 0,
+            machines: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            cuts: BTreeSet::new(),
+            lateness: 0.0,
+            judge: Judge::default(),
+            counts: Counts::new(),
+            events: BTreeMap::new(),
+            heard: BTreeMap::new(),
+            serial: 0,
+            last_node: 0,
+            is_traced: std::env::var_os("TRACE").is_some(),
+        };
+        let nodes = (0..world.rng.random_range(4..=7))
+            .map(|_| own_record(world.add_machine()))
+            .collect();
+        let request = InitRequest {
+            dead_after_millis: world.rng.random_range(5_000..30_000),
+            ..InitRequest::default()
+        };
+        world.absorb(
+            NodeId::new(1).unwrap(),
+            founding::found(NonZeroU64::MIN, &request, 1, nodes).unwrap(),
+        );
+        world.pass(5 * SECOND);
+        world
+    }
+
+    pub fn now(&self) -> Duration {
+        Duration::from_millis(self.tick * 1000 / SECOND)
+    }
+
+    /// A number above 0 that is never given again.
+    pub fn serial(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
+    }
+
+    pub fn trace(&self, what: Arguments) {
+        if self.is_traced {
+            println!("{:5} {what}", self.tick);
+        }
+    }
+
+    pub fn note(&mut self, event: &'static str, what: Arguments) {
+        self.trace(format_args!("{event}: {what}"));
+        *self.counts.entry(event).or_default() += 1;
+    }
+
+    pub fn node(&mut self, id: NodeId) -> &mut Node {
+        self.nodes.get_mut(&id).unwrap()
+    }
+
+    pub fn any_node(&mut self) -> Option<NodeId> {
+        self.nodes.keys().copied().choose(&mut self.rng)
+    }
+
+    pub fn is_awake(&self, id: NodeId) -> bool {
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.paused_until <= self.tick)
+    }
+
+    /// Whether a call from one node to another gets a response now.
+    pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
+        self.is_awake(to) && !self.cuts.contains(&(from, to)) && !self.cuts.contains(&(to, from))
+    }
+
+    pub fn add_machine(&mut self) -> NodeId {
+        self.last_node += 1;
+        let id = NodeId::new(self.last_node).unwrap();
+        self.machines.insert(
+            id,
+            Machine {
+                disks: [SimDisk::new(), SimDisk::new()],
+                saved: Records::default(),
+            },
+        );
+        self.start(id);
+        id
+    }
+
+    pub fn start(&mut self, id: NodeId) {
+        let life = self.serial();
+        if let Some(machine) = self
+            .machines
+            .get(&id)
+            .filter(|_| !self.nodes.contains_key(&id))
+        {
+            self.nodes
+                .insert(id, Node::start(id, machine, life, self.rng.random()));
+            self.note("start", format_args!("node {id}"));
+        }
+    }
+
+    pub fn crash(&mut self, id: NodeId) {
+        if let Some(node) = self.nodes.remove(&id) {
+            let disks = &self.machines[&id].disks;
+            disks[0].fail_from(disks[0].operations());
+            drop(node);
+            for disk in disks {
+                disk.crash(self.rng.random());
+            }
+            self.heard
+                .retain(|(one, other), _| *one != id && *other != id);
+            self.note("crash", format_args!("node {id}"));
+            self.connect();
+        }
+    }
+
+    pub fn after(&mut self, ticks: u64, event: impl FnOnce(&mut Self) + 'static) {
+        let at = (self.tick + ticks, self.serial());
+        self.events.insert(at, Box::new(event));
+    }
+
+    /// Runs an event in a node's present process. A paused process runs it when it resumes.
+    pub fn at(&mut self, id: NodeId, ticks: u64, event: impl FnOnce(&mut Self) + 'static) {
+        let life = self.nodes.get(&id).map(|node| node.life);
+        self.after(ticks, move |world| {
+            match world
+                .nodes
+                .get_mut(&id)
+                .filter(|node| Some(node.life) == life)
+            {
+                Some(node) if node.paused_until > world.tick => node.held.push(Box::new(event)),
+                Some(_) => event(world),
+                None => {}
+            }
+        });
+    }
+
+    pub fn send(&mut self, from: NodeId, to: NodeId, event: impl FnOnce(&mut Self) + 'static) {
+        let is_late = from != to && self.rng.random_bool(self.lateness);
+        let delay = if is_late {
+            1 << self.rng.random_range(0..6)
+        } else {
+            0
+        };
+        if !self.cuts.contains(&(from, to)) {
+            self.at(to, delay, event);
+        }
+    }
+
+    pub fn pass(&mut self, ticks: u64) {
+        for _ in 0..ticks {
+            self.tick += 1;
+            if self.tick.is_multiple_of(SECOND / 2) {
+                self.connect();
+            }
+            let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+            for &id in &ids {
+                if self.is_awake(id) {
+                    self.tick_node(id);
+                }
+            }
+            for _ in 0..HOPS {
+                while let Some(event) = self
+                    .events
+                    .first_entry()
+                    .filter(|event| event.key().0 <= self.tick)
+                {
+                    event.remove()(self);
+                }
+                ids.iter().for_each(|id| self.run_engine(*id));
+            }
+        }
+    }
+
+    /// Opens and ends connections as the transport does.
+    fn connect(&mut self) {
+        let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
+        for id in ids {
+            for peer in (1..=self.last_node)
+                .filter_map(NodeId::new)
+                .filter(|peer| *peer != id)
+            {
+                if self.is_awake(id) && self.reaches(id, peer) {
+                    self.heard.insert((id, peer), self.tick);
+                }
+                let is_open = self
+                    .heard
+                    .get(&(id, peer))
+                    .is_some_and(|at| self.tick < at + SILENCE);
+                let engine = &mut self.node(id).engine;
+                if is_open {
+                    engine.connected.insert(peer);
+                } else if engine.connected.remove(&peer) {
+                    engine.inbox.push(ShardInput::PeerDown(peer));
+                }
+            }
+        }
+    }
+
+    fn run_engine(&mut self, id: NodeId) {
+        let Some(node) = self
+            .nodes
+            .get_mut(&id)
+            .filter(|node| node.paused_until <= self.tick)
+        else {
+            return;
+        };
+        node.engine.run(self.tick);
+        let (envelopes, outcomes) = (
+            std::mem::take(&mut node.engine.outbox),
+            std::mem::take(&mut node.engine.outcomes),
+        );
+        for mut envelope in envelopes {
+            envelope.incarnation = INCARNATION;
+            self.transmit(envelope);
+        }
+        for (then, outcome) in outcomes {
+            then(self, outcome);
+        }
+    }
+
+    fn transmit(&mut self, envelope: Envelope) {
+        let (group, from, to) = (envelope.group, envelope.from, envelope.to);
+        let Message::InstallSnapshot { snapshot } = &envelope.message else {
+            return self.send(from, to, move |world| {
+                world
+                    .node(to)
+                    .engine
+                    .inbox
+                    .push(ShardInput::Messages(vec![envelope]))
+            });
+        };
+        let sent = Travelling {
+            group,
+            to,
+            index: snapshot.index,
+        };
+        let receiver = self
+            .nodes
+            .get(&to)
+            .filter(|node| self.reaches(from, to) && !node.engine.is_hung);
+        let outcome = match self.nodes[&from].engine.snapshot_file(group, snapshot) {
+            None => SnapshotSending::Suspect,
+            Some(file)
+                if receiver
+                    .and_then(|node| node.engine.receive(group, snapshot, &file))
+                    .is_none() =>
+            {
+                SnapshotSending::Aborted
+            }
+            Some(_) => {
+                self.node(to)
+                    .engine
+                    .inbox
+                    .push(ShardInput::SnapshotReceived(envelope));
+                SnapshotSending::Completed
+            }
+        };
+        self.node(from)
+            .engine
+            .inbox
+            .push(ShardInput::SnapshotSending(sent, outcome));
+    }
+}
