@@ -11,6 +11,7 @@
 use super::Group;
 use super::effects::Refusal;
 use super::message::{Message, Scope};
+use super::recovery::TERM_LEAP;
 use crate::types::{NodeId, Term};
 
 /// Election timeouts without a leader after which a stranger is heard. An election among the members begins earlier.
@@ -20,6 +21,7 @@ impl Group {
     /// Returns whether the message is dropped. A sender that waits for an answer gets a refusal.
     pub(super) fn refuses_stranger(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
         let may_be_member = self.leader == Some(from) || self.may_lack_members();
+        let is_left_out = term.0 / TERM_LEAP < self.term().0 / TERM_LEAP;
         match message {
             Message::Propose {
                 first_request,
@@ -32,6 +34,9 @@ impl Group {
             Message::TimeoutNow if self.leader != Some(from) => {}
             Message::Join(request) if request.node != from => {}
             Message::JoinRefused(_) if !may_be_member => {}
+            // A member that a recovery has left out must not learn the term. Else: 1. it is elected in a higher one by others
+            // like it; 2. a survivor restarts, and follows it; 3. two histories are mixed.
+            _ if is_left_out && message.scope() != Scope::AnyTerm => {}
             // A message of an older term changes nothing, and its sender is told the newer one.
             _ if may_be_member || message.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;

@@ -75,7 +75,11 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         .saturating_mul(SKIPPED_IDS)
         .saturating_add(lane * (SKIPPED_IDS / LANES));
     for node in &mut records.nodes {
-        if lost.contains(&node.node_id) {
+        if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
+            // It may have joined again in a change that no survivor has, and must not delete that replica.
+            for group in &mut records.groups {
+                group.outcasts.retain(|outcast| *outcast != node.node_id);
+            }
             node.set_wish(Wish::Retired);
         }
     }

@@ -72,14 +72,14 @@ pub(super) async fn replace(
         .await?;
     let new = prepared.groups.pop().unwrap_or_default();
     let successor = new.group_id;
-    let imported = async {
+    let filling = async {
         let response = upload(&client, successor, options, &args, &source).await?;
         directory
             .wait_for_voters(successor, show_progress(group_title(&new)))
             .await?;
         Ok(response.backup.map_or(0, |backup| backup.revision))
     };
-    let first_revision = match imported.await {
+    let first_revision = match filling.await {
         Ok(revision) => revision,
         Err(failure) => {
             let leftover = DeleteGroupRequest {

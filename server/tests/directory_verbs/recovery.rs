@@ -7,15 +7,12 @@ use crate::support::cli::until;
 use crate::support::{Cluster, free_ports};
 
 impl Shell<'_> {
-    async fn awaits(&self, line: &str, words: &str) -> String {
-        let mut last = String::new();
+    async fn awaits(&self, line: &str, words: &str) {
         until(line, || {
             let (_, out, error) = self.run(line);
-            last = out + &error;
-            (last.contains(words), last.clone())
+            (out.contains(words), out + &error)
         })
         .await;
-        last
     }
 
     async fn awaits_voters(&self, name: &str, count: usize) {
@@ -154,7 +151,8 @@ async fn lose_quorum(shell: &Shell<'_>) {
     assert_eq!(shell.group("copy"), Value::Null);
 
     let recover = "group recover-quorum orders --survivors 1";
-    let plan = shell.awaits(recover, "--confirm ").await;
+    shell.awaits(recover, "--confirm ").await;
+    let plan = shell.done(recover);
     shell.done(&format!(
         "{recover} --confirm {}",
         plan.split_whitespace().last().unwrap()

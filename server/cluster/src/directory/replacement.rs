@@ -189,6 +189,11 @@ impl Directory {
             tenant_id: old.tenant_id,
             labels: old.labels.clone(),
             policy: old.policy,
+            voters: if old.is_pinned {
+                new.voters
+            } else {
+                old.voters
+            },
             destination: old.destination.clone(),
             pending: Some(new.pending.clone().unwrap_or_default()),
             ..new.clone()

@@ -17,8 +17,8 @@ fn has_member(seen: &Sighting, node: u32) -> bool {
 
 /// Whether a report is about this version of a record, and from the history that the record follows.
 ///
-/// The members that a recovery has left out may elect a leader among themselves. They can learn the survivors' term from a
-/// refused vote, so the epoch alone does not tell the two histories apart.
+/// The members that a recovery has left out may elect a leader among themselves. They can learn the survivors' term while
+/// they are being removed, so the epoch alone does not tell the two histories apart.
 pub(super) fn is_credible(old: &GroupRecord, seen: &Sighting) -> bool {
     let is_known = |node: &u32| members(old).any(|member| member == *node);
     let is_later = (seen.epoch, seen.configuration) >= (old.epoch, old.configuration);

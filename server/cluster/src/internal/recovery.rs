@@ -1,9 +1,10 @@
 //! The rules of the two recoveries: of a group's quorum, and of the directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use multiraft_engine::raft::recovery::TERM_LEAP;
-use multiraft_engine::types::{GroupId, NodeId, Term};
+use multiraft_engine::raft::recovery::{RecoveryRefusal, TERM_LEAP};
+use multiraft_engine::shard::GroupStatus;
+use multiraft_engine::types::{NodeId, Term};
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{NodeRecord, Records};
 use tonic::Status;
@@ -21,13 +22,20 @@ pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
-/// Whether the replica on `node`, which is in this term, may go on without its group's quorum.
+/// Whether the replica on `node` may go on with these survivors.
 pub fn check_survivor(
     catalog: &Catalog,
-    group: GroupId,
     node: NodeId,
-    term: Term,
+    replica: &GroupStatus,
+    survivors: &BTreeSet<NodeId>,
 ) -> Result<(), Status> {
+    let (group, term, voters) = (
+        replica.group,
+        replica.term,
+        replica.membership.configuration().voters,
+    );
+    let are_quorum = replica.membership.joint.is_none()
+        && 2 * voters.intersection(survivors).count() > voters.len();
     if catalog.cluster().is_some() && is_directory(group.0) {
         return Err(refused(format!(
             "group {group} is the cluster's directory, and other nodes may have newer records than this replica: run \
@@ -40,6 +48,8 @@ pub fn check_survivor(
                 "group {group} was recovered without the replica on node {node}: choose another survivor, or import a backup"
             )))
         }
+        // Only a witness is a reason for that. A survivor could meanwhile commit with a member that is taken for lost.
+        Some(record) if are_quorum && !record.is_pinned => Err(refused(RecoveryRefusal::HasQuorum)),
         Some(_) | None => Ok(()),
     }
 }

@@ -64,7 +64,7 @@ impl State for Ledger {
     fn apply(&mut self, payload: &[u8]) -> bool {
         match (fence::decode(payload), Command::decode(payload).unwrap()) {
             (Some((new, name)), _) if fence::is_newer(new, self.fence) => {
-                (self.fence, self.name) = (Some(new), name)
+                (self.fence, self.name) = (Some(new), name);
             }
             (
                 None,

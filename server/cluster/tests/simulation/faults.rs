@@ -116,7 +116,7 @@ impl World {
                 .flat_map(|(from, to)| [(from, to), (to, from)])
             {
                 world.at(id, 0, move |world| {
-                    world.node(id).engine.inbox.push(ShardInput::PeerDown(peer))
+                    world.node(id).engine.inbox.push(ShardInput::PeerDown(peer));
                 });
             }
         });
@@ -173,11 +173,11 @@ impl World {
             }
         });
         self.after(lag + 3 * SECOND, move |world| {
-            world.recover_quorum(survivor, group)
+            world.recover_quorum(survivor, group);
         });
         if is_directory(group.0) {
             self.after(lag + 4 * SECOND, move |world| {
-                world.recover_directory(survivor)
+                world.recover_directory(survivor);
             });
         }
     }

@@ -18,6 +18,7 @@ pub const OWNER: &str = "owner";
 /// The recoveries of one group's quorum.
 #[derive(Debug, Default)]
 pub struct Recovered {
+    pub survivors: BTreeSet<NodeId>,
     pub lost: BTreeSet<NodeId>,
     /// The first copy whose record has none of the lost members.
     pub recorded: Option<(u32, u64)>,
@@ -62,8 +63,8 @@ impl Judge {
 }
 
 impl World {
-    /// An id has one tenant for ever, and a name or a tenant has one live group.
-    pub fn judge_records(&mut self, id: NodeId, records: &Records) {
+    /// An id has one tenant for ever.
+    pub fn judge_origins(&mut self, records: &Records) {
         for group in records
             .groups
             .iter()
@@ -84,18 +85,16 @@ impl World {
                 .or_insert_with(|| origin.clone());
             assert_eq!(*first, origin, "the id {} has two tenants", group.group_id);
         }
-        let news = self.nodes[&id].catalog.news_for(
-            &self
-                .judge
-                .newest
-                .cluster()
-                .copied()
-                .or(records.cluster.map(|mut first| {
-                    first.revision = 0;
-                    first
-                }))
-                .unwrap(),
-        );
+    }
+
+    /// A name or a tenant has one live group.
+    pub fn judge_copy(&mut self, id: NodeId) {
+        let catalog = &self.nodes[&id].catalog;
+        let news = self
+            .judge
+            .newest
+            .cluster()
+            .map_or_else(|| Some(catalog.since(0)), |newest| catalog.news_for(newest));
         let Some(news) = news else { return };
         let copy = position(&news.cluster.unwrap());
         news.nodes

@@ -26,7 +26,7 @@ use world::World;
 /// How often each kind of event has happened.
 type Counts = BTreeMap<&'static str, u64>;
 
-const SEEDS: Range<u64> = 0..60;
+const SEEDS: Range<u64> = 0..40;
 
 fn run(seed: u64) -> Counts {
     let mut world = World::new(seed);

@@ -151,7 +151,7 @@ impl World {
             }
         } else if let Some(peer) = self.any_node() {
             self.send(id, peer, move |world| {
-                world.submit(peer, Order::Enrol(own_record(id)), |_, _| {})
+                world.submit(peer, Order::Enrol(own_record(id)), |_, _| {});
             });
         }
     }
@@ -167,8 +167,9 @@ impl World {
     }
 
     pub fn absorb(&mut self, id: NodeId, records: Records) {
-        if self.node(id).catalog.apply(records.clone()) {
-            self.judge_records(id, &records);
+        self.judge_origins(&records);
+        if self.node(id).catalog.apply(records) {
+            self.judge_copy(id);
         }
     }
 
@@ -197,7 +198,7 @@ impl World {
                 NodeId::new(response.leader),
             ) {
                 (Some(new), _) => {
-                    node.contact = node.contact.filter(|old| old.at > new.at).or(Some(new))
+                    node.contact = node.contact.filter(|old| old.at > new.at).or(Some(new));
                 }
                 (None, Some(named)) if hops > 0 => {
                     let report = node.report();

@@ -113,7 +113,7 @@ impl World {
                     self.note("order", format_args!("node {id}: {order:?}"));
                     self.judge.on_order(&order, &change.groups);
                     self.change(id, change.batches(&present).pop(), |world| {
-                        reply(world, change.response)
+                        reply(world, change.response);
                     });
                 }
                 Err(status) => self.note("refused order", format_args!("{}", status.message())),
@@ -199,7 +199,6 @@ impl World {
                 .as_mut()
                 .unwrap()
                 .apply(batch.clone());
-            world.judge_records(id, &batch);
             world.absorb(id, batch);
             then(world);
         });

@@ -150,7 +150,7 @@ impl World {
                         ..request
                     });
                     let done = move |world: &mut Self, _| {
-                        world.note("replacement", format_args!("group {successor}"))
+                        world.note("replacement", format_args!("group {successor}"));
                     };
                     world.after(seconds * SECOND, move |world| world.submit(at, order, done));
                 }
@@ -187,7 +187,7 @@ impl World {
             .collect();
         let node = self.node(*id);
         let input = |reply| ShardInput::Recover(group, survivors.clone(), status.seen, reply);
-        if check_survivor(&node.catalog, group, *id, status.term).is_ok()
+        if check_survivor(&node.catalog, *id, status, &survivors).is_ok()
             && matches!(node.engine.ask(tick, input), Some(Ok(())))
         {
             self.note(
@@ -204,7 +204,7 @@ impl World {
             recovery
                 .lost
                 .extend(all.filter(|node| !survivors.contains(node)));
-            recovery.recorded = None;
+            (recovery.survivors, recovery.recorded) = (survivors, None);
         }
     }
 

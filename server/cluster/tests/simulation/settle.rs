@@ -168,6 +168,11 @@ impl World {
             .values()
             .filter_map(|node| node.engine.replicas.get(&group));
         self.judge.purged.contains(&group)
+            || self
+                .judge
+                .recovered
+                .get(&group)
+                .is_some_and(|recovery| recovery.survivors.iter().any(is_gone))
             || 2 * voters(record).filter(is_gone).count() >= record.nodes.len()
             || replicas.any(|replica| lacks_majority(&replica.membership))
     }

@@ -226,7 +226,9 @@ impl World {
                 {
                     event.remove()(self);
                 }
-                ids.iter().for_each(|id| self.run_engine(*id));
+                for &id in &ids {
+                    self.run_engine(id);
+                }
             }
         }
     }
@@ -286,7 +288,7 @@ impl World {
                     .node(to)
                     .engine
                     .inbox
-                    .push(ShardInput::Messages(vec![envelope]))
+                    .push(ShardInput::Messages(vec![envelope]));
             });
         };
         let sent = Travelling {

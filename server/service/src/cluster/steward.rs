@@ -142,7 +142,7 @@ impl Agent {
         match action {
             Action::Wait | Action::Confirm => {}
             Action::Bootstrap(founders) => {
-                host.bootstrap(group, convert::founding(founders)).await?
+                host.bootstrap(group, convert::founding(founders)).await?;
             }
             Action::Join(membership) => timeout(JOIN_TIME, host.join(group, membership)).await??,
             Action::Propose(command) => drop(

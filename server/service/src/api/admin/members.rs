@@ -211,8 +211,13 @@ impl AdminService {
             last: (Index(request.last_index), Term(request.last_term)),
         };
         let node = self.node.about.node;
-        let term = self.group(group).await?.term;
-        check_survivor(&self.node.gate.backend().catalog(), group, node, term)?;
+        let replica = self.group(group).await?;
+        check_survivor(
+            &self.node.gate.backend().catalog(),
+            node,
+            &replica,
+            &survivors,
+        )?;
         let begun = self.node.host.recover(group, survivors.clone(), seen).await;
         begun.map_err(|error| convert::recover_status(&error))?;
         let is_so = |status: &GroupStatus| {
