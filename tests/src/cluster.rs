@@ -8,9 +8,12 @@
 //!                   └ transactions, ranges, watches, leases ─▶ history ─▶ `mixed/judge`, by revisions
 //! ```
 //! With a directory, the nodes also forward calls, and the faults include wipes, retirements and moves.
+//! `campaign` runs many tenants on such a cluster, with one sick node at a time.
 //! After each heal every group must take a write, and serve a read, through every node that has its data, in time.
 //! A violation is shown by the smallest part of the history that no order of its operations explains.
 
+#[doc(hidden)]
+pub mod campaign;
 mod clients;
 mod directory;
 mod disk;
@@ -76,6 +79,18 @@ impl<E: std::error::Error> From<E> for Problem {
 
 impl Cluster {
     async fn start(plan: Plan, program: &Path, dir: &Path) -> Result<Self, Problem> {
+        let cluster = Self::prepare(plan, program, dir).await?;
+        cluster.start_nodes()?;
+        Ok(cluster)
+    }
+
+    /// Starts the nodes that are down.
+    fn start_nodes(&self) -> std::io::Result<()> {
+        self.nodes.values().try_for_each(Node::start)
+    }
+
+    /// The network, the disks, and nodes that do not run yet.
+    async fn prepare(plan: Plan, program: &Path, dir: &Path) -> Result<Self, Problem> {
         static CLUSTERS: AtomicU32 = AtomicU32::new(0);
         let cluster = CLUSTERS.fetch_add(1, Ordering::Relaxed);
         let host = |node| process::host(cluster, node);
@@ -96,9 +111,6 @@ impl Cluster {
             let disk = SmallDisk::mount(&nodes[&node].data_dir);
             let disk = disk.map_err(|error| Problem(format!("no small disk: {error}")))?;
             disks.insert(node, disk);
-        }
-        for node in nodes.values() {
-            node.start()?;
         }
         Ok(Self {
             plan,

@@ -6,16 +6,17 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::{Parser, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum};
 use multiraft_server::stop::StopSignals;
 use multiraft_tests::cluster::{
-    self, Check, Choice, Fault, Outcome, Plan, Porcupine, Problem, Settings, check_small_disks,
+    self, Check, Choice, Fault, Outcome, Plan, Porcupine, Problem, Settings, campaign,
+    check_small_disks,
 };
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Called with this first, the program is `multiraft` itself, so that the nodes are always of the same build.
-const NODE: &str = "serve";
+/// Called with one of these first, the program is `multiraft` itself, so that the nodes are always of the same build.
+const MULTIRAFT: [&str; 4] = ["serve", "certs", "group", "top"];
 /// Registers of which a judge may be unable to decide, of a hundred.
 const UNDECIDED_PERCENT: u64 = 1;
 /// How late the machine may wake this process before it is said: a third of an election timeout.
@@ -27,15 +28,18 @@ const ALL_KINDS: u32 = 10;
 /// clients were told can be true. A failure leaves a directory with the smallest part of the history that shows it,
 /// the faults' timeline, and the nodes' messages and data.
 #[derive(Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
+    #[command(subcommand)]
+    mode: Option<Mode>,
     /// The first history's seed; each further one has the next.
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, global = true, default_value_t = 1)]
     seed: u64,
     /// How many histories to run. The default is 1, or no limit if --minutes is given.
-    #[arg(long)]
+    #[arg(long, global = true)]
     runs: Option<u32>,
     /// Begin no further history after so many minutes.
-    #[arg(long)]
+    #[arg(long, global = true)]
     minutes: Option<u64>,
     /// Histories at the same time.
     #[arg(long, default_value_t = 1)]
@@ -56,11 +60,29 @@ struct Arguments {
     #[arg(long, default_value_t = 10)]
     recovery: u32,
     /// Another program to run the nodes, as `PROGRAM serve …`: an older build, for instance.
-    #[arg(long)]
+    #[arg(long, global = true)]
     program: Option<PathBuf>,
     /// Where failures are written down.
-    #[arg(long, default_value = "target/cluster")]
+    #[arg(long, global = true, default_value = "target/cluster")]
     out: PathBuf,
+}
+
+#[derive(Subcommand)]
+enum Mode {
+    /// Five nodes serve many tenants, while one node after the other is sick and an operator changes the tenants.
+    Campaign(campaign::Options),
+}
+
+impl Arguments {
+    /// The seeds of the histories. The sequence ends when the minutes are over.
+    fn seeds(&self) -> impl Iterator<Item = u64> {
+        let (began, minutes) = (Instant::now(), self.minutes);
+        let runs = self
+            .runs
+            .unwrap_or(if minutes.is_some() { u32::MAX } else { 1 });
+        let has_time = move |_: &u64| minutes.is_none_or(|it| began.elapsed().as_secs() < 60 * it);
+        (self.seed..).take(runs as usize).take_while(has_time)
+    }
 }
 
 /// What the histories add up to.
@@ -80,10 +102,16 @@ struct Sum {
 }
 
 fn main() -> ExitCode {
-    if std::env::args().nth(1).as_deref() == Some(NODE) {
+    if std::env::args()
+        .nth(1)
+        .is_some_and(|first| MULTIRAFT.contains(&first.as_str()))
+    {
         return multiraft_server::program::run();
     }
     let mut arguments = Arguments::parse();
+    if let Some(Mode::Campaign(options)) = arguments.mode.take() {
+        return until_signal(run_campaign(&arguments, options));
+    }
     if arguments.faults.is_empty() {
         let all = Fault::value_variants().iter().copied();
         arguments.faults = all.filter(|it| it.suits(arguments.directory)).collect();
@@ -97,6 +125,10 @@ fn main() -> ExitCode {
         println!("{} cannot hit a cluster with a directory", name(fault));
         return ExitCode::FAILURE;
     }
+    until_signal(async { Ok(report(&arguments, run_all(&arguments).await?)) })
+}
+
+fn until_signal(work: impl Future<Output = Result<ExitCode, Problem>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build();
@@ -104,13 +136,13 @@ fn main() -> ExitCode {
         runtime.block_on(async {
             let mut signals = StopSignals::new()?;
             tokio::select! {
-                result = run_all(&arguments) => result,
+                result = work => result,
                 () = signals.recv() => Err(Problem("stopped by a signal".to_owned())),
             }
         })
     });
     match result {
-        Ok(sum) => report(&arguments, sum),
+        Ok(code) => code,
         Err(problem) => {
             println!("{}", problem.0);
             ExitCode::FAILURE
@@ -140,6 +172,28 @@ fn settings(arguments: &Arguments) -> Result<Settings, Problem> {
     })
 }
 
+async fn run_campaign(
+    arguments: &Arguments,
+    mut options: campaign::Options,
+) -> Result<ExitCode, Problem> {
+    if let Err(error) = options.drop_impossible_faults() {
+        println!("no disk can be filled here: {error}");
+    }
+    let settings = settings(arguments)?;
+    let mut sum = campaign::Report::default();
+    for seed in arguments.seeds() {
+        let report = campaign::run(seed, &options, &settings).await?;
+        if report.problems.is_empty() {
+            println!("seed {seed}: sound");
+        } else {
+            println!("seed {seed}: FAILED\n  {}", report.problems.join("\n  "));
+        }
+        sum.add(report);
+    }
+    print!("{sum}");
+    Ok(ExitCode::from(u8::from(!sum.problems.is_empty())))
+}
+
 async fn run_all(arguments: &Arguments) -> Result<Sum, Problem> {
     let settings = Arc::new(settings(arguments)?);
     let choice = Choice {
@@ -147,25 +201,17 @@ async fn run_all(arguments: &Arguments) -> Result<Sum, Problem> {
         rounds: arguments.rounds,
         witnesses: arguments.witnesses,
     };
-    let minutes = arguments
-        .minutes
-        .map(|minutes| Duration::from_secs(60 * minutes));
-    let runs = arguments
-        .runs
-        .unwrap_or(if minutes.is_some() { u32::MAX } else { 1 });
-    let (began, jobs) = (
-        Instant::now(),
-        Arc::new(Semaphore::new(arguments.jobs.max(1) as usize)),
-    );
+    let jobs = Arc::new(Semaphore::new(arguments.jobs.max(1) as usize));
     let (mut sum, mut histories) = (Sum::default(), JoinSet::new());
-    for seed in (arguments.seed..).take(runs as usize) {
+    let mut seeds = arguments.seeds();
+    loop {
         let job = Arc::clone(&jobs).acquire_owned().await?;
         while let Some(ended) = histories.try_join_next() {
             add(&mut sum, arguments, ended?)?;
         }
-        if minutes.is_some_and(|minutes| began.elapsed() > minutes) {
+        let Some(seed) = seeds.next() else {
             break;
-        }
+        };
         let (plan, settings) = (Plan::draw(seed, &choice), Arc::clone(&settings));
         histories.spawn(async move {
             let outcome = cluster::run(&plan, &settings).await;

@@ -209,15 +209,21 @@ async fn send(
             (answer.prev_kvs.pop(), answer.header)
         }
     };
-    Ok((serial(there), header.map_or(0, |header| header.revision)))
+    Ok((
+        serial(there.as_ref()),
+        header.map_or(0, |header| header.revision),
+    ))
 }
 
-fn serial(there: Option<KeyValue>) -> Serial {
+/// The serial of a value, which may be padded with spaces.
+pub fn serial(there: Option<&KeyValue>) -> Serial {
     let Some(there) = there else {
         return 0;
     };
     let serial = std::str::from_utf8(&there.value).ok();
-    serial.and_then(|text| text.parse().ok()).unwrap_or(FOREIGN)
+    serial
+        .and_then(|text| text.trim_end().parse().ok())
+        .unwrap_or(FOREIGN)
 }
 
 /// What an error says of a write.

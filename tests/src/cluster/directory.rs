@@ -6,6 +6,7 @@ use std::time::Duration;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::cluster::directory_client::DirectoryClient;
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{
@@ -20,7 +21,7 @@ use tonic::transport::Channel;
 use super::{Cluster, Problem};
 
 /// The least that a directory accepts. Many faults last longer, so that healing starts and is undone.
-const DEAD_AFTER_MILLIS: u64 = 5000;
+pub const DEAD_AFTER_MILLIS: u64 = 5000;
 /// How long one call to the directory may take.
 const CALL: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
@@ -74,11 +75,22 @@ impl Cluster {
         Ok(self.directory().list_groups(all).await?.into_inner().groups)
     }
 
+    /// The deleted groups whose data is kept.
+    async fn kept_groups(&self) -> Result<BTreeSet<u32>, Status> {
+        let all = ListGroupsRequest {
+            with_deleted: true,
+            ..ListGroupsRequest::default()
+        };
+        let groups = self.directory().list_groups(all).await?.into_inner().groups;
+        let kept = groups.iter().filter(|it| it.state() == State::Deleted);
+        Ok(kept.map(|it| it.group_id).collect())
+    }
+
     /// Founds the directory. It takes over the groups that are bootstrapped, or else creates them.
-    pub async fn form(&self, patience: Duration) -> Result<(), Problem> {
+    pub async fn form(&self, dead_after_millis: u64, patience: Duration) -> Result<(), Problem> {
         let founder = || Directory::new(self.node(1).channel.clone());
         let init = InitRequest {
-            dead_after_millis: DEAD_AFTER_MILLIS,
+            dead_after_millis,
             ..InitRequest::default()
         };
         let found = || async { founder().init(init.clone()).await };
@@ -135,10 +147,12 @@ impl Cluster {
                 let is_whole = group.nodes.len() == group.voters as usize && group.voters >= 3;
                 require(is_whole && group.other_members.is_empty(), group)?;
             }
+            let kept = self.kept_groups().await?;
             for node in self.nodes.values() {
                 let mut admin = AdminClient::new(node.channel.clone());
                 let replicas = admin.status(StatusRequest::default()).await?.into_inner();
                 let has: BTreeSet<u32> = replicas.groups.iter().map(|it| it.group_id).collect();
+                let has = &has - &kept;
                 let due = groups
                     .iter()
                     .filter(|it| it.nodes.contains(&node.node_id()));

@@ -32,16 +32,15 @@ impl SmallDisk {
     /// Only root may.
     pub fn mount(at: &Path) -> Result<Self, String> {
         std::fs::create_dir_all(at).map_err(|error| error.to_string())?;
-        let options = format!("size={DISK_BYTES},mode=700");
-        let mut mount = Command::new("mount");
-        mount
-            .args(["-t", "tmpfs", "-o", &options, "multiraft-test"])
-            .arg(at);
-        let output = mount.output().map_err(|error| error.to_string())?;
-        if !output.status.success() {
-            return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
-        }
+        mount(at, &format!("size={DISK_BYTES},mode=700"))?;
         Ok(Self { at: at.to_owned() })
+    }
+
+    /// Changes its size, so that this many bytes are free. Free bytes take no memory.
+    pub fn leave_free(&self, bytes: u64) -> Result<(), String> {
+        let disk = rustix::fs::statvfs(&self.at).map_err(|error| error.to_string())?;
+        let used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize;
+        mount(&self.at, &format!("remount,size={}", used_bytes + bytes))
     }
 
     fn ballast(&self) -> PathBuf {
@@ -80,6 +79,18 @@ impl SmallDisk {
             result => result,
         }
     }
+}
+
+fn mount(at: &Path, options: &str) -> Result<(), String> {
+    let mut mount = Command::new("mount");
+    mount
+        .args(["-t", "tmpfs", "-o", options, "multiraft-test"])
+        .arg(at);
+    let output = mount.output().map_err(|error| error.to_string())?;
+    if !output.status.success() {
+        return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+    }
+    Ok(())
 }
 
 impl Drop for SmallDisk {

@@ -202,16 +202,20 @@ fn needs_directory(rounds: &[Round]) -> bool {
 }
 
 /// Deals from a deck with each kind once, so that no kind is rare.
+pub fn deal<T: Clone>(rng: &mut SmallRng, kinds: &[T], deck: &mut Vec<T>) -> Option<T> {
+    if deck.is_empty() {
+        deck.extend_from_slice(kinds);
+        deck.shuffle(rng);
+    }
+    deck.pop()
+}
+
 fn round(rng: &mut SmallRng, choice: &Choice, deck: &mut Vec<Fault>) -> Round {
     let length = rng.random_range(ROUND_MS);
     let count = rng.random_range(FAULTS_A_ROUND);
     let mut faults = Vec::new();
     for _ in 0..count {
-        if deck.is_empty() {
-            deck.clone_from(&choice.faults);
-            deck.shuffle(rng);
-        }
-        let Some(fault) = deck.pop() else {
+        let Some(fault) = deal(rng, &choice.faults, deck) else {
             break; // a history without faults
         };
         faults.push(Planned {

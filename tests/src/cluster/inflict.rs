@@ -459,7 +459,7 @@ fn within<T>(deadline: Duration, message: T) -> Request<T> {
 }
 
 /// All links between two of these nodes that are chosen.
-fn pairs(nodes: &[u32], is_chosen: impl Fn(u32, u32) -> bool) -> Vec<Direction> {
+pub fn pairs(nodes: &[u32], is_chosen: impl Fn(u32, u32) -> bool) -> Vec<Direction> {
     let all = nodes
         .iter()
         .flat_map(|&from| nodes.iter().map(move |&to| (from, to)));

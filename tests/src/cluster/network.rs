@@ -5,7 +5,8 @@
 //! node 1 ── dials the address that node 2 advertises ──▶ proxy ── link 1→2 ──▶ node 2
 //!        ◀───────────────────────────────── link 2→1 ──┘
 //! ```
-//! The hello of a connection names its dialler. A cut link holds what is sent, as TCP does while packets are lost:
+//! The source address of a connection names its dialler, or else the hello does, which TLS would hide.
+//! A cut link holds what is sent, as TCP does while packets are lost:
 //! neither end hears of the other's end, and all of it arrives after the heal, if both are still there.
 
 use std::collections::BTreeMap;
@@ -78,7 +79,12 @@ impl Network {
         for (&node, &raft) in nodes {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             advertised.insert(node, listener.local_addr()?);
-            proxies.spawn(accept(listener, (node, raft), Arc::clone(&links)));
+            proxies.spawn(accept(
+                listener,
+                (node, raft),
+                nodes.clone(),
+                Arc::clone(&links),
+            ));
         }
         let network = Self {
             links,
@@ -175,14 +181,19 @@ impl Link {
 async fn accept(
     listener: TcpListener,
     node: (u32, SocketAddr),
+    nodes: BTreeMap<u32, SocketAddr>,
     links: Arc<BTreeMap<Direction, Link>>,
 ) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
-            Ok((dialler, _)) => {
-                connections.spawn(carry(dialler, node, Arc::clone(&links)));
+            Ok((dialler, source)) => {
+                let from = nodes
+                    .keys()
+                    .copied()
+                    .find(|id| nodes[id].ip() == source.ip());
+                connections.spawn(carry(dialler, from, node, Arc::clone(&links)));
             }
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await, // no file descriptors left
         }
@@ -192,15 +203,20 @@ async fn accept(
 /// Carries one connection to its end. An error of a socket ends it: that is how its other end hears of it.
 async fn carry(
     mut dialler: TcpStream,
+    from: Option<u32>,
     (to, address): (u32, SocketAddr),
     links: Arc<BTreeMap<Direction, Link>>,
 ) {
-    let mut hello = [0; HELLO_BYTES];
-    if dialler.read_exact(&mut hello).await.is_err() {
-        return;
+    // The first message of TLS is longer than the transport's hello, and arrives in one piece on loopback.
+    let mut hello = Vec::with_capacity(PIECE_BYTES);
+    while hello.len() < HELLO_BYTES {
+        let Ok(1..) = dialler.read_buf(&mut hello).await else {
+            return;
+        };
     }
-    let from = hello[DIALLER].try_into().map(u32::from_le_bytes);
-    let from = super::process::machine_of(from.expect("the range has four bytes"));
+    let named = hello[DIALLER].try_into().map(u32::from_le_bytes);
+    let named = super::process::machine_of(named.expect("the range has four bytes"));
+    let from = from.unwrap_or(named);
     let (Some(there), Some(back)) = (links.get(&(from, to)), links.get(&(to, from))) else {
         panic!("a connection to node {to} does not begin with the transport's hello");
     };

@@ -1,5 +1,6 @@
 //! The nodes: processes that run `multiraft serve`, each with a loopback address, a directory and a log file of its own.
 
+use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,12 +14,14 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_transport::credentials::SEAT_STRIDE;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 const API_PORT: u16 = 7401;
 const RAFT_PORT: u16 = 7501;
 /// What the nodes tell: also of connections, and of messages and changes that are refused.
 const LOG_LEVEL: &str = "info,multiraft_engine=debug,multiraft_transport=debug";
+/// Segments fill and are reused within a short history.
+const SMALL_LOG: [&str; 4] = ["--segment-size", "1MiB", "--spare-segments", "2"];
 /// How long a connection to a node may take.
 const CONNECT: Duration = Duration::from_secs(1);
 
@@ -33,9 +36,16 @@ pub struct Node {
     /// The way to its API.
     pub channel: Channel,
     program: PathBuf,
-    host: Ipv4Addr,
+    /// Its own loopback address.
+    pub host: Ipv4Addr,
     /// Where its peers reach it.
-    advertised: SocketAddr,
+    pub advertised: SocketAddr,
+    /// Its zone, if the cluster has a directory.
+    pub zone: u32,
+    /// The flags of `serve` beside its identity, addresses and log level.
+    pub flags: Vec<OsString>,
+    /// Additions to its environment.
+    pub environment: Vec<(&'static str, OsString)>,
     /// All that it stores.
     pub data_dir: PathBuf,
     /// What it says, over all its starts.
@@ -103,6 +113,9 @@ impl Node {
             program: program.to_owned(),
             host,
             advertised,
+            zone: id % 3,
+            flags: SMALL_LOG.map(OsString::from).into(),
+            environment: Vec::new(),
             data_dir: dir.join(format!("node-{id}")),
             log: dir.join(format!("node-{id}.log")),
             state: Mutex::new(State::Down),
@@ -114,6 +127,25 @@ impl Node {
         let others = peers.filter(|peer| **peer != self.advertised);
         let others: Vec<String> = others.map(ToString::to_string).collect();
         self.join = (Some(others.join(",")), (!is_founder).into());
+    }
+
+    /// The address of its API.
+    pub fn api_address(&self) -> SocketAddr {
+        (self.host, API_PORT).into()
+    }
+
+    /// A connection to its API with TLS, which opens at its first use.
+    pub fn connect(&self, tls: ClientTlsConfig) -> Result<Channel, tonic::transport::Error> {
+        let endpoint = Endpoint::from_shared(format!("https://{}", self.api_address()))?;
+        Ok(endpoint.tls_config(tls)?.connect_lazy())
+    }
+
+    /// Its process, if it runs.
+    pub fn pid(&self) -> Option<Pid> {
+        let State::Running(child) = &*self.state.lock() else {
+            return None;
+        };
+        Some(Pid::from_child(child))
     }
 
     /// Its present id.
@@ -164,7 +196,8 @@ impl Node {
             .args(["--api-host", &host, "--api-port", &API_PORT.to_string()])
             .args(["--raft-host", &host, "--raft-port", &RAFT_PORT.to_string()])
             .args(["--raft-advertise", &self.advertised.to_string()])
-            .args(["--segment-size", "1MiB", "--spare-segments", "2"])
+            .args(&self.flags)
+            .envs(self.environment.iter().cloned())
             .args(["--log-level", LOG_LEVEL])
             .arg("--data-dir")
             .arg(&self.data_dir)
@@ -172,7 +205,7 @@ impl Node {
             .stdout(Stdio::null())
             .stderr(log);
         if let (Some(peers), joins) = &self.join {
-            command.args(["--zone", &format!("zone-{}", self.id % 3)]);
+            command.args(["--zone", &format!("zone-{}", self.zone)]);
             if joins.load(Ordering::Relaxed) {
                 command.args(["--join", peers]);
             }

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::clients::Clients;
+use super::directory::DEAD_AFTER_MILLIS;
 use super::events::watch_all;
 use super::faults::{Fault, Plan, Round};
 use super::history::{Answer, Record};
@@ -24,7 +25,7 @@ use super::{Cluster, Problem};
 /// How long the nodes may take to serve for the first time.
 const START: Duration = Duration::from_secs(60);
 /// How long the planner may take to end its moves. A replica that has missed its removal deletes itself after 30 s.
-const REST: Duration = Duration::from_secs(90);
+pub const REST: Duration = Duration::from_secs(90);
 const RETRY: Duration = Duration::from_millis(20);
 /// How long the last reads may take, each.
 const LAST_READ: Duration = Duration::from_secs(10);
@@ -40,6 +41,18 @@ pub struct Settings {
     pub porcupine: Option<Porcupine>,
     /// How long after a heal every group has to work through every node.
     pub recovery: Duration,
+}
+
+impl Settings {
+    /// The directory of a history, without the files of an earlier run.
+    pub(super) fn empty_dir(&self, seed: u64) -> std::io::Result<PathBuf> {
+        let dir = self.out.join(format!("seed-{seed}"));
+        if dir.exists() {
+            std::fs::remove_dir_all(&dir)?;
+        }
+        std::fs::create_dir_all(&dir)?;
+        Ok(dir)
+    }
 }
 
 /// What came of a history.
@@ -77,11 +90,7 @@ pub struct Outcome {
 /// # Errors
 /// The nodes could not be started at all.
 pub async fn run(plan: &Plan, settings: &Settings) -> Result<Outcome, Problem> {
-    let dir = settings.out.join(format!("seed-{}", plan.seed));
-    if dir.exists() {
-        std::fs::remove_dir_all(&dir)?;
-    }
-    std::fs::create_dir_all(&dir)?;
+    let dir = settings.empty_dir(plan.seed)?;
     let cluster = Arc::new(Cluster::start(plan.clone(), &settings.program, &dir).await?);
     let (clients, mixed) = (Clients::new(cluster.began), Mixed::new(&cluster));
     let mut outcome = Outcome {
@@ -170,7 +179,7 @@ async fn live(
         bootstrap(cluster).await?;
     }
     if cluster.plan.has_directory() {
-        cluster.form(START).await?;
+        cluster.form(DEAD_AFTER_MILLIS, START).await?;
     }
     cluster.recovered(START).await?;
     let mut watching = watch_all(cluster);
@@ -261,7 +270,8 @@ async fn end_of(faults: &mut JoinSet<Result<(), Problem>>) -> Result<(), Problem
     Ok(())
 }
 
-fn explain(records: &[Record], judgement: &Judgement) -> Vec<String> {
+/// Each violation with the smallest part of the history that shows it.
+pub fn explain(records: &[Record], judgement: &Judgement) -> Vec<String> {
     let violation = |register| {
         let mut text = format!("{register}: no order of these operations explains their answers\n");
         for record in judge::smallest(records, register) {

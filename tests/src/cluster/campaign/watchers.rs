@@ -1,0 +1,96 @@
+//! Watches of all keys. Each tenant has a lasting one through each node.
+
+use std::sync::Arc;
+
+use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
+use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use tokio::time::sleep;
+use tokio_stream::StreamExt;
+use tonic::{Status, Streaming};
+
+use super::clients::{By, Client, in_time, reply};
+use super::record::{Ask, ClusterId, Reply};
+use super::{Campaign, RETRY};
+
+impl Campaign {
+    /// Watches the tenant of a slot for ever. The watcher never leaves a silent stream, as etcd's clients do not: the
+    /// node has to end a stream whose replica is sick, or whose group was deleted or replaced.
+    pub async fn follow(self: Arc<Self>, slot: usize, node: u32) {
+        loop {
+            let tenant = self.tenant(slot);
+            let client = self.client(&tenant, node, By::turn(slot + node as usize));
+            let watcher = (tenant.cluster_id, node);
+            let from = self.watched.lock().get(&watcher).map_or(0, |it| it + 1);
+            let on_progress = |group, revision| {
+                let is_wanted = group == tenant.cluster_id;
+                if is_wanted {
+                    self.watched.lock().insert(watcher, revision);
+                }
+                is_wanted
+            };
+            let began = self.now();
+            if let Err(status) = self.watch(&client, from, on_progress).await
+                && self.now() > began + RETRY
+            {
+                let (name, cause) = (&tenant.name, status.message());
+                self.cluster.note(format!(
+                    "    the watch of {name} through node {node} ends: {cause}"
+                ));
+            } else {
+                sleep(RETRY).await;
+            }
+        }
+    }
+
+    /// Records a watch until it ends, or `on_progress` returns false for the group and the revision that it has reached.
+    pub async fn watch(
+        &self,
+        client: &Client,
+        from: i64,
+        on_progress: impl Fn(ClusterId, i64) -> bool,
+    ) -> Result<(), Status> {
+        let position = self.begin(client, Ask::Watch(from));
+        let opened = in_time(open(client, from)).await;
+        self.end(position, opened.as_ref().map(|(created, _)| created));
+        let (created, mut responses) = opened?;
+        let mut reached = if from == 0 {
+            created.revision
+        } else {
+            from - 1
+        };
+        while on_progress(created.group, reached) {
+            let events = next(&mut responses).await?.values;
+            reached = events.last().map_or(reached, |event| event.revision);
+            if let Ok(recorded) = &mut self.history.lock().calls[position].outcome {
+                recorded.values.extend(events);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn open(client: &Client, from: i64) -> Result<(Reply, Streaming<WatchResponse>), Status> {
+    let create = WatchCreateRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        start_revision: from,
+        ..WatchCreateRequest::default()
+    };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    let requests =
+        tokio_stream::once(WatchRequest { request_union }).chain(tokio_stream::pending());
+    let mut watches = WatchClient::new(client.channel.clone());
+    let mut responses = watches.watch(client.request(requests)).await?.into_inner();
+    Ok((next(&mut responses).await?, responses))
+}
+
+async fn next(responses: &mut Streaming<WatchResponse>) -> Result<Reply, Status> {
+    let response = responses.message().await?;
+    let response = response.ok_or_else(|| Status::unavailable("the stream has ended"))?;
+    if response.canceled {
+        return Err(Status::cancelled(response.cancel_reason));
+    }
+    let pairs: Vec<_> = response.events.into_iter().filter_map(|it| it.kv).collect();
+    Ok(reply(response.header, &pairs))
+}
