@@ -16,13 +16,14 @@ mod patience;
 mod places;
 mod requests;
 mod saves;
+mod stalls;
 mod status;
 mod threads;
 mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,7 @@ use self::observer::Observer;
 use self::places::Places;
 pub use self::requests::Pending;
 use self::saves::{Saves, Work};
+use self::stalls::Stall;
 use self::threads::Thread;
 use self::timeline::Timelines;
 pub use self::timeline::{Stage, Timeline};
@@ -60,9 +62,6 @@ use crate::traits::{
     ConnectionKind, ConnectionState, Log, LogError, PeerAddress, StoredGroup, Transport, Unsent,
 };
 use crate::types::{GroupId, Index, Moment, NodeId};
-
-/// Election timeouts that a call of the state machine may take before the host counts as stuck.
-const STUCK_ELECTIONS: u32 = 5;
 
 /// The client that waits for a proposal's result; one that has left needs none.
 type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
@@ -136,6 +135,8 @@ struct Inner<M: StateMachine> {
     runtime: Option<Handle>,
     /// Held while the shards are told to lead again, so that a drain has the last word.
     is_drained: Mutex<bool>,
+    /// Shards whose log writes or apply stage hang.
+    stalled_shards: AtomicU32,
     stopping: AtomicBool,
 }
 
@@ -166,6 +167,7 @@ impl<M: StateMachine> Host<M> {
                 .ok()
                 .filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread),
             is_drained: Mutex::new(false),
+            stalled_shards: AtomicU32::new(0),
             stopping: AtomicBool::new(false),
             config,
             parts,
@@ -302,15 +304,6 @@ impl<M: StateMachine> Host<M> {
         self.inner.parts.log.has_room()
     }
 
-    /// Whether the state machine has been at one call for several election timeouts: its disk hangs, or it waits for
-    /// something. Groups whose entries are behind it answer nobody, though they may have a leader here.
-    pub fn is_stuck(&self) -> bool {
-        let Config { tick, limits, .. } = &self.inner.config;
-        let patience = *tick * limits.election_ticks * STUCK_ELECTIONS;
-        let mut stages = self.inner.appliers.iter();
-        stages.any(|stage| stage.busy_for() > patience)
-    }
-
     /// The host's counters.
     pub fn metrics(&self) -> &Metrics {
         &self.inner.metrics
@@ -400,6 +393,7 @@ impl<M: StateMachine> Inner<M> {
         let mut next_tick = now + self.config.tick;
         let mut unsent = Vec::new();
         let mut timelines = Timelines::default();
+        let mut stall = Stall::default();
         loop {
             timelines.on_inputs(&inputs, now);
             self.metrics.turns.inc();
@@ -431,6 +425,7 @@ impl<M: StateMachine> Inner<M> {
                         Chore::Discard => shard.discard(group),
                     }
                 }
+                self.check_stall(at, shard.log_wait_ticks(), &mut stall);
                 timelines.tend();
                 self.shards[at].tend();
                 self.appliers[at].mailbox.tend();

@@ -78,6 +78,8 @@ pub struct Loaded {
 #[derive(Default)]
 struct BatchInFlight {
     ticket: u64,
+    /// The tick in which it went to the log.
+    queued_at: u64,
     /// The group writes in it, by their groups' numbers.
     writes: Vec<(GroupId, u64)>,
     /// The promises that it, or an earlier batch, makes true.
@@ -410,6 +412,7 @@ impl<P, R> Shard<P, R> {
         if !writes.is_empty() {
             self.ticket += 1;
             batch.ticket = self.ticket;
+            batch.queued_at = self.turn.ticks;
             self.in_flight.push_back(batch);
             out.write = Some(WriteBatch {
                 shard: self.id,

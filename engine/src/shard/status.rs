@@ -102,6 +102,12 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
+    /// For how many ticks the oldest batch has waited for the disk.
+    pub(crate) fn log_wait_ticks(&self) -> u64 {
+        let oldest = self.in_flight.front();
+        oldest.map_or(0, |batch| self.turn.ticks - batch.queued_at)
+    }
+
     pub(super) fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
         let is_reached = |node: &NodeId| *node == self.turn.config.node || reached.contains(node);
         let is_silent = self.turn.fenced.is_some();
