@@ -153,6 +153,12 @@ impl SimDisk {
         self.0.lock().fail_next_dir_sync = true;
     }
 
+    /// Makes writes, syncs and questions about free space hang, until the result is dropped.
+    #[doc(hidden)]
+    pub fn hang(&self) -> impl Sized {
+        self.0.lock()
+    }
+
     /// Nothing is going to fail any more.
     pub fn mend(&self) {
         let mut disk = self.0.lock();

@@ -1,5 +1,7 @@
 //! A node whose disk fails or fills up: it says so, promises nothing, and loses nothing.
 
+mod sick_member;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -163,19 +165,18 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     node.shut_down().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_node_forwards_writes() {
-    let (dir, mut nodes, mut members) = (tempfile::tempdir().unwrap(), Vec::new(), Vec::new());
-    for node_id in 1..=3 {
+/// Group 1 on one node for each role.
+async fn start_group(dir: &Path, roles: &[Role]) -> Vec<(Node, Channel, Arc<SimDisk>)> {
+    let (mut nodes, mut members) = (Vec::new(), Vec::new());
+    for (node_id, role) in (1..).zip(roles) {
         let disk = SimDisk::new();
-        let (node, channel) =
-            start_node(node_id, &dir.path().join(node_id.to_string()), &disk).await;
+        let (node, channel) = start_node(node_id, &dir.join(node_id.to_string()), &disk).await;
         let (host, port) = node.about().raft_address.rsplit_once(':').unwrap();
         members.push(MemberConfig {
             node_id,
             host: host.to_owned(),
             port: port.parse().unwrap(),
-            role: Role::Member.into(),
+            role: (*role).into(),
         });
         nodes.push((node, channel, disk));
     }
@@ -185,6 +186,20 @@ async fn a_failed_node_forwards_writes() {
         let mut client = NodeClient::new(channel.clone());
         client.bootstrap(BootstrapRequest { group }).await.unwrap();
     }
+    nodes
+}
+
+/// The connection of a client whose calls are forwarded without a directory.
+async fn as_etcd_client(node: &Node) -> Channel {
+    let endpoint = Channel::from_shared(format!("http://{}", node.about().api_address));
+    let endpoint = endpoint.unwrap().user_agent("grpc-go/1.77.0").unwrap();
+    endpoint.connect().await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_node_forwards_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start_group(dir.path(), &[Role::Member; 3]).await;
     let (failing, channel, disk) = &nodes[2];
     put_until(channel, Code::Ok).await;
     disk.fail_next_sync();
@@ -194,9 +209,7 @@ async fn a_failed_node_forwards_writes() {
         drop(put(channel, "more").await);
     }
     put_until(&nodes[0].1, Code::Ok).await;
-    let endpoint = Channel::from_shared(format!("http://{}", failing.about().api_address));
-    let endpoint = endpoint.unwrap().user_agent("grpc-go/1.77.0").unwrap();
-    let forwarded = endpoint.connect().await.unwrap();
+    let forwarded = as_etcd_client(failing).await;
     put_until(&forwarded, Code::Ok).await;
     for key in 0..20 {
         put(&forwarded, &key.to_string()).await.unwrap();

@@ -34,6 +34,7 @@ mod operate;
 mod operations;
 mod peers;
 mod requests;
+mod serving;
 mod settings;
 mod slow_link;
 mod support;

@@ -376,6 +376,12 @@ impl<T: Clone> Renewed<T> {
         self.state.lock().shown.clone()
     }
 
+    /// The names of the files that were unusable at the last look.
+    #[doc(hidden)]
+    pub fn refused_files(&self) -> Vec<&'static str> {
+        self.state.lock().faults.iter().copied().collect()
+    }
+
     /// Looks at the files. Blocks for as long as their disk does.
     pub fn renew(&self) {
         let (files, mut faults) = (&self.files, BTreeMap::new());

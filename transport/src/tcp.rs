@@ -123,6 +123,15 @@ impl TcpTransport {
         }
     }
 
+    /// The names of the certificate files whose present contents are unusable.
+    #[doc(hidden)]
+    pub fn refused_files(&self) -> Vec<&'static str> {
+        match &self.shared.common.credentials {
+            Credentials::Certificates(certificates) => certificates.refused_files(),
+            Credentials::None | Credentials::Secret(_) => Vec::new(),
+        }
+    }
+
     /// Replaces [`Config::refused_nodes`], and ends all connections with these nodes.
     pub fn set_refused_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
         let admission = &self.shared.common.admission;

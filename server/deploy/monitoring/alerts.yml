@@ -20,7 +20,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The store applies nothing. Check the disk."
+          summary: "The log or the store waits too long. Check the disk."
           runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftLogDamaged
         expr: multiraft_log_damaged_batches_total > 0
@@ -61,6 +61,34 @@ groups:
         annotations:
           summary: "{{ $value }} replicas differ from the other members and refuse their clients."
           runbook: docs/operations/recovery.md#replicas-differ
+      - alert: MultiraftReplicaMissing
+        expr: multiraft_groups_missing > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node lacks {{ $value }} replicas that the directory records on it."
+          runbook: docs/operations/monitoring.md#other-obstacles
+      - alert: MultiraftReplicaReplaying
+        expr: multiraft_groups_replaying > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} replicas have not caught up since their start or refill."
+          runbook: docs/operations/monitoring.md#other-obstacles
+      - alert: MultiraftGroupFailing
+        expr: multiraft_groups_failing > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The calls of {{ $value }} groups keep failing at this node."
+          runbook: docs/operations/monitoring.md#other-obstacles
+      - alert: MultiraftCertificateRefused
+        expr: multiraft_refused_certificate_files > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node refuses a certificate, key or revocation file, and may not start again."
+          runbook: docs/operations/monitoring.md#other-obstacles
       - alert: MultiraftDiskFull
         expr: multiraft_disk_full > 0
         labels: {severity: critical}

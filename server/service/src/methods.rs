@@ -21,10 +21,10 @@ const PEER_SERVICE: &str = "multiraft.cluster.v1.Peer";
 
 /// The class of a method, from which its rules follow.
 ///
-/// | Kind | Node role | Audited | Paid by | Forwarded without a directory, if unary | Retried by the client at another node |
+/// | Kind | Node role | Audited | Paid by | Forwarded without a directory | Retried by the client at another node |
 /// |---|---|---|---|---|---|
 /// | `Keys`, `Lease` | none | no | the group | yes | yes |
-/// | `Watch` | none | no | the group | no | yes |
+/// | `Watch` | none | no | the group | yes | yes |
 /// | `Recipe` | none | no | the group | yes | only before it starts |
 /// | `Auth` | none | no | the address | yes | no |
 /// | `GroupRoot` | none | yes | the address | no | no |
@@ -71,6 +71,8 @@ pub(crate) struct Method {
     pub shape: Shape,
     /// The console's page may call it with JSON.
     is_in_console: bool,
+    /// It changes nothing.
+    is_read: bool,
     /// Its paths below `/v3/`, in etcd's JSON gateway.
     gateway: &'static [&'static str],
 }
@@ -87,8 +89,13 @@ const SERVICES: &[Service] = &[
         name: "etcdserverpb.KV",
         unlisted: Keys,
         methods: &[
-            unary("Range", Keys).at(&["kv/range"]).in_console(),
-            responses("RangeStream", Keys).at(&["kv/rangestream"]),
+            unary("Range", Keys)
+                .reading()
+                .at(&["kv/range"])
+                .in_console(),
+            responses("RangeStream", Keys)
+                .reading()
+                .at(&["kv/rangestream"]),
             unary("Put", Keys).at(&["kv/put"]),
             unary("DeleteRange", Keys).at(&["kv/deleterange"]),
             unary("Txn", Keys).at(&["kv/txn"]),
@@ -107,8 +114,12 @@ const SERVICES: &[Service] = &[
             unary("LeaseGrant", Lease).at(&["lease/grant"]),
             unary("LeaseRevoke", Lease).at(&["lease/revoke", "kv/lease/revoke"]),
             duplex("LeaseKeepAlive", Lease).at(&["lease/keepalive"]),
-            unary("LeaseTimeToLive", Lease).at(&["lease/timetolive", "kv/lease/timetolive"]),
-            unary("LeaseLeases", Lease).at(&["lease/leases", "kv/lease/leases"]),
+            unary("LeaseTimeToLive", Lease)
+                .reading()
+                .at(&["lease/timetolive", "kv/lease/timetolive"]),
+            unary("LeaseLeases", Lease)
+                .reading()
+                .at(&["lease/leases", "kv/lease/leases"]),
         ],
     },
     Service {
@@ -125,8 +136,10 @@ const SERVICES: &[Service] = &[
         methods: &[
             unary("Campaign", Recipe).at(&["election/campaign"]),
             unary("Proclaim", Recipe).at(&["election/proclaim"]),
-            unary("Leader", Recipe).at(&["election/leader"]),
-            responses("Observe", Recipe).at(&["election/observe"]),
+            unary("Leader", Recipe).reading().at(&["election/leader"]),
+            responses("Observe", Recipe)
+                .reading()
+                .at(&["election/observe"]),
             unary("Resign", Recipe).at(&["election/resign"]),
         ],
     },
@@ -136,20 +149,20 @@ const SERVICES: &[Service] = &[
         methods: &[
             unary("AuthEnable", Auth).at(&["auth/enable"]),
             unary("AuthDisable", Auth).at(&["auth/disable"]),
-            unary("AuthStatus", Auth).at(&["auth/status"]),
+            unary("AuthStatus", Auth).reading().at(&["auth/status"]),
             unary("Authenticate", Auth)
                 .at(&["auth/authenticate"])
                 .in_console(),
             unary("UserAdd", Auth).at(&["auth/user/add"]),
-            unary("UserGet", Auth).at(&["auth/user/get"]),
-            unary("UserList", Auth).at(&["auth/user/list"]),
+            unary("UserGet", Auth).reading().at(&["auth/user/get"]),
+            unary("UserList", Auth).reading().at(&["auth/user/list"]),
             unary("UserDelete", Auth).at(&["auth/user/delete"]),
             unary("UserChangePassword", Auth).at(&["auth/user/changepw"]),
             unary("UserGrantRole", Auth).at(&["auth/user/grant"]),
             unary("UserRevokeRole", Auth).at(&["auth/user/revoke"]),
             unary("RoleAdd", Auth).at(&["auth/role/add"]),
-            unary("RoleGet", Auth).at(&["auth/role/get"]),
-            unary("RoleList", Auth).at(&["auth/role/list"]),
+            unary("RoleGet", Auth).reading().at(&["auth/role/get"]),
+            unary("RoleList", Auth).reading().at(&["auth/role/list"]),
             unary("RoleDelete", Auth).at(&["auth/role/delete"]),
             unary("RoleGrantPermission", Auth).at(&["auth/role/grant"]),
             unary("RoleRevokePermission", Auth).at(&["auth/role/revoke"]),
@@ -159,7 +172,9 @@ const SERVICES: &[Service] = &[
         name: "etcdserverpb.Cluster",
         unlisted: Membership,
         methods: &[
-            unary("MemberList", Local).at(&["cluster/member/list"]),
+            unary("MemberList", Local)
+                .reading()
+                .at(&["cluster/member/list"]),
             unary("MemberAdd", Membership).at(&["cluster/member/add"]),
             unary("MemberRemove", Membership).at(&["cluster/member/remove"]),
             unary("MemberUpdate", Membership).at(&["cluster/member/update"]),
@@ -171,7 +186,7 @@ const SERVICES: &[Service] = &[
         unlisted: Local,
         methods: &[
             unary("Alarm", Local).at(&["maintenance/alarm"]),
-            unary("Status", Local).at(&["maintenance/status"]),
+            unary("Status", Local).reading().at(&["maintenance/status"]),
             unary("Defragment", Local).at(&["maintenance/defragment"]),
             unary("Hash", Local).at(&["maintenance/hash"]),
             unary("HashKV", Local).at(&["maintenance/hashkv"]),
@@ -273,6 +288,7 @@ const fn row(name: &'static str, kind: Kind, shape: Shape) -> Method {
         kind,
         shape,
         is_in_console: false,
+        is_read: false,
         gateway: &[],
     }
 }
@@ -309,6 +325,13 @@ impl Method {
         }
     }
 
+    const fn reading(self) -> Self {
+        Self {
+            is_read: true,
+            ..self
+        }
+    }
+
     const fn at(self, gateway: &'static [&'static str]) -> Self {
         Self { gateway, ..self }
     }
@@ -325,6 +348,16 @@ impl Method {
     /// Whether it is meant for a group without a quorum.
     pub(crate) fn is_recovery(self) -> bool {
         self.name == "RecoverQuorum"
+    }
+
+    pub(crate) fn is_export(self) -> bool {
+        self.name == "Export"
+    }
+
+    /// Whether a second member may get the call while the first has not responded. The requests of a duplex stream are held
+    /// back until then.
+    pub fn is_repeatable(self) -> bool {
+        self.is_read || self.shape == Shape::Duplex
     }
 
     /// The role on the node that a caller needs.
@@ -351,9 +384,9 @@ impl Method {
         !self.gateway.is_empty()
     }
 
-    /// Whether a node without a directory that cannot serve the group may pass the call to a member.
+    /// Whether every member gives the same response. Only such calls are forwarded without a directory.
     pub fn is_forwardable(self) -> bool {
-        matches!(self.kind, Keys | Lease | Recipe | Auth) && self.shape == Shape::Unary
+        self.is_data() || self.kind == Auth
     }
 
     /// Whether it stays open until its client ends it, as a watch does. An export or a streamed range ends by itself.
@@ -456,17 +489,13 @@ mod tests {
     }
 
     #[test]
-    fn only_unary_calls_about_a_group_are_forwarded() {
+    fn only_calls_about_a_whole_group_are_forwarded() {
         for service in descriptor_pool().services() {
-            let is_shared = ["KV", "Lease", "Lock", "Election", "Auth"].contains(&service.name());
+            let is_shared =
+                ["KV", "Watch", "Lease", "Lock", "Election", "Auth"].contains(&service.name());
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
-                let is_unary = !method.is_client_streaming() && !method.is_server_streaming();
-                assert_eq!(
-                    Method::of(&path).is_forwardable(),
-                    is_shared && is_unary,
-                    "{path}"
-                );
+                assert_eq!(Method::of(&path).is_forwardable(), is_shared, "{path}");
             }
         }
     }

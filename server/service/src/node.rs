@@ -261,7 +261,7 @@ impl Node {
         let mut watching = watch(&parts, config, &health, collector);
         admin.agent.spawn(&mut watching);
         watching.spawn(console.clone().run());
-        watching.spawn(readiness.catch_up(parts.host.clone()));
+        watching.spawn(readiness.catch_up(parts.events.clone()));
         let figures = Telemetry {
             metrics: page,
             requests,
@@ -389,6 +389,7 @@ fn watch(
     tasks.spawn(async move { gate.backend().keep_directory().await });
     let interval = node.gate.tuning().scrub_interval;
     tasks.spawn(scrub::mend(node.gate.backend().clone(), interval));
+    tasks.spawn(Arc::clone(node.gate.backend()).end_replays());
     tasks.spawn(corruption::watch(
         node.gate.clone(),
         config.corrupt_check_time,

@@ -19,12 +19,13 @@ use multiraft_proto::node::{GroupConfig, MemberConfig};
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::groups::{add, name_group, new_id, own_member};
 use multiraft_server_client::{Client, Error, Failover, GroupRef, Options};
-use multiraft_server_service::api::admin::CORRUPT_EXPORT;
+use multiraft_server_service::api::admin::{CORRUPT_EXPORT, UNCONFIRMED_EXPORT};
 use tempfile::TempPath;
 use tokio::fs::File;
 use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use super::follow::{Follower, Leases, Target};
@@ -117,16 +118,27 @@ pub(super) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
 async fn export_from(client: &Client, group_id: u32, args: &ExportArgs) -> Result<Backup, Failure> {
     let at_target = |source| at_file(&args.file, source);
     let mut admin = client.admin();
-    let request = Request::new(ExportRequest { group_id });
-    let mut is_corrupt = false;
+    let mut request = Request::new(ExportRequest { group_id });
+    request
+        .metadata_mut()
+        .insert(UNCONFIRMED_EXPORT, MetadataValue::from_static("1"));
+    let mut doubts = vec![
+        (
+            CORRUPT_EXPORT,
+            "this replica has the alarm CORRUPT, and its data may be wrong",
+        ),
+        (
+            UNCONFIRMED_EXPORT,
+            "this replica has no leader, and may lack acknowledged writes",
+        ),
+    ];
     let export = async {
         let response = admin.export(request).await?;
-        is_corrupt = response.metadata().contains_key(CORRUPT_EXPORT);
+        doubts.retain(|(mark, _)| response.metadata().contains_key(*mark));
         Ok(response)
     };
     let mut parts = client.answer("export", export).await?;
-    if is_corrupt {
-        let what = "this replica has the alarm CORRUPT, and its data may be wrong";
+    for (_, what) in doubts {
         if args.connection.endpoint.len() > 1 {
             let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
             return Err(client.failure("export", Status::unavailable(advice)).into());

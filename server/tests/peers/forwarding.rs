@@ -97,6 +97,9 @@ async fn writes_at_a_witness_and_at_a_former_member_are_applied_once() {
         assert_eq!(invalid.message(), "etcdserver: key is not provided");
         let opening = request("orders", "", 0).map(|_| tokio_stream::pending::<WatchRequest>());
         let watch = WatchClient::new(channel.clone()).watch(opening).await;
+        drop(watch.unwrap());
+        let opening = request("bills", "", 0).map(|_| tokio_stream::pending::<WatchRequest>());
+        let watch = WatchClient::new(channel.clone()).watch(opening).await;
         assert_eq!(watch.unwrap_err().code(), Code::Unavailable);
         let unknown = put(channel, request("bills", "k", 1)).await.unwrap_err();
         assert_eq!(unknown.code(), Code::NotFound, "{unknown}");

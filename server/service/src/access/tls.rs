@@ -95,6 +95,11 @@ impl Certificates {
         self.0.shown()
     }
 
+    /// The flags of the files whose present contents are unusable.
+    pub(crate) fn refused_files(&self) -> Vec<&'static str> {
+        self.0.refused_files()
+    }
+
     /// Looks at the files again and again, until it is dropped.
     pub async fn renew_forever(self) {
         self.0.renew_forever().await;

@@ -27,7 +27,7 @@ use multiraft_proto::console::console_server::Console;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::{
     GroupRequest, GroupResponse, IdentitiesRequest, Inquiry, Node, OverviewRequest,
-    OverviewResponse, Replica, Report, UpkeepRequest, UpkeepResponse,
+    OverviewResponse, Problem, Replica, Report, UpkeepRequest, UpkeepResponse,
 };
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
@@ -50,6 +50,8 @@ const FRESH: Duration = Duration::from_secs(1);
 const CONFLICTS_FRESH: Duration = Duration::from_secs(5);
 /// How long a node may take for a report.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// The same of a retired node. Most are gone for good.
+const RETIRED_PATIENCE: Duration = Duration::from_millis(500);
 /// Nodes that are asked, whatever their peers tell. Enrolled nodes are asked in any case.
 const MOST_NODES: usize = 256;
 
@@ -69,6 +71,8 @@ struct CachedOverview {
     view: Arc<View>,
     conflicts_at: Option<Instant>,
     conflicts: Vec<Conflict>,
+    /// The retired nodes that run. They are looked for with the conflicts.
+    retired: Vec<Problem>,
 }
 
 /// The outcome of one round of reports.
@@ -242,8 +246,10 @@ impl ConsoleService {
                 .is_none_or(|at| at.elapsed() >= CONFLICTS_FRESH)
             {
                 seen.conflicts = self.conflicts(&overview.nodes, directory.as_ref()).await;
+                seen.retired = self.running_retired(directory.as_ref()).await;
                 seen.conflicts_at = Some(Instant::now());
             }
+            overview.problems.extend_from_slice(&seen.retired);
             merge::add_conflicts(&mut overview, &seen.conflicts);
             (seen.at, seen.reports) = (Some(Instant::now()), reports);
             seen.view = Arc::new(View {
@@ -274,6 +280,33 @@ impl ConsoleService {
             conflicts.retain(|conflict| matches!(conflict, Conflict::Histories { group, .. } if !directory.is_gone(*group)));
         }
         conflicts
+    }
+
+    /// The retired nodes that answer, and still have replicas. An address that a successor has taken is not dialled.
+    async fn running_retired(&self, directory: Option<&Directory>) -> Vec<Problem> {
+        let nodes = directory
+            .into_iter()
+            .flat_map(|directory| directory.catalog.nodes());
+        let (mut retired, others): (Vec<_>, Vec<_>) =
+            nodes.partition(|node| node.wish() == Wish::Retired);
+        retired.retain(|node| {
+            others
+                .iter()
+                .all(|other| other.raft_address != node.raft_address)
+        });
+        let mut asking = JoinSet::new();
+        for node in retired.iter().rev().take(MOST_NODES) {
+            let (id, address) = (node.node_id, node.raft_address.clone());
+            let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
+            asking.spawn(async move {
+                let report = tokio::time::timeout(RETIRED_PATIENCE, asked).await.ok()?;
+                let replicas = report.ok()?.node?.groups;
+                (replicas > 0).then(|| diagnosis::retired_but_running(id, &address, replicas))
+            });
+        }
+        let mut problems: Vec<_> = asking.join_all().await.into_iter().flatten().collect();
+        problems.sort_by_key(|problem| problem.node_id);
+        problems
     }
 
     /// The worst group is shown with its cause at once.

@@ -43,12 +43,16 @@ async fn admit(
         )));
     }
     if let Some(role) = method.role() {
-        // A member without a quorum can still be looked at and recovered.
+        // A member without a quorum can still be looked at, recovered, and exported by root.
         let is_exempt = role == Role::Read
+            || (method.is_export() && gate.is_certified_root(head))
             || (method.is_recovery() && !gate.backend().has_leader(EtcdMember::GROUP));
-        if gate.is_opening() && !is_exempt {
+        if gate.tuning().etcd.is_some() && !is_exempt {
             gate.check_role(head.extensions(), role)?;
-            gate.opened().await;
+            if gate.is_opening() {
+                gate.opened().await;
+            }
+            gate.backend().catch_up(EtcdMember::GROUP).await?; // the role follows from the group's access rules
         }
         return gate.check_role(head.extensions(), role);
     }

@@ -1,5 +1,7 @@
 //! The HTTP/2 connections on tunnels to peers: one for each peer and lane, opened on first use.
 
+mod silence;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,28 +15,35 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use multiraft_transport::TcpTransport;
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::codegen::{BoxFuture, Service, StdError};
+
+use self::silence::Monitored;
 
 /// How long a peer may take to accept a tunnel.
 const DIAL_TIME: Duration = Duration::from_secs(2);
 /// How long a peer is skipped after a failed dial.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
-/// A peer with open calls is pinged after so much silence. The connection ends if the ping is not acknowledged in time.
+/// The control lane pings a peer with open calls after so much silence. The other lanes ping twice in an election timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The receive window. `h2` derives from it how many small responses may be unread: one for each 512 bytes.
+/// A connection ends if a ping is not acknowledged within so many election timeouts.
+const PING_ELECTIONS: u32 = 5;
+/// The receive window of [`Lane::Control`]. `h2` derives from it how many small responses may be unread: one for each 512 bytes.
 const WINDOW_BYTES: u32 = 32 << 20;
 
 /// The receive window of one stream on [`Lane::Streams`]. That connection's own window is the largest that HTTP/2 has.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+/// The same on [`Lane::Calls`].
+pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
 /// What a connection carries. No lane waits behind another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
-    /// Forwarded unary calls, whose responses are read at once.
+    /// Forwarded unary calls.
     Calls,
-    /// Forwarded streams, which are read as fast as their clients read.
+    /// Forwarded streams.
     Streams,
     /// The nodes' own calls.
     Control,
@@ -46,26 +55,53 @@ type Key = (NodeId, Lane);
 pub(crate) enum Unanswered {
     /// The peer has not received it.
     NotSent,
+    /// The same, but the peer may only be slow: a dial or a ping is overdue.
+    Overdue,
     /// The call may have taken effect.
     Lost,
-}
-
-/// The state of a peer's tunnel, in the order in which peers are tried.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum State {
-    Open,
-    Closed,
-    Dialling,
-    Failed,
 }
 
 #[derive(Clone)]
 pub(crate) struct Links {
     transport: Arc<TcpTransport>,
-    links: Arc<Mutex<BTreeMap<Key, SharedLink>>>,
+    election_time: Duration,
+    by_peer: Arc<Mutex<BTreeMap<Key, SharedLink>>>,
 }
 
-type SharedLink = Arc<tokio::sync::Mutex<Link>>;
+#[derive(Clone, Default)]
+struct SharedLink {
+    /// Locked during a dial.
+    link: Arc<tokio::sync::Mutex<Link>>,
+    /// The last dial has failed, or a dial or a ping is overdue.
+    is_down: watch::Sender<bool>,
+}
+
+/// An open tunnel.
+pub(crate) struct Connection {
+    sender: SendRequest<Body>,
+    is_down: watch::Sender<bool>,
+}
+
+impl Connection {
+    /// Sends a call, and waits for the head of its response.
+    pub async fn call(mut self, request: Request<Body>) -> Result<Response<Body>, Unanswered> {
+        match self.sender.try_send_request(request).await {
+            Ok(response) => Ok(response.map(Body::new)),
+            Err(error) if error.message().is_some() => Err(Unanswered::NotSent),
+            Err(_) => Err(Unanswered::Lost),
+        }
+    }
+
+    /// The same for a call that another member may get as well. It is given up as soon as the peer counts as down.
+    pub async fn try_call(self, request: Request<Body>) -> Result<Response<Body>, Unanswered> {
+        let mut is_down = self.is_down.subscribe();
+        tokio::select! {
+            biased;
+            called = self.call(request) => called.map_err(|_| Unanswered::NotSent),
+            _ = is_down.wait_for(|is_down| *is_down) => Err(Unanswered::Overdue),
+        }
+    }
+}
 
 /// The control lane to one peer, for a generated client.
 pub(crate) struct Channel(Links, NodeId, PeerAddress);
@@ -85,9 +121,11 @@ impl Service<Request<tonic::body::Body>> for Channel {
             let uri = format!("http://peer{}", request.uri().path()).parse();
             *request.uri_mut() =
                 uri.map_err(|_| Status::internal("the path of a call is malformed"))?;
-            let called = links
-                .call((peer, Lane::Control), &address, request.map(Body::new))
-                .await;
+            let key = (peer, Lane::Control);
+            let called = match links.open(key, links.link(key), &address).await {
+                Some(connection) => connection.call(request.map(Body::new)).await,
+                None => Err(Unanswered::NotSent),
+            };
             called.map_err(|_| Status::unavailable(format!("node {peer} does not answer")))
         })
     }
@@ -102,10 +140,11 @@ enum Link {
 }
 
 impl Links {
-    pub fn new(transport: Arc<TcpTransport>) -> Self {
+    pub fn new(transport: Arc<TcpTransport>, election_time: Duration) -> Self {
         Self {
             transport,
-            links: Arc::default(),
+            election_time,
+            by_peer: Arc::default(),
         }
     }
 
@@ -113,56 +152,59 @@ impl Links {
         Channel(self.clone(), peer, address)
     }
 
-    /// A peer whose dial has failed is dialled again in the background. Calls avoid it, so it would never be found to be back.
-    pub fn state(&self, peer: NodeId, address: &PeerAddress) -> State {
-        let links = self.links.lock();
-        let lanes = [Lane::Calls, Lane::Streams].map(|lane| (peer, lane));
-        let Some((key, link)) = lanes
-            .into_iter()
-            .find_map(|key| Some((key, links.get(&key)?)))
-        else {
-            return State::Closed;
-        };
-        match link.try_lock().as_deref() {
-            Ok(Link::Open(sender)) if !sender.is_closed() => State::Open,
-            Ok(Link::Open(_) | Link::Unused) => State::Closed,
-            Ok(Link::Failed(at)) => {
-                if at.elapsed() >= DIAL_PAUSE {
-                    let (links, address) = (self.clone(), address.clone());
-                    tokio::spawn(async move { links.sender(key, &address).await });
-                }
-                State::Failed
+    /// A peer that is down is dialled again in the background. Calls avoid it, so it would never be found to be back.
+    pub fn is_down(&self, peer: NodeId, address: &PeerAddress) -> bool {
+        let (links, mut is_down) = (self.by_peer.lock(), false);
+        let lanes = links.range((peer, Lane::Calls)..=(peer, Lane::Streams));
+        for (&key, shared) in lanes.filter(|(_, shared)| *shared.is_down.borrow()) {
+            is_down = true;
+            let is_due = shared.link.try_lock().is_ok_and(|link| match &*link {
+                Link::Unused => true,
+                Link::Open(sender) => sender.is_closed(),
+                Link::Failed(at) => at.elapsed() >= DIAL_PAUSE,
+            });
+            if is_due {
+                let (links, shared, address) = (self.clone(), shared.clone(), address.clone());
+                tokio::spawn(async move { links.open(key, shared, &address).await });
             }
-            Err(_) => State::Dialling,
         }
+        is_down
     }
 
-    /// Sends a call to a peer, and waits for the head of its response.
-    pub async fn call(
-        &self,
-        key: Key,
-        address: &PeerAddress,
-        request: Request<Body>,
-    ) -> Result<Response<Body>, Unanswered> {
-        let sender = self.sender(key, address).await;
-        let mut sender = sender.ok_or(Unanswered::NotSent)?;
-        match sender.try_send_request(request).await {
-            Ok(response) => Ok(response.map(Body::new)),
-            Err(error) if error.message().is_some() => Err(Unanswered::NotSent),
-            Err(_) => Err(Unanswered::Lost),
-        }
+    /// A tunnel for a forwarded call. The call does not wait for a peer that counts as down.
+    pub async fn connect(&self, key: Key, address: &PeerAddress) -> Result<Connection, Unanswered> {
+        let shared = self.link(key);
+        let mut is_down = shared.is_down.subscribe();
+        let connection = tokio::select! {
+            biased;
+            opened = self.open(key, shared, address) => opened.ok_or(Unanswered::NotSent)?,
+            _ = is_down.wait_for(|is_down| *is_down) => return Err(Unanswered::Overdue),
+        };
+        let is_overdue = *is_down.borrow();
+        (!is_overdue)
+            .then_some(connection)
+            .ok_or(Unanswered::Overdue)
     }
 
-    async fn sender(
+    fn link(&self, key: Key) -> SharedLink {
+        self.by_peer.lock().entry(key).or_default().clone()
+    }
+
+    async fn open(
         &self,
         key @ (peer, lane): Key,
+        shared: SharedLink,
         address: &PeerAddress,
-    ) -> Option<SendRequest<Body>> {
-        let link = Arc::clone(self.links.lock().entry(key).or_default());
-        let asked = Instant::now();
+    ) -> Option<Connection> {
+        let (SharedLink { link, is_down }, asked) = (shared, Instant::now());
         let mut link = link.lock_owned().await;
         match &*link {
-            Link::Open(sender) if !sender.is_closed() => return Some(sender.clone()),
+            Link::Open(sender) if !sender.is_closed() => {
+                return Some(Connection {
+                    sender: sender.clone(),
+                    is_down,
+                });
+            }
             Link::Failed(at)
                 if *at > asked || (lane != Lane::Control && at.elapsed() < DIAL_PAUSE) =>
             {
@@ -170,45 +212,76 @@ impl Links {
             }
             Link::Unused | Link::Open(_) | Link::Failed(_) => {}
         }
-        let (transport, address) = (Arc::clone(&self.transport), address.clone());
+        let (links, address) = (self.clone(), address.clone());
         // A task of its own: the dial is shared, and must outlive a call that is cancelled.
         let dialling = tokio::spawn(async move {
-            let sender = dial(&transport, key, &address).await;
+            let mut dial = Box::pin(links.dial(key, &address, is_down.clone()));
+            let in_time = tokio::time::timeout(links.election_time / 2, &mut dial).await;
+            let sender = if let Ok(sender) = in_time {
+                sender
+            } else {
+                is_down.send_replace(true);
+                dial.await
+            };
             let sender = sender.inspect_err(|error| {
                 tracing::debug!(%peer, %address, error, "no tunnel to this peer can be opened");
             });
             let sender = sender.ok();
             let open = sender.clone().map(Link::Open);
             *link = open.unwrap_or_else(|| Link::Failed(Instant::now()));
-            sender
+            is_down.send_replace(sender.is_none());
+            Some(Connection {
+                sender: sender?,
+                is_down,
+            })
         });
         dialling.await.ok()?
     }
+
+    async fn dial(
+        &self,
+        (peer, lane): Key,
+        address: &PeerAddress,
+        is_down: watch::Sender<bool>,
+    ) -> Result<SendRequest<Body>, StdError> {
+        let stream = self.transport.tunnel(peer, address, DIAL_TIME).await?;
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder
+            .timer(TokioTimer::new())
+            .keep_alive_timeout(self.election_time * PING_ELECTIONS)
+            // A late response to a cancelled call counts as such a reset, and the count never falls.
+            .max_local_error_reset_streams(None);
+        let stream_window = match lane {
+            Lane::Calls => CALL_WINDOW_BYTES,
+            Lane::Streams => STREAM_WINDOW_BYTES,
+            Lane::Control => {
+                builder
+                    .keep_alive_interval(PING_INTERVAL)
+                    .initial_connection_window_size(WINDOW_BYTES);
+                return handshake(&builder, stream).await;
+            }
+        };
+        builder
+            .keep_alive_interval(self.election_time / 2)
+            .keep_alive_while_idle(true)
+            .initial_connection_window_size(u32::MAX >> 1)
+            .initial_stream_window_size(stream_window);
+        if lane == Lane::Calls {
+            tracing::info!(%peer, "calls for groups that this node cannot serve are forwarded to this peer");
+        }
+        handshake(
+            &builder,
+            Monitored::new(stream, self.election_time, is_down),
+        )
+        .await
+    }
 }
 
-async fn dial(
-    transport: &TcpTransport,
-    (peer, lane): Key,
-    address: &PeerAddress,
+async fn handshake(
+    builder: &Builder<TokioExecutor>,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<SendRequest<Body>, StdError> {
-    let stream = transport.tunnel(peer, address, DIAL_TIME).await?;
-    let (connection_window, stream_window) = match lane {
-        Lane::Streams => (u32::MAX >> 1, Some(STREAM_WINDOW_BYTES)),
-        Lane::Calls | Lane::Control => (WINDOW_BYTES, None),
-    };
-    let (sender, connection) = Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .initial_connection_window_size(connection_window)
-        .initial_stream_window_size(stream_window)
-        // A late response to a cancelled call counts as such a reset, and the count never falls.
-        .max_local_error_reset_streams(None)
-        .handshake(TokioIo::new(stream))
-        .await?;
+    let (sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
-    if lane == Lane::Calls {
-        tracing::info!(%peer, "calls for groups that this node cannot serve are forwarded to this peer");
-    }
     Ok(sender)
 }

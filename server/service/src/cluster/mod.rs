@@ -96,7 +96,10 @@ fn specific(text: &str) -> String {
 impl Agent {
     pub fn new(node: NodeParts) -> Arc<Self> {
         Arc::new(Self {
-            links: Links::new(Arc::clone(&node.transport)),
+            links: Links::new(
+                Arc::clone(&node.transport),
+                node.gate.backend().election_time(),
+            ),
             node,
             leading: Mutex::default(),
             outbox: Default::default(),

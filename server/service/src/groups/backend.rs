@@ -10,6 +10,7 @@ use multiraft_engine::host::Timeline;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine};
+use multiraft_proto::admin::NodeCondition;
 
 use super::records::LocalRecords;
 use super::route::Routes;
@@ -48,6 +49,31 @@ pub trait Backend: Send + Sync + 'static {
     /// The same for a client that waits for news: whether what is written to the group comes here.
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_local(group).map(drop)
+    }
+
+    /// Whether the replica has applied a commit index that a leader has confirmed since its start or refill.
+    #[doc(hidden)]
+    fn is_current(&self, group: GroupId) -> bool {
+        self.check_local(group).is_ok()
+    }
+
+    /// Waits until a replica that has a state is current.
+    #[doc(hidden)]
+    fn catch_up(&self, group: GroupId) -> impl Future<Output = Result<(), BackendError>> + Send {
+        let _ = group;
+        std::future::ready(Ok(()))
+    }
+
+    /// Whether the node can do its work.
+    #[doc(hidden)]
+    fn condition(&self) -> NodeCondition {
+        NodeCondition::Serving
+    }
+
+    /// Whether the node has just fallen sick, so that its streams are to move to other members.
+    #[doc(hidden)]
+    fn is_evicting(&self) -> bool {
+        false
     }
 
     /// The remaining time of a lease by the clock of the group's leader, once that has applied entry `needed`. `None`: this

@@ -3,11 +3,14 @@
 //! ```text
 //! Serving  ── all is well
 //! DiskFull ── writes are refused, leadership is handed over; ends by itself when there is room, and the node leads again
-//! Stuck    ── nothing is applied, leadership is handed over; ends by itself when the disk goes on
+//! Stuck    ── the log or the store waits too long for the disk, leadership is handed over; ends by itself when the disk goes on
 //! Failed   ── log or store failed and serve nothing until a restart; the others have elected
 //! stopping ── from the signal on: load balancers look for another node while this one hands over
 //! ```
+//! The condition is the node's part of a replica's fitness, which `groups::local::fitness` derives.
 
+pub(crate) mod failures;
+pub(crate) mod probe;
 pub(crate) mod readiness;
 
 use std::sync::Arc;
@@ -34,9 +37,18 @@ const HAND_OVER_PERIOD: Duration = Duration::from_secs(60);
 
 /// The condition of a node now.
 pub fn condition(host: &Host<KvMachine>, log: &LogDb) -> NodeCondition {
+    condition_with(host, || log.has_room())
+}
+
+/// The same for the log that the host runs on.
+pub(crate) fn condition_of(host: &Host<KvMachine>) -> NodeCondition {
+    condition_with(host, || host.has_room())
+}
+
+fn condition_with(host: &Host<KvMachine>, log_has_room: impl FnOnce() -> bool) -> NodeCondition {
     if host.metrics().fenced.get() != 0 {
         NodeCondition::Failed
-    } else if !log.has_room() || host.machine().lacks_room() {
+    } else if !log_has_room() || host.machine().lacks_room() {
         NodeCondition::DiskFull
     } else if host.is_stuck() {
         NodeCondition::Stuck
@@ -57,11 +69,10 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
     let mut told = NodeCondition::Serving;
     let mut handed_over: Option<Instant> = None;
     let mut since = Instant::now();
+    let room = probe::Probe::default();
     loop {
         let machine = Arc::clone(host.machine());
-        if let Err(error) = tokio::task::spawn_blocking(move || machine.look_for_room()).await {
-            tracing::warn!(%error, "nobody looked how much room the disk has");
-        }
+        room.ask(move || machine.look_for_room()).await;
         let now = condition(&host, &log);
         if now != told {
             (told, since) = (now, Instant::now());

@@ -6,11 +6,12 @@
 
 mod directory;
 pub mod feed;
+pub(crate) mod standing;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use feed::{Feed, Watcher};
 use multiraft_engine::events::{EventSink, GroupEvent, SnapshotEvent};
@@ -39,6 +40,8 @@ pub struct EventHub {
     feed: Arc<Feed>,
     /// Signals an addition to [`NodeState::newly_connected`].
     connecting: Notify,
+    /// Signals that one of [`NodeState::replays`] may have a leader.
+    replaying: Notify,
 }
 
 /// What a new watcher is told first; each event as it was sent when it happened.
@@ -51,6 +54,10 @@ struct NodeState {
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
     /// See [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
+    /// The replicas that have a state, and have not caught up since they got it.
+    replays: BTreeMap<GroupId, standing::Replay>,
+    /// The number of the newest replay.
+    last_replay: u64,
 }
 
 impl NodeState {
@@ -78,6 +85,8 @@ struct GroupState {
     leaders: Vec<Leadership>,
     /// The leaders that were seen since the start.
     leader_changes: u64,
+    /// When the replica lost its leader, if it has none.
+    leaderless_since: Option<Instant>,
 }
 
 impl GroupState {
@@ -88,6 +97,9 @@ impl GroupState {
 
     /// Elections in a row that bring no leader are one entry.
     fn note_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
+        self.leaderless_since = leader
+            .is_none()
+            .then(|| self.leaderless_since.unwrap_or_else(Instant::now));
         if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
             return;
         }
@@ -115,6 +127,7 @@ impl EventHub {
             present: Mutex::default(),
             feed: Arc::default(),
             connecting: Notify::new(),
+            replaying: Notify::new(),
         }
     }
 
@@ -243,6 +256,7 @@ impl EventSink for EventHub {
                     }
                     let known = present.groups.entry(group).or_default();
                     (known.members, known.membership) = (members, membership);
+                    present.begin_replay(group);
                 }
                 GroupEvent::MembershipChanged {
                     group,
@@ -285,6 +299,7 @@ impl EventSink for EventHub {
                     self.feed.publish(event);
                 }
                 GroupEvent::Left { group } => {
+                    present.replays.remove(&group);
                     let known = present.groups.remove(&group).unwrap_or_default();
                     let mut members = known.membership.members.keys();
                     if members.any(|&node| node != self.node) {
@@ -294,6 +309,7 @@ impl EventSink for EventHub {
                     }
                 }
                 GroupEvent::Halted { group, .. } => {
+                    present.replays.remove(&group);
                     let members = &mut present.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
                 }
@@ -305,6 +321,9 @@ impl EventSink for EventHub {
                     .feed
                     .publish(stamped(now, snapshot_event(group.0, index.0, event))),
             }
+        }
+        if !present.replays.is_empty() {
+            self.replaying.notify_one();
         }
     }
 }

@@ -4,6 +4,7 @@ mod fence;
 mod identity;
 mod opening;
 mod options;
+mod serving;
 mod work;
 
 use std::sync::Arc;
@@ -374,6 +375,7 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         need: Need,
     ) -> Result<(), Status> {
+        self.await_rules(group, &need).await?;
         if self.backend.machine().is_open(group) {
             return Ok(());
         }
@@ -410,11 +412,12 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Waits until the machine here has all that was committed before, or, if the client is content with what is here,
-    /// only looks whether anything is. Gives the entry that a reader must find applied.
+    /// until it is current. Gives the entry that a reader must find applied.
     pub async fn barrier(&self, group: GroupId, is_serializable: bool) -> Result<Index, Status> {
+        self.backend.catch_up(group).await?;
         if is_serializable {
             let needed = self.backend.check_local(group)?;
-            if self.may_read_locally(group) {
+            if self.backend.is_current(group) && self.may_read_locally(group) {
                 return Ok(needed);
             }
         }
@@ -486,7 +489,7 @@ impl<B: Backend> Gate<B> {
                 }
             });
             let wanted = match asked.await? {
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => return self.check_still_current(group).map(|()| answer),
                 Err(wanted) => wanted?,
             };
             let room = tokio::time::timeout_at(deadline, answers.wait_for(group, wanted));

@@ -1,13 +1,15 @@
 //! The key-value service's way to the groups of this node.
 
 pub(crate) mod addresses;
+pub(crate) mod fitness;
 mod lease_times;
 pub(crate) mod peers;
 mod ports;
+mod replay;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use multiraft_engine::error::{ProposeError, ReadError};
@@ -17,6 +19,8 @@ use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
+use multiraft_logdb::LogSpace;
+use multiraft_proto::admin::NodeCondition;
 use multiraft_server_cluster::Catalog;
 use multiraft_transport::TcpTransport;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
@@ -25,7 +29,11 @@ use rand::seq::IteratorRandom;
 use self::addresses::Directory;
 use self::lease_times::Batches;
 use self::ports::Ports;
+use super::condition::condition_of;
+use super::condition::failures::Failures;
+use super::condition::probe::Probe;
 use super::events::EventHub;
+use super::events::standing::Standing;
 use super::records::LocalRecords;
 use super::route::{Routes, host_of};
 use super::{Backend, HeaderInfo, NodeInfo};
@@ -54,6 +62,11 @@ pub struct HostBackend {
     lease_batches: Arc<Batches>,
     ports: Ports,
     records: Arc<LocalRecords>,
+    /// When the node was first seen in its present sickness.
+    sick_since: Mutex<Option<Instant>>,
+    pub(crate) failures: Failures,
+    pub(super) log_space: Probe<Arc<LogSpace>>,
+    pub(super) disk_space: Probe<Option<(u64, u64)>>,
 }
 
 impl HostBackend {
@@ -82,6 +95,10 @@ impl HostBackend {
             directory: Directory::open(config),
             lease_batches: Arc::default(),
             records: Arc::default(),
+            sick_since: Mutex::default(),
+            failures: Failures::default(),
+            log_space: Probe::default(),
+            disk_space: Probe::default(),
             ports: Ports {
                 host: config.api_host.clone(),
                 offset: 0,
@@ -158,12 +175,15 @@ impl Backend for HostBackend {
         let proposal = self
             .host
             .propose_timed(group, command, self.patience, timeline);
-        let outcome = proposal.await;
+        let attempt = self.failures.attempt(group, self.about.node);
+        let outcome = proposal.await.inspect(|_| attempt.succeed());
         outcome.map_err(|error| self.placed(propose_error(error)))
     }
 
     async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
+        let attempt = self.failures.attempt(group, self.about.node);
         let index = self.host.read_index_within(group, self.patience).await;
+        let index = index.inspect(|_| attempt.succeed());
         index.map_err(|error| self.placed(read_error(error)))
     }
 
@@ -171,38 +191,41 @@ impl Backend for HostBackend {
         if self.records.is_sealed(group, self.about.node) {
             return Err(self.placed(BackendError::UnknownGroup(group)));
         }
-        if let Some(members) = self.events.data_elsewhere(group) {
-            return Err(read_error(ReadError::Witness(members)));
-        }
-        if self.events.is_ready(group) {
-            let is_fenced = self.host.metrics().fenced.get() != 0;
-            return if is_fenced {
-                Err(BackendError::Fenced) // nothing is applied here any more
-            } else {
-                Ok(FIRST_ENTRY)
-            };
-        }
-        match self.events.term(group) {
-            None => Err(self.placed(BackendError::UnknownGroup(group))),
-            Some(_) => Err(without_state(group)),
+        match self.events.standing(group) {
+            Standing::Absent => Err(self.placed(BackendError::UnknownGroup(group))),
+            Standing::Witness | Standing::Stateless => {
+                Err(match self.events.data_elsewhere(group) {
+                    Some(members) => read_error(ReadError::Witness(members)),
+                    None => without_state(group),
+                })
+            }
+            Standing::Replaying(_) | Standing::Current { .. } => {
+                let is_fenced = self.host.metrics().fenced.get() != 0; // nothing is applied here any more
+                (!is_fenced)
+                    .then_some(FIRST_ENTRY)
+                    .ok_or(BackendError::Fenced)
+            }
         }
     }
 
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
-        self.check_local(group)?;
-        if self.machine().is_corrupt(group) {
-            return Err(BackendError::Unavailable(format!(
-                "this node's replica of group {group} has the alarm CORRUPT: ask another node"
-            )));
-        }
-        let is_follower = self.events.leader(group) != Some(self.about.node);
-        if self.host.is_stuck() || (is_follower && !self.host.has_room()) {
-            return Err(BackendError::Unavailable(
-                "this node's disk is full or hangs, and what others write does not come here: ask another node"
-                    .to_owned(),
-            ));
-        }
-        Ok(())
+        self.check_streams(group)
+    }
+
+    fn is_current(&self, group: GroupId) -> bool {
+        matches!(self.events.standing(group), Standing::Current { .. })
+    }
+
+    async fn catch_up(&self, group: GroupId) -> Result<(), BackendError> {
+        self.await_replay(group).await
+    }
+
+    fn condition(&self) -> NodeCondition {
+        condition_of(&self.host)
+    }
+
+    fn is_evicting(&self) -> bool {
+        self.has_just_fallen_sick()
     }
 
     async fn lease_remaining(

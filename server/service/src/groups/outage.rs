@@ -21,6 +21,14 @@ pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
 /// How long a group may be out of service for them: an election passes, and so does the start of a replica.
 const PATIENCE: Duration = Duration::from_secs(3);
 
+/// How often in a [`LOOK_PERIOD`] the node is asked whether it has fallen sick.
+const CHECKS_PER_LOOK: u32 = 5;
+
+/// The error that ends a stream at once, because this node has fallen sick and another member leads.
+pub(crate) fn eviction() -> BackendError {
+    BackendError::Unavailable("this node's disk is full or hangs: ask another node".to_owned())
+}
+
 /// Who waits for news of which group.
 ///
 /// One look for all who wait for a group: a Kubernetes cluster alone has some sixty watches, and a node thousands of such
@@ -68,11 +76,14 @@ impl OutageMonitor {
 
     /// Until nobody waits, or the node has ended.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
-        loop {
-            sleep(LOOK_PERIOD).await;
+        for check in (1..=CHECKS_PER_LOOK).cycle() {
+            sleep(LOOK_PERIOD / CHECKS_PER_LOOK).await;
             let Some(backend) = backend.upgrade() else {
                 return;
             };
+            if !backend.is_evicting() && check < CHECKS_PER_LOOK {
+                continue;
+            }
             let mut watched = this.0.lock();
             watched.groups.retain(|&group, alarm| {
                 let Some(bell) = alarm.bell.upgrade() else {
@@ -99,13 +110,14 @@ pub struct Outage(Option<(Instant, Instant)>);
 
 impl Outage {
     /// Takes what a look has shown. Gives the error back once there was one for too long, and at once if the group is gone
-    /// from here.
+    /// from here or the error is an [`eviction`].
     pub fn look(&mut self, seen: Result<(), BackendError>) -> Result<(), BackendError> {
         match seen {
             Ok(()) => self.0 = None,
             Err(BackendError::UnknownGroup(group) | BackendError::Elsewhere(group)) => {
                 return Err(BackendError::Elsewhere(group));
             }
+            Err(error) if error == eviction() => return Err(error),
             Err(error) => {
                 let now = Instant::now();
                 let known = self.0.filter(|(_, seen)| now < *seen + PATIENCE);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use multiraft_engine::host::Host;
 use multiraft_engine::types::NodeId;
 use multiraft_kv::KvMachine;
-use multiraft_logdb::LogDb;
+use multiraft_logdb::{LogDb, LogSpace};
 use multiraft_transport::TcpTransport;
 
 use super::events::EventHub;
@@ -53,6 +53,39 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
+    /// What the log takes. The last figures stand in while the file system hangs.
+    pub(crate) async fn log_space(&self) -> Arc<LogSpace> {
+        let log = Arc::clone(&self.log);
+        self.gate
+            .backend()
+            .log_space
+            .ask(move || Arc::new(log.space()))
+            .await
+    }
+
+    /// The same of the data directory's file system: all its bytes, and the free ones.
+    pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
+        let dir = self.about.data_dir.clone();
+        let question = move || {
+            let disk = rustix::fs::statvfs(dir).ok()?;
+            Some(
+                [disk.f_blocks, disk.f_bavail]
+                    .map(|blocks| blocks.saturating_mul(disk.f_frsize))
+                    .into(),
+            )
+        };
+        self.gate.backend().disk_space.ask(question).await
+    }
+
+    /// The flags of the certificate, key and revocation files that the node refuses. It serves with their earlier contents.
+    pub(crate) fn refused_files(&self) -> Vec<&'static str> {
+        let of_api = self
+            .certificates
+            .iter()
+            .flat_map(Certificates::refused_files);
+        of_api.chain(self.transport.refused_files()).collect()
+    }
+
     /// When the certificates for clients and for peers expire, in seconds since 1970.
     pub fn expiries(&self) -> [Option<i64>; 2] {
         let shown = [

@@ -40,7 +40,7 @@ use tonic::codegen::{BoxFuture, Service};
 
 use super::authority;
 use super::door::Protocols;
-use super::forward::{self, Credentials, ForwardTarget, Forwarder};
+use super::forward::{self, Credentials, ForwardTarget, Forwarder, Protocol};
 use super::gateway::{self, Endpoint};
 use super::listener::Listener;
 use crate::access::{Principal, SharedAccess, audit_refusal};
@@ -117,7 +117,7 @@ where
         let keys = self.keys.as_ref();
         let keys = keys.filter(|_| is_keys && !request_body::is_compressed(&request));
         let admitted = known.and_then(|()| {
-            let way = self.way(&mut request, method, json.is_some(), client)?;
+            let way = self.way(&mut request, method, json.is_some(), client);
             let request = request.map(|body| match json {
                 Some(endpoint) => Either::Right(endpoint.requests(body, Arc::clone(&open))),
                 None => Either::Left(body),
@@ -127,13 +127,19 @@ where
         let is_forwarded = matches!(admitted, Ok((_, Target::Forward(..))));
         let is_refused = self.failed.get() != 0 && goes_on && !is_forwarded;
         let for_router = |request| RequestBody::for_router(request, &client.batches);
-        let answer: BoxFuture<_, _> = match (admitted, keys) {
-            (Ok((request, Target::Local)), Some(keys)) => keys.clone().call(request),
-            (Ok((request, Target::Local)), None) => {
-                let answer = self.others.clone().call(for_router(request));
-                Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
+        let serve = |request| -> BoxFuture<_, _> {
+            if let Some(keys) = keys {
+                return keys.clone().call(request);
             }
-            (Ok((request, Target::Forward(forwarder, detour))), _) => {
+            let answer = self.others.clone().call(for_router(request));
+            Box::pin(async { answer.await.map(|response| response.map(Body::new)) })
+        };
+        let answer: BoxFuture<_, _> = match admitted {
+            Ok((request, Target::Local)) => serve(request),
+            Ok((request, Target::Hosted(forwarder, group))) => {
+                hosted(serve(request), forwarder, group, method)
+            }
+            Ok((request, Target::Forward(forwarder, detour))) => {
                 let (call, chain) = (
                     (for_router(request), Arc::clone(&open)),
                     Arc::clone(&client.chain),
@@ -155,7 +161,7 @@ where
                 })
             }
             // Frames for a stream that has ended count as errors of its connection, so the request is read first.
-            (Ok((request, Target::Refuse(status))), _) => {
+            Ok((request, Target::Refuse(status))) => {
                 let (body, open) = (
                     axum::body::Body::new(request.into_body()),
                     Arc::clone(&open),
@@ -167,7 +173,7 @@ where
                     Ok(status.into_http())
                 })
             }
-            (Err(status), _) => {
+            Err(status) => {
                 let mut refusal = status.into_http();
                 if !is_call {
                     *refusal.status_mut() = StatusCode::TOO_MANY_REQUESTS;
@@ -175,7 +181,12 @@ where
                 Box::pin(async { Ok(refusal) })
             }
         };
-        let answer = self.after_opening(method, answer);
+        // A peer must hear at once that its call is declined.
+        let answer = if client.is_tunnel {
+            answer
+        } else {
+            self.after_opening(method, answer)
+        };
         let time = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         ResponseFuture {
             answer,
@@ -240,43 +251,62 @@ where
         routes.map_or(Ok(()), |routes| authority::restore(request, routes))
     }
 
-    /// An error is returned at once, before the request is read.
     fn way(
         &self,
         request: &mut Request<Incoming>,
         method: Method,
         is_json: bool,
         client: &Client<K>,
-    ) -> Result<Target, Status> {
+    ) -> Target {
         let Some(forwarder) = &self.forwarder else {
-            return Ok(Target::Local);
+            return Target::Local;
         };
-        let detour = if client.is_tunnel {
-            forwarder.admit(request, method).map(|()| None)
-        } else if forwarder.has_routes() {
-            forwarder.route(request, method)
-        } else if !is_grpc(request) || !(is_json || goes_on_elsewhere(request.headers())) {
-            Ok(None)
-        } else if method.is_forwardable() {
-            forwarder.detour(request)
+        if client.is_tunnel {
+            return match forwarder.admit(request, method) {
+                Ok(None) => Target::Local,
+                Ok(Some(group)) => Target::Hosted(Arc::clone(forwarder), group),
+                Err(status) => Target::Refuse(status),
+            };
+        }
+        let protocol = if is_json {
+            Protocol::Json
+        } else if !is_grpc(request) {
+            Protocol::Page
+        } else if goes_on_elsewhere(request.headers()) {
+            Protocol::BalancedGrpc
         } else {
-            if method.is_data() {
-                forwarder.check_stream(request)?;
-            }
-            Ok(None)
+            Protocol::Grpc
         };
-        Ok(match detour {
+        match forwarder.route(request, method, protocol) {
             Ok(None) => Target::Local,
-            Ok(Some(detour)) => Target::Forward(Arc::clone(forwarder), detour),
+            Ok(Some(target)) => Target::Forward(Arc::clone(forwarder), (target, protocol)),
             Err(status) => Target::Refuse(status),
-        })
+        }
     }
+}
+
+/// The response to a peer's call, unless this node gives the call up.
+fn hosted(
+    answer: BoxFuture<Response<Body>, Infallible>,
+    forwarder: Arc<Forwarder>,
+    group: GroupId,
+    method: Method,
+) -> BoxFuture<Response<Body>, Infallible> {
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            response = answer => response,
+            status = forwarder.given_up(group, method) => Ok(status.into_http()),
+        }
+    })
 }
 
 /// Where a request is served.
 enum Target {
     Local,
-    Forward(Arc<Forwarder>, ForwardTarget),
+    /// Here, for a peer that has other members to ask.
+    Hosted(Arc<Forwarder>, GroupId),
+    Forward(Arc<Forwarder>, (ForwardTarget, Protocol)),
     Refuse(Status),
 }
 

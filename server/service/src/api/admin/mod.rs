@@ -42,6 +42,9 @@ use crate::groups::{NodeParts, convert};
 
 /// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
 pub const CORRUPT_EXPORT: &str = "multiraft-corrupt";
+/// In the metadata of an export's request: the caller accepts a state that no quorum has confirmed. In the response: it gets one.
+#[doc(hidden)]
+pub const UNCONFIRMED_EXPORT: &str = "multiraft-unconfirmed";
 
 /// How long a call waits for what it has asked for, if its client does not give up sooner.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -260,11 +263,23 @@ impl Admin for AdminService {
         &self,
         request: Request<ExportRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
-        let group = convert::group_id(request.into_inner().group_id)?;
+        let group = convert::group_id(request.get_ref().group_id)?;
         self.group(group).await?;
-        let read = self.node.host.read_index(group).await;
-        let index = read.map_err(|error| Status::unavailable(error.to_string()))?;
+        let (index, is_confirmed) = if request.metadata().contains_key(UNCONFIRMED_EXPORT) {
+            let point = self.node.gate.copy_point(group).await?;
+            (point.index, point.is_confirmed)
+        } else {
+            let read = self.node.host.read_index(group).await;
+            (
+                read.map_err(|error| Status::unavailable(error.to_string()))?,
+                true,
+            )
+        };
         let mut response = Response::new(self.copy_out(group, index)?);
+        if !is_confirmed {
+            let mark = MetadataValue::from_static("1");
+            response.metadata_mut().insert(UNCONFIRMED_EXPORT, mark);
+        }
         if self.node.gate.is_corrupt(group).await {
             let mark = MetadataValue::from_static("1");
             response.metadata_mut().insert(CORRUPT_EXPORT, mark);

@@ -45,7 +45,7 @@ impl AdminService {
             [group] => self.revision(*group).await,
             _ => None,
         };
-        let space = self.node.log.space();
+        let space = self.node.log_space().await;
         let ports = self.node.gate.backend().ports();
         let shown = groups.iter().map(|group| {
             let log_bytes = space.groups.get(&group.group).copied();

@@ -3,6 +3,7 @@
 mod conflict;
 mod group;
 mod planner;
+mod serving;
 
 use std::cmp::Reverse;
 
@@ -14,6 +15,7 @@ use multiraft_server_cluster::is_directory;
 
 pub(super) use self::conflict::add_conflicts;
 pub(super) use self::group::of_group;
+pub(super) use self::serving::{broken_links, retired_but_running};
 use super::directory::Directory;
 use crate::groups::route::host_of;
 
@@ -97,7 +99,7 @@ fn start(id: u32, nodes: &[Node]) -> Remedy {
     let host = node.map_or("its machine", |node| host_of(&node.raft_address));
     remedy(
         format!(
-            "Start node {id} again: run this on {host}. It catches up by itself, and nothing is lost."
+            "Start node {id} again: run this on {host}. It catches up by itself. Do not start it if a recovery has declared it lost."
         ),
         "systemctl restart multiraft",
     )
@@ -164,6 +166,8 @@ pub(super) fn of_cluster(
             })
         })
         .collect();
+    let live = nodes.iter().filter(|node| node.silence.is_empty());
+    problems.extend(live.flat_map(|node| serving::of_node(node, nodes)));
     for (health, effect) in [
         (Health::NoLeader, "Its clients cannot write."),
         (Health::Damaged, "One copy of its data cannot be used."),
@@ -202,6 +206,13 @@ pub(super) fn of_cluster(
     }
     if let Some(directory) = directory {
         problems.extend(planner::of_survey(directory, nodes));
+    }
+    // A grave problem explains the failures.
+    if problems
+        .iter()
+        .all(|problem| problem.health() < Health::Damaged)
+    {
+        problems.extend(serving::failing(nodes, name));
     }
     problems.sort_by_key(|problem| (Reverse(problem.health), problem.node_id));
     partition(nodes, directory)
@@ -299,13 +310,13 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
         (NodeCondition::Stuck, ..) => found(
             Health::Damaged,
             "is stuck",
-            "Its store applies nothing. It has handed over its groups.",
+            "Its disk hangs, or is too slow. It hands over its groups, and forwards their calls.",
             restart(),
         ),
         (NodeCondition::DiskFull, ..) => found(
             Health::Quota,
             "has a full disk",
-            "It refuses writes, and goes on by itself when there is room.",
+            "It stores no writes, and goes on by itself when there is room.",
             make_room(),
         ),
         (NodeCondition::Serving, Some(days @ ..CERTIFICATE_DAYS), _) => {

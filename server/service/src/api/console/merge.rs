@@ -75,7 +75,10 @@ pub(super) fn overview(
         let reported = || reports.values().find_map(|report| report.names.get(&id));
         recorded.or_else(reported).cloned()
     };
-    let problems = diagnosis::of_cluster(&nodes, &groups, name, directory);
+    let mut problems = diagnosis::of_cluster(&nodes, &groups, name, directory);
+    if groups.iter().any(|(_, health)| *health != Health::Healthy) {
+        problems.extend(diagnosis::broken_links(reports));
+    }
     groups.retain(|(id, _)| directory.is_none() || !is_directory(*id));
     OverviewResponse {
         node_id,

@@ -12,8 +12,8 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::upkeep_request::Action;
 use multiraft_proto::console::{
-    Activity, Event, GroupLoad, Health, Identities, LeaseLoad, Node, Replica, Report, SlowRequest,
-    Transfer,
+    Activity, Event, FailingGroup, GroupLoad, Health, Identities, LeaseLoad, Node, Replica, Report,
+    SlowRequest, Transfer,
 };
 use multiraft_server_client::event::describe;
 use tokio::sync::Mutex;
@@ -29,7 +29,7 @@ use crate::groups::condition::condition;
 use crate::groups::{Backend, NodeParts, convert};
 use crate::telemetry::process;
 
-/// Watches and leases that are told of.
+/// Watches, leases and failing groups that are told of.
 const MOST_LISTED: usize = 8;
 /// Bad groups whose names are told.
 const MOST_NAMES: usize = 64;
@@ -169,6 +169,17 @@ impl Reporter {
             .cast_signed();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let space = self.admin.log_status(&*self.space().await);
+        let (missing, failing) = (
+            gate.backend().missing_replicas(),
+            gate.backend().failures.lasting(),
+        );
+        let failing = failing
+            .into_iter()
+            .take(MOST_LISTED)
+            .map(|(group, member)| FailingGroup {
+                group_id: group.0,
+                member_id: member.get(),
+            });
         let node = Node {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -190,8 +201,20 @@ impl Reporter {
                 .flatten()
                 .min()
                 .map(|end| (end - now).div_euclid(DAY_SECONDS)),
+            refused_files: self
+                .node()
+                .refused_files()
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
+            missing_replicas: count(missing.len()),
+            replaying_replicas: count(gate.backend().long_replays()),
+            failing: failing.collect(),
             ..Node::default()
         };
+        // A missing replica counts like one that is cut off.
+        groups.extend(missing.iter().map(|group| (group.0, Health::NoLeader)));
+        groups.sort();
         Report {
             node: Some(node),
             peers: self.peers(),
@@ -203,9 +226,7 @@ impl Reporter {
     }
 
     async fn space(&self) -> Arc<LogSpace> {
-        self.log
-            .get(LOG_FRESH, async { Arc::new(self.node().log.space()) })
-            .await
+        self.log.get(LOG_FRESH, self.node().log_space()).await
     }
 
     fn activity(&self) -> Activity {

@@ -106,11 +106,12 @@ impl<B: Backend> Lease for LeaseService<B> {
         };
         let (answers, stream) = mpsc::channel(MOST_ANSWERS);
         let gate = self.gate.clone();
-        let room = move |bytes| gate.tenants().room_in_stream(group, bytes);
         tokio::spawn(async move {
+            let room = |bytes| gate.tenants().room_in_stream(group, bytes);
             tokio::select! {
                 () = keep_alive(requests, answers.clone(), room, renew) => {}
                 status = binding.broken() => drop(answers.send(Err(status)).await),
+                status = gate.evicted(group) => drop(answers.send(Err(status)).await),
             }
         });
         Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))

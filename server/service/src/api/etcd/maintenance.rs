@@ -27,9 +27,11 @@ use tonic::{Request, Response as Reply, Status};
 use super::ETCD_VERSION;
 use crate::admission::{Cost, Lane};
 use crate::api::admin::AdminService;
+use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
+use crate::groups::route::PortGroup;
 use crate::groups::status::refused;
 
 /// How long handing over may take.
@@ -240,7 +242,18 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         request: Request<SnapshotRequest>,
     ) -> Result<Reply<Self::SnapshotStream>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
-        let index = self.gate.barrier(group, false).await?;
+        // A replica without a quorum may have missed a change of the access rules. An etcd member has no other operator than root.
+        let is_operator = self.gate.tuning().etcd.is_some()
+            || (request.extensions().get::<PortGroup>().is_none()
+                && self
+                    .gate
+                    .check_role(request.extensions(), Role::Operate)
+                    .is_ok());
+        let index = if is_operator {
+            self.gate.copy_point(group).await?.index
+        } else {
+            self.gate.barrier(group, false).await?
+        };
         self.gate.admit(&request, Need::Root).await?; // a replica that was behind may have learnt of users now
         if self.gate.is_corrupt(group).await {
             return Err(refused(Refusal::Corrupt));

@@ -9,6 +9,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use multiraft_engine::types::GroupId;
+use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::etcdserverpb::AlarmType;
 use multiraft_server_client::GROUP_METADATA;
 use multiraft_server_cluster::is_live;
@@ -112,7 +113,14 @@ pub(super) async fn of_group<B: Backend>(
 ) -> Response {
     let asked = async {
         let group = group?;
-        gate.barrier(group, query.has("serializable=true")).await?;
+        let is_serializable = query.has("serializable=true");
+        // Liveness probes ask so, and a restart helps neither a slow disk nor a replica that waits for its quorum.
+        if is_serializable {
+            gate.backend().check_local(group)?;
+        } else {
+            check_not_stuck(gate)?;
+            gate.barrier(group, false).await?;
+        }
         let raised = gate
             .ask(group, move |machine| machine.client_alarms(group))
             .await?;
@@ -173,6 +181,7 @@ pub(super) async fn readiness<B: Backend>(
 ) -> Response {
     let asked = async {
         let group = group?;
+        check_not_stuck(gate)?;
         gate.barrier(group, false).await?;
         if gate.backend().machine().is_corrupt(group) {
             return Err(Status::data_loss("this member's data is corrupt"));
@@ -196,7 +205,24 @@ fn of_node<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), S
     if is_selected || default.is_some_and(exists) {
         return None;
     }
-    catalog.cluster().map(|_| Ok(()))
+    catalog.cluster().map(|_| check_node(gate))
+}
+
+/// Fails with the node's condition, unless it serves.
+pub(super) fn check_node<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
+    match gate.backend().condition() {
+        NodeCondition::Serving => Ok(()),
+        condition => Err(Status::unavailable(condition.as_str_name())),
+    }
+}
+
+/// A read of an idle group succeeds on a disk that hangs. A full disk is an alarm, as in etcd.
+fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
+    if gate.backend().condition() == NodeCondition::Stuck {
+        check_node(gate)
+    } else {
+        Ok(())
+    }
 }
 
 /// The group that the query, the port or the host name selects.

@@ -22,7 +22,6 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
-use tonic::Status;
 
 use super::health;
 use crate::access::tls::Certificates;
@@ -113,7 +112,7 @@ impl Metrics {
                 .unwrap_or_default();
             *counted = Some((Instant::now(), [groups, self.cluster.registry(&self.node)]));
         }
-        let (node, process) = (self.node(), process());
+        let (node, process) = (self.node(self.node.disk_space().await), process());
         let groups = counted.iter().flat_map(|(_, groups)| groups);
         encode(
             groups
@@ -147,12 +146,7 @@ impl Metrics {
             ("/health", Some(group), _) | ("/health", None, Some(group)) => {
                 health::of_group(gate, Ok(group), query).await
             }
-            ("/health", None, None) => {
-                health::as_json(match condition(&self.node.host, &self.node.log) {
-                    NodeCondition::Serving => Ok(()),
-                    condition => Err(Status::unavailable(condition.as_str_name())),
-                })
-            }
+            ("/health", None, None) => health::as_json(health::check_node(gate)),
             ("/readyz", Some(group), _) => health::readiness(gate, Ok(group)).await,
             ("/livez", ..) => self.probe("/healthz"),
             (path, ..) => self.probe(path),
@@ -219,10 +213,30 @@ impl Metrics {
             "Entries that are committed and not applied here",
             &|s| s.unapplied,
         );
+        let backend = self.node.gate.backend();
+        for (name, help, count) in [
+            (
+                "groups_missing",
+                "Groups that record this node as a voter, and have no replica here",
+                backend.missing_replicas().len(),
+            ),
+            (
+                "groups_replaying",
+                "Replicas that have a leader, and take long to catch up after a start or a refill",
+                backend.long_replays(),
+            ),
+            (
+                "groups_failing",
+                "Groups whose calls keep failing at this node",
+                backend.failures.lasting().len(),
+            ),
+        ] {
+            registry.register(name, help, gauge(count as u64));
+        }
         registry
     }
 
-    fn node(&self) -> Registry {
+    fn node(&self, disk_space: Option<(u64, u64)>) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
         // Parsers of the classic text format refuse a page with the type `info`.
         let build = Family::<_, Gauge>::default();
@@ -238,8 +252,13 @@ impl Metrics {
         );
         registry.register(
             "store_stalled",
-            "1 while the store applies nothing",
+            "1 while the log or the store waits too long for the disk",
             gauge(self.node.host.is_stuck().into()),
+        );
+        registry.register(
+            "refused_certificate_files",
+            "Certificate, key and revocation files whose present contents are unusable",
+            gauge(self.node.refused_files().len() as u64),
         );
         let usage = self.node.host.machine().usage();
         for (name, help, value) in [
@@ -271,17 +290,13 @@ impl Metrics {
         ] {
             registry.register(name, help, gauge(value));
         }
-        if let Ok(disk) = rustix::fs::statvfs(&self.node.about.data_dir) {
+        if let Some((bytes, free_bytes)) = disk_space {
             registry.register(
                 "disk_free_bytes",
                 "Free bytes of the data directory's file system",
-                gauge(disk.f_bavail.saturating_mul(disk.f_frsize)),
+                gauge(free_bytes),
             );
-            registry.register(
-                "disk_bytes",
-                "All bytes of that file system",
-                gauge(disk.f_blocks.saturating_mul(disk.f_frsize)),
-            );
+            registry.register("disk_bytes", "All bytes of that file system", gauge(bytes));
         }
         let names = [
             "api_certificate_expiry_seconds",

@@ -121,20 +121,24 @@ impl EventHub {
         members
     }
 
-    /// The members that store the data of any group that this node has left, or has no state of.
+    /// The members that store the data of any group that this node has left, or has no present state of.
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let present = self.present.lock();
         let groups = present.groups.values();
         let stateless = groups.filter(|group| self.is_stateless(group));
-        let stateless = stateless.map(|group| &group.membership);
+        let replaying = present
+            .replays
+            .keys()
+            .filter_map(|group| present.groups.get(group));
+        let stateless = stateless.chain(replaying).map(|group| &group.membership);
         self.with_data(present.left.values().chain(stateless))
     }
 
-    /// Whether any replica here is a witness or awaits its state.
+    /// Whether any replica here is a witness or awaits its present state.
     pub(crate) fn has_stateless(&self) -> bool {
         let present = self.present.lock();
         let mut groups = present.groups.values();
-        groups.any(|group| self.is_stateless(group))
+        !present.replays.is_empty() || groups.any(|group| self.is_stateless(group))
     }
 
     fn is_stateless(&self, group: &GroupState) -> bool {

@@ -1,6 +1,6 @@
 //! The start of an etcd member, which serves no client before it has caught up with its group.
 //!
-//! The group's users are that member's only access control. A replica that replays an old part of the log may not know them yet.
+//! As in etcd, a call waits until its own deadline, also before the member has its group.
 
 use std::time::Duration;
 
@@ -13,7 +13,14 @@ const RETRY_PERIOD: Duration = Duration::from_millis(50);
 impl<B: Backend> Gate<B> {
     /// Whether calls have to wait for [`Self::opened`].
     pub(crate) fn is_opening(&self) -> bool {
-        self.tuning().etcd.is_some() && !self.opened.initialized()
+        if self.tuning().etcd.is_none() || self.opened.initialized() {
+            return false;
+        }
+        let is_current = self.backend.is_current(EtcdMember::GROUP);
+        if is_current {
+            self.opened.set(()).ok(); // a waiting call may be setting it
+        }
+        !is_current
     }
 
     /// Returns when the member has caught up once.

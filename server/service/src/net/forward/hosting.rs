@@ -7,16 +7,18 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderValue, Request};
 use multiraft_engine::types::GroupId;
 use multiraft_server_client::GROUP_METADATA;
+use multiraft_server_cluster::internal::route::{Fitness, Round, takes};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tonic::Status;
 
 use super::envelope::{AUTHORITY, CERTIFICATE, DIRECTORY, OWN_PORT};
-use super::{DECLINED, Forwarder, LEADERLESS, marked, with_metadata};
+use super::{DECLINED, Forwarder, LAST_RESORT, SICK, marked, with_metadata};
 use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
 use crate::error::BackendError;
 use crate::groups::Backend;
+use crate::groups::local::fitness::Obstacle;
 use crate::groups::route::{Authority, PortGroup};
 use crate::methods::{Kind, Method, is_group_page};
 
@@ -24,6 +26,9 @@ use crate::methods::{Kind, Method, is_group_page};
 const VERIFIED_TIME: Duration = Duration::from_secs(60);
 /// The most chains that are remembered.
 const MOST_VERIFIED: usize = 16 << 10;
+
+/// How often a forwarded call that takes long checks its replica.
+const CHECK_PERIOD: Duration = Duration::from_millis(200);
 
 /// The chains of recent forwarded calls. A verification takes several times as long as a call.
 #[derive(Default)]
@@ -50,12 +55,22 @@ impl Verified {
 
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
-    pub fn admit<B>(&self, request: &mut Request<B>, method: Method) -> Result<(), Status> {
+    ///
+    /// Returns the call's group if the call is to end with [`Self::given_up`].
+    pub fn admit<B>(
+        &self,
+        request: &mut Request<B>,
+        method: Method,
+    ) -> Result<Option<GroupId>, Status> {
         self.check_forwarded(request, method)
             .map_err(|status| marked(status, DECLINED))
     }
 
-    fn check_forwarded<B>(&self, request: &mut Request<B>, method: Method) -> Result<(), Status> {
+    fn check_forwarded<B>(
+        &self,
+        request: &mut Request<B>,
+        method: Method,
+    ) -> Result<Option<GroupId>, Status> {
         // A tunnel opens to any node with the expected id, also to one that was wiped and has groups of its own now.
         let own = || Some(HeaderValue::from(self.agent.cluster().ok()?.directory_id));
         if request
@@ -82,7 +97,7 @@ impl Forwarder {
             request.extensions_mut().insert(Authority(name));
         }
         if !method.is_etcds() && !request.headers().contains_key(GROUP_METADATA) {
-            return Ok(());
+            return Ok(None);
         }
         let group = with_metadata(request, |metadata, known| {
             if is_page {
@@ -94,14 +109,65 @@ impl Forwarder {
         if request.headers().contains_key(OWN_PORT) {
             request.extensions_mut().insert(PortGroup(group));
         }
-        let needs_data = method.is_data() || method.kind == Kind::Auth;
-        if !(self.serves(group) || (!needs_data && self.node.events.is_ready(group))) {
-            return Err(BackendError::Elsewhere(group).into());
+        let fitness = match self.fitness_for_peers(group) {
+            Fitness::Unable if !method.is_forwardable() && self.node.events.is_ready(group) => {
+                Fitness::Sick
+            }
+            fitness => fitness,
+        };
+        let round = if request.headers().contains_key(LAST_RESORT) {
+            Round::LastResort
+        } else {
+            Round::First
+        };
+        if !takes(fitness, round) {
+            return Err(refusal(group, fitness));
         }
-        if !self.reaches_leader(group) && !request.headers().contains_key(LEADERLESS) {
-            return Err(marked(BackendError::NoLeader.into(), LEADERLESS));
+        // A lock or an election waits for long, and ends as a stream does.
+        Ok(
+            (round == Round::First && method.is_forwardable() && method.kind != Kind::Recipe)
+                .then_some(group),
+        )
+    }
+
+    /// A peer has other members to ask, so it does not wait for an election here.
+    fn fitness_for_peers(&self, group: GroupId) -> Fitness {
+        match self.fitness(group) {
+            Fitness::Fit if !self.reaches_leader(group) => Fitness::Waiting,
+            fitness => fitness,
         }
-        Ok(())
+    }
+
+    /// Returns when an open forwarded call is better off at another member.
+    ///
+    /// A read is declined after all. A write loses its outcome, so it ends only when its group goes on without this replica.
+    pub async fn given_up(&self, group: GroupId, method: Method) -> Status {
+        let election_time = self.node.gate.backend().election_time();
+        tokio::time::sleep(election_time * if method.is_repeatable() { 1 } else { 2 }).await;
+        loop {
+            let fitness = self.fitness_for_peers(group);
+            if fitness != Fitness::Fit && method.is_repeatable() {
+                return marked(refusal(group, fitness), DECLINED);
+            }
+            if fitness != Fitness::Fit && Box::pin(self.is_left_behind(group)).await {
+                return BackendError::Timeout.into();
+            }
+            tokio::time::sleep(CHECK_PERIOD).await;
+        }
+    }
+
+    async fn is_left_behind(&self, group: GroupId) -> bool {
+        if self.node.gate.backend().obstacle(group) == Some(Obstacle::Stuck) {
+            let replica = self.node.host.status(&[group]).await;
+            return replica
+                .iter()
+                .any(|replica| replica.applied < replica.commit);
+        }
+        let (members, connected) = (
+            self.node.events.other_data_members(group),
+            self.node.events.connected(),
+        );
+        !self.reaches_leader(group) && !members.iter().any(|(node, _)| connected.contains(node))
     }
 
     /// The client's certificate, verified as a handshake with this node would.
@@ -157,5 +223,15 @@ impl Forwarder {
         let is_near =
             |leader| leader == self.node.about.node || events.connected().contains(&leader);
         events.leader(group).is_some_and(is_near)
+    }
+}
+
+/// Tells a peer how fit the replica is that declines its call.
+fn refusal(group: GroupId, fitness: Fitness) -> Status {
+    let for_now = || marked(BackendError::NoLeader.into(), LAST_RESORT);
+    match fitness {
+        Fitness::Fit | Fitness::Waiting => for_now(),
+        Fitness::Sick => marked(for_now(), SICK),
+        Fitness::Unable => BackendError::Elsewhere(group).into(),
     }
 }

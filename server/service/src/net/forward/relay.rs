@@ -1,7 +1,7 @@
 //! The bodies of a forwarded call.
 //!
-//! A unary request and its response are buffered within the client's memory budget. A stream passes frame by frame on a tunnel
-//! whose window cannot be exhausted. While its client does not read, its own window is charged to its group.
+//! A unary request is buffered within the client's memory budget. Every response passes frame by frame, as fast as its client
+//! reads, on a tunnel whose window cannot be exhausted. The response's own window is charged to its group.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -10,20 +10,22 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt};
-use http_body_util::{BodyExt, BodyStream, StreamBody};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Frame;
 use multiraft_engine::types::GroupId;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
+use super::Protocol;
 use crate::admission::connection::OpenCall;
-use crate::admission::request_body;
-use crate::admission::responses::ResponseBudget;
-use crate::cluster::links::STREAM_WINDOW_BYTES;
+use crate::admission::responses::{ResponseBudget, ResponseReservation};
+use crate::admission::{Admission, request_body};
+use crate::cluster::links::{CALL_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::error::BackendError;
-use crate::methods::{Method, Shape};
+use crate::groups::gate::unanswered;
+use crate::methods::{Method, PREFIX_BYTES, Shape};
 
 /// A client that takes no frame for so long counts as not reading.
 const STALL: Duration = Duration::from_millis(200);
@@ -49,7 +51,7 @@ impl Refusal {
     }
 
     /// The cause of a broken call: the refusal, if there is one.
-    pub fn or(&self, other: BackendError) -> Status {
+    pub fn or(&self, other: impl Into<Status>) -> Status {
         self.0.get().cloned().unwrap_or_else(|| other.into())
     }
 }
@@ -115,67 +117,119 @@ fn copied(frame: Frame<Bytes>) -> Frame<Bytes> {
 }
 
 /// A member's response, for the client.
+///
+/// A stream that breaks ends with UNAVAILABLE, so that etcd's clients resume it. Any other call may have taken effect, so its
+/// error does not invite the client to repeat it.
 pub(super) async fn relay(
     response: Response<Body>,
-    method: Method,
-    (call, refusal): (&OpenCall, Refusal),
-    budget: &ResponseBudget,
-    group: Option<GroupId>,
+    (method, protocol): (Method, Protocol),
+    refusal: Refusal,
+    (admission, group): (&Admission, GroupId),
 ) -> Result<Response<Body>, Status> {
-    let (head, body) = response.into_parts();
-    let body = if head.headers.contains_key("grpc-status") {
-        Body::empty()
-    } else if method.has_response_stream() {
-        let (sender, frames) = mpsc::channel(1);
-        tokio::spawn(pump(
-            body,
-            sender,
-            budget.clone(),
-            group.unwrap_or(GroupId(0)),
-            refusal,
-        ));
-        Body::new(StreamBody::new(
-            ReceiverStream::new(frames).map(Ok::<_, Status>),
-        ))
-    } else {
-        buffered(body, call).await?
-    };
-    Ok(Response::from_parts(head, body))
-}
-
-/// Reads a whole body. The call may have taken effect, so no error invites the client to repeat it.
-async fn buffered(mut body: Body, call: &OpenCall) -> Result<Body, Status> {
-    let (mut frames, mut bytes) = (Vec::new(), 0);
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| BackendError::Timeout)?;
-        bytes += frame.data_ref().map_or(0, Bytes::len);
-        if !call.may_hold(bytes) {
-            return Err(Status::resource_exhausted(
-                "multiraft: the request has taken effect on another node, but its response is too large to be forwarded",
-            ));
-        }
-        frames.push(Ok::<_, Status>(copied(frame)));
+    let (mut head, body) = response.into_parts();
+    if head.headers.contains_key("grpc-status") {
+        return Ok(Response::from_parts(head, Body::empty()));
     }
-    Ok(Body::new(StreamBody::new(tokio_stream::iter(frames))))
+    let mut frames = BodyStream::new(body).map(move |frame| {
+        frame.map(copied).map_err(|_| {
+            refusal.or(if method.has_response_stream() {
+                BackendError::Unavailable(
+                    "the node that served the stream is no longer reached".to_owned(),
+                )
+            } else {
+                BackendError::Timeout
+            })
+        })
+    });
+    let frames = if method.has_response_stream() {
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(charge_while_unread(
+            frames,
+            sender,
+            admission.responses.clone(),
+            group,
+        ));
+        ReceiverStream::new(receiver).left_stream()
+    } else {
+        let first = frames.next().await.transpose()?;
+        let bytes = first
+            .as_ref()
+            .and_then(Frame::data_ref)
+            .map_or(0, |data| held_bytes(data, protocol));
+        let charged = charge(admission, group, bytes).await;
+        if let Some(charged) = charged.map_err(|busy| {
+            if method.is_repeatable() {
+                busy
+            } else {
+                unanswered()
+            }
+        })? {
+            head.extensions.insert(charged);
+        }
+        stream::iter(first.map(Ok)).chain(frames).right_stream()
+    };
+    let frames = frames.map(move |frame| match frame {
+        Err(status) if protocol != Protocol::Page => {
+            let mut trailers = HeaderMap::new();
+            status
+                .add_header(&mut trailers)
+                .map(|()| Frame::trailers(trailers))
+        }
+        frame => frame,
+    });
+    Ok(Response::from_parts(
+        head,
+        Body::new(StreamBody::new(frames)),
+    ))
 }
 
-/// Passes a stream on until either end leaves. A stream that breaks ends with UNAVAILABLE, so that etcd's clients resume it.
-async fn pump(
-    mut body: Body,
-    client: mpsc::Sender<Frame<Bytes>>,
+/// The most that this node holds at a time of a unary response that begins with these bytes.
+fn held_bytes(first: &[u8], protocol: Protocol) -> usize {
+    let window = 2 * CALL_WINDOW_BYTES as usize;
+    let length = |&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length) as usize;
+    let message = first.first_chunk().map_or(window, length);
+    match protocol {
+        Protocol::BalancedGrpc | Protocol::Grpc => message.min(window),
+        Protocol::Json => message, // the gateway translates whole messages
+        Protocol::Page => first.len(),
+    }
+}
+
+/// Waits for room in the group's budget, as a read at a member does.
+async fn charge(
+    admission: &Admission,
+    group: GroupId,
+    bytes: usize,
+) -> Result<Option<ResponseReservation>, Status> {
+    let budget = &admission.responses;
+    if let Ok(held) = budget.hold(group, bytes) {
+        return Ok(held);
+    }
+    let room = tokio::time::timeout(admission.limits.timeout, budget.wait_for(group, bytes));
+    let mut room = Box::pin(room).await.map_err(|_| BackendError::Busy)??;
+    if room.add(bytes) {
+        Ok(room.end())
+    } else {
+        Err(room.refusal())
+    }
+}
+
+/// Most streams are idle, so a stream is charged only while its client does not read.
+async fn charge_while_unread(
+    mut frames: impl Stream<Item = Result<Frame<Bytes>, Status>> + Unpin,
+    client: mpsc::Sender<Result<Frame<Bytes>, Status>>,
     budget: ResponseBudget,
     group: GroupId,
-    refusal: Refusal,
 ) {
-    let cause = loop {
+    let end = loop {
         let frame = tokio::select! {
-            frame = body.frame() => frame,
+            frame = frames.next() => frame,
             () = client.closed() => return,
         };
         let frame = match frame {
             None => return,
-            Some(Ok(frame)) => copied(frame),
-            Some(Err(_)) => break "the node that served the stream is no longer reached",
+            Some(Err(status)) => break status,
+            Some(frame) => frame,
         };
         let Err(mpsc::error::SendTimeoutError::Timeout(frame)) =
             client.send_timeout(frame, STALL).await
@@ -183,17 +237,11 @@ async fn pump(
             continue;
         };
         let Some(_unread) = budget.room_for(group, 2 * STREAM_WINDOW_BYTES as usize) else {
-            break "the stream was not read, and its memory is needed";
+            let why = "the stream was not read, and its memory is needed";
+            break BackendError::Unavailable(why.to_owned()).into();
         };
         drop(client.send(frame).await);
     };
-    drop(body);
-    let mut trailers = HeaderMap::new();
-    if refusal
-        .or(BackendError::Unavailable(cause.to_owned()))
-        .add_header(&mut trailers)
-        .is_ok()
-    {
-        drop(client.send(Frame::trailers(trailers)).await);
-    }
+    drop(frames);
+    drop(client.send(Err(end)).await);
 }

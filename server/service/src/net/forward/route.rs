@@ -3,35 +3,51 @@
 use std::time::{Duration, Instant};
 
 use axum::http::Request;
+use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_server_client::{GROUP_METADATA, GroupRef, NODE_METADATA};
-use multiraft_server_cluster::{address, is_live};
+use multiraft_server_cluster::internal::route::{
+    Candidate, Fitness, other_voters, rank, serves_here,
+};
+use multiraft_server_cluster::{Catalog, address, is_live};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Status};
 
-use super::{ForwardTarget, Forwarder, Members, with_metadata};
-use crate::cluster::links::State;
+use super::{ForwardTarget, Forwarder, Members, Route, with_metadata};
 use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::route::{PortGroup, group_in_query};
-use crate::methods::{Kind, Method, is_group_page, is_grpc};
+use crate::methods::{Method, is_group_page};
 
 /// How long the list of members for unknown names is used.
 const LIST_TIME: Duration = Duration::from_secs(1);
 
 type Way = Result<Option<ForwardTarget>, Status>;
 
-impl Forwarder {
-    /// Whether [`Self::route`] applies, and not [`Self::detour`].
-    pub fn has_routes(&self) -> bool {
-        self.agent.is_enrolled() || (self.agent.is_joining() && self.node.events.is_empty())
-    }
+/// How a client has sent a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    /// With one of gRPC's own libraries, which spread calls over their endpoints.
+    BalancedGrpc,
+    Grpc,
+    Json,
+    Page,
+}
 
-    /// The way of an identified client's request at an enrolled node. A request that this node's rules refuse stays here, where
-    /// its service refuses and audits it.
-    pub fn route<B>(&self, request: &mut Request<B>, method: Method) -> Way {
-        if !is_grpc(request) {
+impl Forwarder {
+    /// The way of an identified client's request. A request that this node's rules refuse stays here, where its service refuses
+    /// and audits it.
+    pub fn route<B>(&self, request: &mut Request<B>, method: Method, protocol: Protocol) -> Way {
+        let is_enrolled = self.agent.is_enrolled();
+        let is_joining = !is_enrolled && self.agent.is_joining() && self.node.events.is_empty();
+        // Without a directory, the command line relies on each node's own response.
+        let is_for_any_member =
+            method.is_forwardable() && matches!(protocol, Protocol::BalancedGrpc | Protocol::Json);
+        if !(is_enrolled || is_joining || is_for_any_member) {
+            return Ok(None);
+        }
+        if protocol == Protocol::Page {
             return Ok(is_group_page(request.uri().path())
                 .then(|| self.route_page(request))
                 .flatten());
@@ -40,7 +56,7 @@ impl Forwarder {
             if !method.is_etcds() {
                 return self.route_to_node(metadata, extensions, method);
             }
-            if !self.agent.is_enrolled() {
+            if is_joining {
                 let why = "this node is not enrolled yet: ask another node".to_owned();
                 return Err(BackendError::Unavailable(why).into());
             }
@@ -63,7 +79,7 @@ impl Forwarder {
         }
         let group = gate.meant_by(&metadata, extensions);
         let target = self.route_to_group(group, &metadata, extensions, Method::of(""))?;
-        (is_selected || matches!(target, ForwardTarget::Nodes { .. })).then_some(target)
+        (is_selected || matches!(target, ForwardTarget::Nodes(_))).then_some(target)
     }
 
     fn route_to_node(
@@ -94,11 +110,12 @@ impl Forwarder {
         let address = self.agent.address_of(node.get());
         let address =
             address.ok_or_else(|| Status::not_found(format!("the cluster has no node {node}")))?;
-        Ok(Some(ForwardTarget::Nodes {
+        Ok(Some(ForwardTarget::Nodes(Route {
             group: None,
-            routed: None,
+            id: None,
+            is_recorded: false,
             members: vec![(node, address)],
-        }))
+        })))
     }
 
     fn route_to_group(
@@ -108,125 +125,102 @@ impl Forwarder {
         extensions: &Extensions,
         method: Method,
     ) -> Option<ForwardTarget> {
-        let group = match group {
-            Ok(group) => group,
-            Err(status) => {
-                return (status.code() == Code::NotFound).then_some(ForwardTarget::Unknown);
-            }
+        let id = match group {
+            Ok(group) => Some(group),
+            Err(status) if status.code() == Code::NotFound => None,
+            Err(_) => return None,
         };
-        let catalog = self.node.gate.backend().catalog();
-        let record = catalog.group(group.0).filter(|record| is_live(record));
-        // A question about one member, such as its status, is also for a member that serves no data.
-        let is_of_member = !method.is_data() && method.kind != Kind::Auth;
-        let is_here = if is_of_member && record.is_none_or(|record| record.is_pinned) {
-            self.node.events.term(group).is_some()
-        } else if is_of_member {
-            self.node.events.is_ready(group)
-        } else {
-            self.serves(group)
-        };
-        if is_here
-            && record
-                .is_none_or(|record| record.is_pinned || stays(record, self.node.about.node.get()))
-        {
+        let (catalog, events) = (self.node.gate.backend().catalog(), &self.node.events);
+        let record = id
+            .and_then(|id| catalog.group(id.0))
+            .filter(|record| is_live(record));
+        let own = id.map_or(Fitness::Unable, |id| self.fitness_for(method, id, record));
+        if serves_here(self.node.about.node, own, record) {
             return None;
         }
-        let name = self
+        if catalog.cluster().is_some()
+            && record.is_none()
+            && id.and_then(|id| events.term(id)).is_none()
+        {
+            return Some(ForwardTarget::Unknown);
+        }
+        // Without an id, nothing has checked that a request is for the group in its client's certificate.
+        let group = self
             .sole_name(metadata, extensions)
             .ok()?
-            .or(Some(GroupRef::Id(group)));
-        let Some(record) = record else {
-            let members = self.node.events.other_data_members(group);
-            return Some(match self.node.events.term(group) {
-                Some(_) => ForwardTarget::Nodes {
-                    group: name,
-                    routed: None,
-                    members,
-                },
-                None => ForwardTarget::Unknown,
-            });
-        };
-        let (me, zone) = (self.node.about.node.get(), &self.node.gate.tuning().zone);
-        // The member that leads whenever it is up.
-        let leader = record
-            .nodes
-            .get(group.0 as usize % record.nodes.len().max(1));
-        let others = record.nodes.iter().filter(|node| **node != me);
-        let ranked = others.filter_map(|id| {
-            let (node, it) = (NodeId::new(*id)?, catalog.node(*id)?);
-            let address = address(&it.raft_address)?;
-            let is_down = self.agent.links.state(node, &address) > State::Closed;
-            Some((
-                (
-                    is_down,
-                    !stays(record, *id),
-                    Some(id) != leader,
-                    it.zone != *zone,
-                ),
-                (node, address),
-            ))
-        });
-        let mut ranked: Vec<_> = ranked.collect();
-        ranked.sort_by_key(|(rank, _)| *rank);
-        Some(ForwardTarget::Nodes {
-            group: name,
-            routed: Some(group),
-            members: ranked.into_iter().map(|(_, member)| member).collect(),
-        })
+            .or(id.map(GroupRef::Id))?;
+        Some(ForwardTarget::Nodes(Route {
+            group: Some(group),
+            id,
+            is_recorded: record.is_some(),
+            members: self.members(id, record, &catalog),
+        }))
     }
 
-    /// The way of an identified client's unary call at a node that is not enrolled.
-    pub fn detour<B>(&self, request: &mut Request<B>) -> Way {
-        with_metadata(request, |metadata, extensions| {
-            let (mut members, id) = match self.node.gate.group_of(metadata, extensions) {
-                Ok(group) if self.serves(group) => return Ok(None),
-                Ok(group) => (self.node.events.other_data_members(group), Some(group)),
-                // Names are part of a group's data, which a witness never has.
-                Err(status) if status.code() == Code::NotFound => (self.of_any_group(), None),
-                Err(status) => return Err(status),
-            };
-            // Without an id, nothing has checked that a request is for the group in its client's certificate.
-            let group = self
-                .sole_name(metadata, extensions)?
-                .or(id.map(GroupRef::Id));
-            if group.is_none() || members.is_empty() {
-                return Ok(None);
-            }
-            let connected = self.node.events.connected();
-            members.sort_by_cached_key(|(node, address)| {
-                (
-                    self.agent.links.state(*node, address),
-                    !connected.contains(node),
-                )
-            });
-            let routed = None;
-            Ok(Some(ForwardTarget::Nodes {
-                group,
-                routed,
-                members,
-            }))
-        })
+    /// A question about one member, such as its status, is also for a member that serves no data.
+    fn fitness_for(&self, method: Method, group: GroupId, record: Option<&GroupRecord>) -> Fitness {
+        if method.is_forwardable() {
+            return self.fitness(group);
+        }
+        let is_member = if record.is_none_or(|record| record.is_pinned) {
+            self.node.events.term(group).is_some()
+        } else {
+            self.node.events.is_ready(group)
+        };
+        if is_member {
+            Fitness::Fit
+        } else {
+            Fitness::Unable
+        }
+    }
+
+    /// The other members in the order of their rank: from the group's record, or else from the memberships here.
+    fn members(
+        &self,
+        id: Option<GroupId>,
+        record: Option<&GroupRecord>,
+        catalog: &Catalog,
+    ) -> Members {
+        let events = &self.node.events;
+        let located =
+            |node: NodeId| Some((node, address(&catalog.node(node.get())?.raft_address)?));
+        let mut members = match (record, id) {
+            (Some(record), _) => other_voters(record, self.node.about.node)
+                .filter_map(located)
+                .collect(),
+            (None, Some(id)) => events.other_data_members(id),
+            (None, None) => self.of_any_group(), // names are part of a group's data, which a witness never has
+        };
+        let candidate = |node: NodeId, address: &PeerAddress| Candidate {
+            node,
+            is_down: self.agent.links.is_down(node, address),
+            is_near: match record.and(catalog.node(node.get())) {
+                Some(other) => other.zone == self.node.gate.tuning().zone,
+                None => events.connected().contains(&node),
+            },
+        };
+        members.sort_by_cached_key(|(node, address)| rank(candidate(*node, address), record));
+        members
     }
 
     /// Refuses a stream with UNAVAILABLE if its unknown name may be that of a replica without state.
     ///
     /// etcd's clients then reopen the stream at another endpoint. `NOT_FOUND` would end it for good.
-    pub fn check_stream<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
-        let gate = &self.node.gate;
-        match with_metadata(request, |metadata, known| gate.group_of(metadata, known)) {
-            Err(status) if status.code() == Code::NotFound && self.node.events.has_stateless() => {
-                Err(Status::unavailable(
-                    "multiraft: the group's name is unknown on this node, which has replicas without names: ask another node",
-                ))
-            }
-            Ok(_) | Err(_) => Ok(()),
+    pub(super) fn check_stream(&self, route: &Route, method: Method) -> Result<(), Status> {
+        if route.id.is_none() && method.has_response_stream() && self.node.events.has_stateless() {
+            return Err(Status::unavailable(
+                "multiraft: the group's name is unknown on this node, which has replicas without names: ask another node",
+            ));
         }
+        Ok(())
     }
 
     /// Refuses to rule a name out while a replica here lacks both its state and its record, as a witness does during an adoption.
     pub(super) fn check_all_recorded(&self) -> Result<(), Status> {
         let (events, catalog) = (&self.node.events, self.node.gate.backend().catalog());
-        let is_unknown = |group: &GroupId| catalog.group(group.0).is_none() && !self.serves(*group);
+        let is_unknown = |group: &GroupId| {
+            catalog.group(group.0).is_none() && self.fitness(*group) == Fitness::Unable
+        };
         if events.groups().iter().any(is_unknown) {
             let why = "this node has replicas whose names it does not know yet: ask another node";
             return Err(BackendError::Unavailable(why.to_owned()).into());
@@ -253,10 +247,4 @@ impl Forwarder {
         names.dedup();
         Ok(names.pop().filter(|_| names.is_empty()))
     }
-}
-
-/// Whether a node is a voter, and remains one. A write that a replica has passed to its leader loses its outcome when the
-/// replica is removed, so one that is about to go takes calls only as a last resort.
-fn stays(record: &GroupRecord, node: u32) -> bool {
-    record.nodes.contains(&node) && record.r#move.is_none_or(|step| step.from != node)
 }

@@ -203,6 +203,9 @@ impl<B: Backend> Session<B> {
     /// Looked at once: whoever watches goes on when a role is revoked, as in etcd.
     async fn check_reader(&self, watcher: &Watcher) -> Result<Option<String>, Ended> {
         let (group, opened) = (self.group, self.opened);
+        if let Err(status) = self.gate.await_current(group).await {
+            return self.end(status).await.map(|()| None);
+        }
         if self.gate.backend().machine().is_open(group) {
             return Ok(None);
         }

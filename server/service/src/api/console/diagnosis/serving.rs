@@ -1,0 +1,209 @@
+//! What keeps a node from serving although it runs and its disk is well.
+
+use std::collections::BTreeMap;
+
+use multiraft_proto::console::{Health, Node, Problem, Report};
+use multiraft_server_client::text::groups;
+
+use super::{MOST_LISTED, command, label, problem, remedy};
+
+const CHECK_NETWORK: &str =
+    "Check the network between the nodes, their certificates, and their logs.";
+
+/// The problems that a node reports beside its condition.
+pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut add = |health, state: &str, cause: &str, remedy| {
+        problems.push(about(
+            node.node_id,
+            problem(
+                health,
+                format!("Node {} {state}", node.node_id),
+                cause,
+                vec![remedy],
+            ),
+        ));
+    };
+    if !node.refused_files.is_empty() {
+        let files = node.refused_files.join(", ");
+        add(
+            Health::Quota,
+            "refuses a certificate file",
+            &format!(
+                "It cannot use the file of {files}. It serves with the earlier contents, and may not start again."
+            ),
+            remedy(
+                "Replace the file. The node's log has the reason.",
+                "journalctl -u multiraft -n 50",
+            ),
+        );
+    }
+    if node.missing_replicas > 0 {
+        add(
+            Health::Damaged,
+            &format!(
+                "lacks its replica of {}",
+                groups(node.missing_replicas as usize)
+            ),
+            "The directory records it as a voter. Its data directory may be an old copy.",
+            remedy(
+                "The plan shows the replacement of the replicas, or what blocks it.",
+                command("cluster plan", nodes),
+            ),
+        );
+    }
+    if node.replaying_replicas > 0 {
+        add(
+            Health::Degraded,
+            &format!(
+                "is catching up in {}",
+                groups(node.replaying_replicas as usize)
+            ),
+            "It forwards their calls meanwhile.",
+            remedy("Wait, and stop no other node.", ""),
+        );
+    }
+    problems
+}
+
+/// The groups whose calls keep failing at a node.
+pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> Vec<Problem> {
+    let live = nodes.iter().filter(|node| node.silence.is_empty());
+    let all = live.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
+    let problems = all.take(MOST_LISTED).map(|(node, group)| {
+        let title = format!(
+            "{} keeps failing at node {node}",
+            label(group.group_id, &name(group.group_id).unwrap_or_default())
+        );
+        let cause = format!(
+            "Its calls time out. Node {} was to serve the last one.",
+            group.member_id
+        );
+        about(
+            node,
+            problem(
+                Health::Degraded,
+                title,
+                cause,
+                vec![remedy(CHECK_NETWORK, "")],
+            ),
+        )
+    });
+    problems.collect()
+}
+
+/// The pairs of running nodes that have no connection.
+pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
+    let peers = |node| {
+        reports
+            .get(&node)
+            .into_iter()
+            .flat_map(|report| &report.peers)
+    };
+    let misses = |node| {
+        peers(node)
+            .filter(|peer| !peer.connected)
+            .map(|peer| peer.node_id)
+    };
+    let pairs = reports
+        .keys()
+        .flat_map(|&node| misses(node).map(move |peer| (node, peer)));
+    let mutual =
+        pairs.filter(|&(node, peer)| node < peer && misses(peer).any(|other| other == node));
+    let problems = mutual.take(MOST_LISTED).map(|(node, peer)| {
+        let title = format!("Node {node} has no connection with node {peer}");
+        about(
+            node,
+            problem(
+                Health::Degraded,
+                title,
+                "Both nodes run.",
+                vec![remedy(CHECK_NETWORK, "")],
+            ),
+        )
+    });
+    problems.collect()
+}
+
+/// A retired node that still runs with replicas.
+pub fn retired_but_running(id: u32, address: &str, replicas: u32) -> Problem {
+    let cause = format!(
+        "It answers at {address}, with replicas of {}. A client that reaches it may get old data.",
+        groups(replicas as usize)
+    );
+    let stop = remedy(
+        "Stop it for good on its machine, and delete its data directory once its groups are healed.",
+        "systemctl disable --now multiraft",
+    );
+    about(
+        id,
+        problem(
+            Health::Degraded,
+            format!("Node {id} is retired, but still runs"),
+            cause,
+            vec![stop],
+        ),
+    )
+}
+
+fn about(node_id: u32, problem: Problem) -> Problem {
+    Problem { node_id, ..problem }
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::admin::PeerStatus;
+    use multiraft_proto::console::FailingGroup;
+
+    use super::*;
+    use crate::api::console::merge::{overview, pack};
+
+    fn titles(first: Node, connected: bool) -> Vec<String> {
+        let health = if connected {
+            Health::Healthy
+        } else {
+            Health::Degraded
+        };
+        let report = |node_id, node| Report {
+            node: Some(Node { node_id, ..node }),
+            peers: vec![PeerStatus {
+                node_id: 3 - node_id,
+                connected,
+                ..PeerStatus::default()
+            }],
+            groups: Some(pack(&[(7, health)])),
+            ..Report::default()
+        };
+        let reports = [(1, report(1, first)), (2, report(2, Node::default()))];
+        let problems = overview(1, &reports.into(), None).problems;
+        problems.into_iter().map(|problem| problem.title).collect()
+    }
+
+    #[test]
+    fn each_obstacle_is_a_problem_that_names_its_node() {
+        assert_eq!(titles(Node::default(), true), [""; 0]);
+        assert_eq!(
+            titles(Node::default(), false)[1],
+            "Node 1 has no connection with node 2"
+        );
+        let mut node = Node {
+            failing: vec![FailingGroup {
+                group_id: 7,
+                member_id: 2,
+            }],
+            ..Node::default()
+        };
+        assert_eq!(
+            titles(node.clone(), true),
+            ["Group 7 keeps failing at node 1"]
+        );
+        node.refused_files = vec!["--cert-file".to_owned()];
+        (node.missing_replicas, node.replaying_replicas) = (2, 3);
+        let want = [
+            "Node 1 lacks its replica of 2 groups",
+            "Node 1 refuses a certificate file",
+            "Node 1 is catching up in 3 groups",
+        ];
+        assert_eq!(titles(node, true), want);
+    }
+}

@@ -1,0 +1,91 @@
+//! A tunnel that notices when its peer falls silent.
+//!
+//! The peer acknowledges pings, so a sound tunnel is never silent for long. Any byte counts: on a slow link, a ping may wait
+//! behind much data. Silence is counted in ticks, so a pause of this process is not held against the peer.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
+use tokio::time::{Interval, MissedTickBehavior};
+
+/// The ticks of an election timeout. A peer that is silent for longer counts as down.
+const OVERDUE_TICKS: u32 = 4;
+/// The tunnel ends after more ticks than these. The peer's groups have other leaders by then.
+const LOST_TICKS: u32 = 2 * OVERDUE_TICKS;
+
+pub(super) struct Monitored<S> {
+    stream: S,
+    ticks: Interval,
+    silent_ticks: u32,
+    is_down: watch::Sender<bool>,
+}
+
+impl<S> Monitored<S> {
+    pub fn new(stream: S, election_time: Duration, is_down: watch::Sender<bool>) -> Self {
+        let mut ticks = tokio::time::interval(election_time / OVERDUE_TICKS);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            stream,
+            ticks,
+            silent_ticks: 0,
+            is_down,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Monitored<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, buf) {
+            if std::mem::take(&mut self.silent_ticks) > OVERDUE_TICKS {
+                self.is_down.send_replace(false);
+            }
+            return Poll::Ready(read);
+        }
+        while self.silent_ticks <= LOST_TICKS {
+            ready!(self.ticks.poll_tick(cx));
+            self.silent_ticks += 1;
+            if self.silent_ticks > OVERDUE_TICKS {
+                self.is_down.send_replace(true);
+            }
+        }
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Monitored<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,57 @@
+//! Questions to a file system that may hang.
+
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+
+/// How long a question is waited for, from its start.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// Asks one question again and again. It occupies at most one blocking thread, and no thread of the runtime.
+#[derive(Default)]
+pub(crate) struct Probe<T>(Mutex<State<T>>);
+
+#[derive(Default)]
+struct State<T> {
+    last: T,
+    open: Option<(JoinHandle<T>, Instant)>,
+}
+
+impl<T: Clone + Send + 'static> Probe<T> {
+    /// Returns the answer, or the last one while the question hangs.
+    pub async fn ask(&self, question: impl FnOnce() -> T + Send + 'static) -> T {
+        let State { last, open } = &mut *self.0.lock().await;
+        let begin = || {
+            (
+                tokio::task::spawn_blocking(question),
+                Instant::now() + PATIENCE,
+            )
+        };
+        let (task, deadline) = open.get_or_insert_with(begin);
+        if let Ok(answer) = timeout_at(*deadline, task).await {
+            *open = None;
+            match answer {
+                Ok(answer) => *last = answer,
+                Err(error) => tracing::warn!(%error, "the file system was not asked"),
+            }
+        }
+        last.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_question_that_hangs_gets_the_last_answer_and_no_second_thread() {
+        let (probe, (release, held)) = (Probe::default(), std::sync::mpsc::channel());
+        while probe.ask(|| 1).await != 1 {}
+        assert_eq!(probe.ask(move || held.recv().unwrap_or(0)).await, 1);
+        assert_eq!(probe.ask(|| 3).await, 1);
+        release.send(2).expect("the question waits");
+        while probe.ask(|| 3).await != 3 {}
+    }
+}

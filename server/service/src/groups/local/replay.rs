@@ -1,0 +1,67 @@
+//! The end of a [replay](crate::groups::events::standing): the replica applies a read index (thesis §6.4).
+//!
+//! A task requests one for each replica as soon as that knows a leader. The group is awake then in any case.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use multiraft_engine::error::ReadError;
+use multiraft_engine::types::GroupId;
+use tokio::time::{Instant, sleep_until};
+
+use super::{HostBackend, read_error};
+use crate::error::BackendError;
+use crate::groups::events::standing::{Replay, Standing};
+
+/// The most read indexes that the task waits for at a time. They share the shards' inboxes with clients.
+const MOST_OPEN: usize = 512;
+/// The least time between two searches for replays.
+const SEARCH_PERIOD: Duration = Duration::from_millis(20);
+
+impl HostBackend {
+    /// Ends the replays of all replicas, until it is dropped.
+    pub(crate) async fn end_replays(self: Arc<Self>) {
+        let (mut asked, mut open) = (BTreeSet::new(), FuturesUnordered::new());
+        let (this, mut next_search, mut is_due) = (&*self, Instant::now(), true);
+        loop {
+            tokio::select! {
+                () = self.events.more_replays(), if !is_due => is_due = true,
+                Some(group) = open.next() => is_due |= asked.remove(&group),
+                () = sleep_until(next_search), if is_due => {
+                    let new = self.events.led_replays().into_iter().filter(|(group, _)| asked.insert(*group));
+                    for (group, replay) in new.take(MOST_OPEN - open.len()) {
+                        open.push(this.try_to_end(group, replay));
+                    }
+                    (next_search, is_due) = (Instant::now() + SEARCH_PERIOD, false);
+                }
+            }
+        }
+    }
+
+    async fn try_to_end(&self, group: GroupId, replay: Replay) -> GroupId {
+        if let Err(error) = self.end_replay(group, replay).await {
+            tracing::debug!(%group, %error, "a replica has not caught up yet");
+        }
+        group
+    }
+
+    /// Waits while a replica replays, for as long as a read would.
+    pub(super) async fn await_replay(&self, group: GroupId) -> Result<(), BackendError> {
+        while let Standing::Replaying(replay) = self.events.standing(group) {
+            Box::pin(self.end_replay(group, replay)).await?;
+        }
+        Ok(())
+    }
+
+    async fn end_replay(&self, group: GroupId, replay: Replay) -> Result<(), BackendError> {
+        match self.host.read_index_within(group, self.patience).await {
+            // A witness has no state. It begins another replay if it gets one.
+            Ok(_) | Err(ReadError::Witness(_)) => self.events.end_replay(group, replay),
+            Err(error) => return Err(self.placed(read_error(error))),
+        }
+        Ok(())
+    }
+}

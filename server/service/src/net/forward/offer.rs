@@ -1,0 +1,234 @@
+//! The search for a member that takes a call.
+
+use std::time::Instant;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Request, Response};
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_server_client::GroupRef;
+use multiraft_server_cluster::internal::route::{Fitness, last_resorts};
+use tonic::{Code, Status};
+
+use super::relay::Upload;
+use super::{Credentials, DECLINED, Forwarder, LAST_RESORT, ROUTE_PATIENCE, Route, SICK, envelope};
+use crate::cluster::links::{Lane, Unanswered};
+use crate::error::{BackendError, ELSEWHERE};
+use crate::groups::condition::failures::Attempt;
+use crate::groups::gate::NEEDS_LEADER;
+use crate::methods::{Kind, Method, is_group_page};
+use crate::telemetry::calls::code_in;
+
+/// A call that no node has taken yet.
+pub(super) struct Offer<'a> {
+    forwarder: &'a Forwarder,
+    pub head: Parts,
+    upload: Upload,
+    method: Method,
+    client: Credentials,
+    began: Instant,
+    attempt: Option<Attempt<'a>>,
+}
+
+/// The outcome of one pass over a route.
+pub(super) enum Offered {
+    Taken(Response<Body>),
+    /// A member may take it soon.
+    Again,
+    /// No member is better than this node.
+    Here,
+}
+
+/// What one member says.
+enum Reply {
+    Taken(Response<Body>),
+    Declined(Fitness),
+    Overdue,
+}
+
+impl<'a> Offer<'a> {
+    pub fn new(
+        forwarder: &'a Forwarder,
+        (head, upload): (Parts, Upload),
+        method: Method,
+        client: Credentials,
+    ) -> Self {
+        Self {
+            forwarder,
+            head,
+            upload,
+            method,
+            client,
+            began: Instant::now(),
+            attempt: None,
+        }
+    }
+
+    pub fn into_request(self) -> Request<Body> {
+        Request::from_parts(self.head, self.upload.into_body())
+    }
+
+    /// Offers the call to each member, and then to the last resorts.
+    ///
+    /// A member without a leader would refuse a stream that needs one, so such a stream waits. Otherwise:
+    /// 1. the leader dies, and its forwarded watches end;
+    /// 2. the client resumes them at once, during the election;
+    /// 3. etcd's client takes "no leader" for final, and an API server lists all its objects again.
+    pub async fn make(&mut self, route: &Route) -> Result<Offered, Status> {
+        let Some(mut head) = self.outgoing(route)? else {
+            return self
+                .falls_back(route)
+                .then_some(Offered::Here)
+                .ok_or_else(without_tls);
+        };
+        let is_last = self.began.elapsed() > ROUTE_PATIENCE;
+        let (mut declined, mut is_overdue) = (Vec::new(), false);
+        for member in &route.members {
+            match self.ask(route, member, &head).await? {
+                Reply::Taken(response) => return Ok(Offered::Taken(response)),
+                Reply::Declined(fitness) => declined.push((member.0, fitness)),
+                Reply::Overdue => is_overdue = true,
+            }
+        }
+        let is_electing = declined
+            .iter()
+            .any(|(_, fitness)| *fitness == Fitness::Waiting);
+        if is_electing
+            && !is_last
+            && self.lane() == Lane::Streams
+            && head.headers.contains_key(NEEDS_LEADER)
+        {
+            return Ok(Offered::Again);
+        }
+        head.headers
+            .insert(LAST_RESORT, HeaderValue::from_static("1"));
+        let own = self.own_fitness(route);
+        for node in last_resorts(own, declined) {
+            if let Some(member) = route.members.iter().find(|member| member.0 == node)
+                && let Reply::Taken(response) = self.ask(route, member, &head).await?
+            {
+                return Ok(Offered::Taken(response));
+            }
+        }
+        if own == Fitness::Unable && !is_last && (route.is_recorded || is_overdue) {
+            Ok(Offered::Again)
+        } else if self.falls_back(route) {
+            Ok(Offered::Here)
+        } else {
+            Err(unreachable(route.group.as_ref(), &route.members))
+        }
+    }
+
+    fn own_fitness(&self, route: &Route) -> Fitness {
+        route
+            .id
+            .map_or(Fitness::Unable, |group| self.forwarder.fitness(group))
+    }
+
+    /// Whether this node answers a call that no member takes. Without a record, its own refusal says the most.
+    fn falls_back(&self, route: &Route) -> bool {
+        self.own_fitness(route) != Fitness::Unable || (route.group.is_some() && !route.is_recorded)
+    }
+
+    /// The head of the forwarded call. `None`: it has a secret that must not leave without TLS.
+    fn outgoing(&self, route: &Route) -> Result<Option<Parts>, Status> {
+        let (forwarder, group) = (self.forwarder, route.group.as_ref());
+        let mut headers = self.client.headers(&self.head, group)?;
+        if let Ok(cluster) = forwarder.agent.cluster() {
+            headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
+        }
+        let is_secret = self.method.kind == Kind::Auth || envelope::has_token(&headers);
+        let may_leave = forwarder.has_peer_tls || !(is_secret && forwarder.node.about.has_tls);
+        may_leave
+            .then(|| envelope::outgoing(&self.head, headers, group))
+            .transpose()
+    }
+
+    fn lane(&self) -> Lane {
+        if self.method.has_request_stream() || self.method.has_response_stream() {
+            Lane::Streams
+        } else {
+            Lane::Calls
+        }
+    }
+
+    async fn ask(
+        &mut self,
+        route: &Route,
+        (peer, address): &(NodeId, PeerAddress),
+        head: &Parts,
+    ) -> Result<Reply, BackendError> {
+        if let Some(group) = route.id.filter(|_| self.method.kind == Kind::Keys) {
+            let failures = &self.forwarder.node.gate.backend().failures;
+            self.attempt
+                .get_or_insert_with(|| failures.attempt(group, *peer))
+                .member = *peer;
+        }
+        let called = async {
+            let connection = self
+                .forwarder
+                .agent
+                .links
+                .connect((*peer, self.lane()), address)
+                .await?;
+            let (body, start) = self.upload.offer();
+            let request = Request::from_parts(head.clone(), body);
+            let response = if self.method.is_repeatable() || is_group_page(head.uri.path()) {
+                connection.try_call(request).await?
+            } else {
+                connection.call(request).await?
+            };
+            Ok((response, start))
+        };
+        let (response, start) = match called.await {
+            Ok(called) => called,
+            Err(Unanswered::NotSent) => return Ok(Reply::Declined(Fitness::Unable)),
+            Err(Unanswered::Overdue) => return Ok(Reply::Overdue),
+            Err(Unanswered::Lost) => return Err(BackendError::Timeout),
+        };
+        if let Some(fitness) = declined_as(response.headers(), self.method) {
+            return Ok(Reply::Declined(fitness));
+        }
+        if let Some(attempt) = self.attempt.take()
+            && code_in(response.headers()) != Some(Code::Unavailable)
+        {
+            attempt.succeed();
+        }
+        self.upload.start(start);
+        Ok(Reply::Taken(response))
+    }
+}
+
+/// The fitness of a member that has done nothing for a call.
+fn declined_as(headers: &HeaderMap, method: Method) -> Option<Fitness> {
+    if !headers.contains_key(DECLINED) {
+        // A lock or an election may have taken a place in line before its replica left.
+        (headers.contains_key(ELSEWHERE) && method.kind != Kind::Recipe).then_some(Fitness::Unable)
+    } else if headers.contains_key(SICK) {
+        Some(Fitness::Sick)
+    } else if headers.contains_key(LAST_RESORT) {
+        Some(Fitness::Waiting)
+    } else {
+        Some(Fitness::Unable)
+    }
+}
+
+fn without_tls() -> Status {
+    Status::failed_precondition(
+        "multiraft: a token or password cannot be passed on between nodes without TLS: give the nodes peer certificates, or ask a \
+         node that has the group",
+    )
+}
+
+fn unreachable(group: Option<&GroupRef>, members: &[(NodeId, PeerAddress)]) -> Status {
+    let nodes: Vec<u32> = members.iter().map(|(node, _)| node.get()).collect();
+    let nodes = multiraft_server_cluster::list(&nodes);
+    let why = match group {
+        Some(group) => {
+            format!("no node of group {group} takes the call from this node (asked: {nodes})")
+        }
+        None => format!("node {nodes} does not take the call from this node"),
+    };
+    BackendError::Unavailable(why).into()
+}
