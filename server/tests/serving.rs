@@ -152,7 +152,7 @@ async fn top_names_a_node_that_lacks_a_replica() {
     .await;
     cli::until("the group is active", || {
         let (is_listed, text) = cli::multiraft(&[first], &["group", "list", "--json"]);
-        (is_listed && !text.contains("CREATING"), text)
+        (is_listed && text.contains(r#""state":"ACTIVE""#), text)
     })
     .await;
     third.data_dir = copy;

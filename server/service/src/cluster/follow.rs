@@ -33,11 +33,8 @@ impl Agent {
         self.outbox.1.notify_one();
     }
 
-    pub(super) fn report(&self, is_urgent: bool) -> ReportRequest {
-        let disk = rustix::fs::statvfs(self.node.about.data_dir.as_str());
-        let (capacity_bytes, free_bytes) = disk.map_or((0, 0), |disk| {
-            (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize)
-        });
+    pub(super) async fn report(&self, is_urgent: bool) -> ReportRequest {
+        let (capacity_bytes, free_bytes) = self.node.disk_space().await.unwrap_or_default();
         let mut node = self.own_record();
         node.api_address = super::specific(&node.api_address);
         let report = ReportRequest {
@@ -80,7 +77,7 @@ impl Agent {
         self.directory()?;
         let draw = rand::random::<u16>().into();
         let mut asked = follow::search_targets(&self.records().read(), self.node.about.node, draw);
-        let ask = async |peer: NodeId| (peer, self.exchange(peer, self.report(true)).await);
+        let ask = async |peer: NodeId| (peer, self.exchange(peer, self.report(true).await).await);
         let peers = asked.iter().copied();
         let mut asking: FuturesUnordered<_> = peers.map(ask).collect();
         while let Some((peer, response)) = asking.next().await {
@@ -117,7 +114,7 @@ impl Agent {
             pause = SEARCH_PAUSES[0];
             let leads = |response: ReportResponse| response.term != 0;
             while self
-                .exchange(leader, self.report(false))
+                .exchange(leader, self.report(false).await)
                 .await
                 .is_some_and(leads)
             {}
@@ -161,7 +158,7 @@ impl Agent {
             }
             let report = ReportRequest {
                 group_bytes: group_bytes.clone(),
-                ..follow::with_news(self.report(true), groups)
+                ..follow::with_news(self.report(true).await, groups)
             };
             if self.exchange(leader, report).await.is_some() {
                 told.extend(group_bytes);

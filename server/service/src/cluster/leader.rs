@@ -238,7 +238,7 @@ impl Leader {
     /// Takes a node's records if they are newer, and else sends all. An adopted node learns so that it is enrolled.
     async fn compare(&self, node: NodeId) -> Result<(), Status> {
         let agent = &self.agent;
-        let response = match agent.report_to(node, agent.report(true)).await {
+        let response = match agent.report_to(node, agent.report(true).await).await {
             Err(status) if status.code() == Code::FailedPrecondition => ReportResponse::default(),
             response => response?,
         };
