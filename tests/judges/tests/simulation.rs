@@ -204,6 +204,8 @@ fn a_build_without_debug_assertions_does_the_same() {
         "--bin",
         "simulate",
     ]);
+    // An example turns on the features of dev-dependencies. Without them the TLS libraries would be built again.
+    cargo.args(["--example", "counter"]);
     for name in ["engine", "judges", "logdb", "transport"] {
         let settings = ["debug-assertions=false", "opt-level=0", "debug=false"];
         cargo.args(
