@@ -14,6 +14,10 @@ use crate::support::skip::skip;
 const SKIPPED: i32 = 77;
 
 fn passes(name: &str) {
+    passes_with(name, &[]);
+}
+
+fn passes_with(name: &str, arguments: &[&str]) {
     let test = format!("operations/{name}.py");
     let ended = Command::new("python3")
         .arg("-B")
@@ -21,6 +25,7 @@ fn passes(name: &str) {
         .arg(env!("CARGO_BIN_EXE_multiraft"))
         .arg(free_base().to_string())
         .arg(output("operations"))
+        .args(arguments)
         .output();
     let ended = match ended {
         Ok(ended) => ended,
@@ -47,7 +52,22 @@ fn the_commands_flags_calls_and_routes_of_every_release_are_still_there() {
 
 #[test]
 fn a_rolling_upgrade_and_a_roll_back_lose_no_write() {
-    passes("upgrade");
+    passes_with("upgrade", &["09a7341"]);
+}
+
+#[test]
+fn a_rolling_upgrade_from_a51012b_and_a_roll_back_lose_no_write() {
+    passes_with("upgrade", &["a51012b"]);
+}
+
+#[test]
+fn tenants_come_and_go_during_a_rolling_upgrade_with_a_directory() {
+    passes_with("upgrade_directory", &["a51012b"]);
+}
+
+#[test]
+fn a_released_cluster_and_etcd_member_open_at_new_addresses() {
+    passes("golden_modes");
 }
 
 #[test]

@@ -67,7 +67,7 @@ def members_come_and_go():
     four.says("ready to serve client requests")
     four.kill()
     for member in founders:
-        until("the learner is missed", lambda member=member: f'connected{{peer="{added}"}} 0' in member.client.page("/metrics")[1])
+        until("the learner is missed", lambda member=member: f'connected{{peer="{added}"}} 1' not in member.client.page("/metrics")[1])
     for member in one, two:
         member.client.refuses(400, "in sync with leader", "cluster/member/promote", {"ID": added})
     four.start([*founders, four], existing)

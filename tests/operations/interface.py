@@ -14,16 +14,25 @@ import urllib.request
 from pathlib import Path
 
 from etcd import decode, encode
+from json_calls import Endpoint
 from support import HERE, PATIENCE_SECONDS, PROGRAM, Node, attempt, main, need, spawn, until
 
 # A program cannot list its routes. A release has those of these that it answers.
 ROUTES = [
-    *(f"metrics GET /{page}" for page in "metrics healthz readyz".split()),
+    *(f"metrics GET /{page}" for page in "metrics healthz readyz livez health".split()),
     *(f"api GET /{page}" for page in ["", *"version health livez readyz healthz metrics".split()]),
     *(f"api POST /console/multiraft.console.v1.Console/{call}" for call in "Overview Group Upkeep".split()),
     *(f"api POST /console/multiraft.admin.v1.Admin/{call}" for call in "PromoteMember RemoveMember Export".split()),
     *(f"api POST /console/etcdserverpb.{call}" for call in ["KV/Range", "Auth/Authenticate"]),
 ]
+GATEWAY = """kv/range kv/rangestream kv/put kv/deleterange kv/txn kv/compaction watch lease/grant lease/revoke
+    kv/lease/revoke lease/keepalive lease/timetolive kv/lease/timetolive lease/leases kv/lease/leases lock/lock lock/unlock
+    election/campaign election/proclaim election/leader election/observe election/resign auth/enable auth/disable auth/status
+    auth/authenticate auth/user/add auth/user/get auth/user/list auth/user/delete auth/user/changepw auth/user/grant
+    auth/user/revoke auth/role/add auth/role/get auth/role/list auth/role/delete auth/role/grant auth/role/revoke
+    cluster/member/list cluster/member/add cluster/member/remove cluster/member/update cluster/member/promote
+    maintenance/alarm maintenance/status maintenance/defragment maintenance/hash maintenance/hashkv maintenance/downgrade
+    maintenance/snapshot maintenance/transfer-leadership""".split()
 REFLECTION = "grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 UNIMPLEMENTED = 12
 ADMIN = "multiraft.admin.v1"
@@ -58,6 +67,9 @@ def commands(words, found):
         return
     sections = dict(re.findall(r"^(\w[\w ]*):\n((?:(?:  .*)?\n)*)", done.stdout, re.M))
     facts = found[" ".join(["command", *words])] = {"exists"}
+    if words == ["etcd"]:  # its help has several flags in a line
+        facts.update(sections["Translated"].split())
+        return
     flags = "".join(text for title, text in sections.items() if title not in ("Commands", "Arguments") and "xample" not in title)
     for block in re.split(r"^ {2,6}(?=-)", flags, flags=re.M)[1:]:
         facts |= flag_facts(block)
@@ -128,6 +140,10 @@ def services(node, found):
 
 
 def routes(node, found):
+    for path in GATEWAY:
+        # Only an endpoint that exists objects to the method.
+        if Endpoint(node.port).page(f"/v3/{path}")[0] == 501:
+            found[f"route api POST /v3/{path}"] = {"served"}
     for route in ROUTES:
         port, method, path = route.split()
         url, body = f"http://{getattr(node, port)}{path}", b"{}" if method == "POST" else None

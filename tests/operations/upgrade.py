@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
 """A rolling upgrade and roll-back under load.
 
-MULTIRAFT_PREVIOUS may name the older program. Otherwise it is built, and kept in the directory of the third argument.
+Usage: upgrade.py PROGRAM BASE-PORT [CACHE [RELEASE]]. `build-previous` provides the release's program.
 """
 
 import itertools
-import os
 import sys
 import threading
 from pathlib import Path
@@ -14,15 +13,16 @@ from etcd import call
 from support import HERE, PROGRAM, REPOSITORY, SKIPPED, Node, attempt, cleanup, main, metric, run, skip, until
 
 GROUPS = ["orders", "bills"]
+RELEASE = sys.argv[4] if len(sys.argv) > 4 else "a51012b"
+# The puts take most of the processor time. The release whose store is migrated gets the higher rate.
+WRITE_PAUSE_SECONDS = 0.02 if RELEASE == "09a7341" else 0.1
 
 
 def previous():
-    if ready := os.environ.get("MULTIRAFT_PREVIOUS"):
-        return Path(ready).resolve()
     cache = sys.argv[3] if len(sys.argv) > 3 else REPOSITORY / "target/tmp/operations"
-    built = attempt(HERE / "build-previous", cache, timeout=3600)
+    built = attempt(HERE / "build-previous", cache, RELEASE, timeout=3600)
     if built.returncode == SKIPPED:
-        skip("this checkout lacks the previous version: fetch the history, or set MULTIRAFT_PREVIOUS to its program")
+        skip(f"this checkout lacks release {RELEASE}: fetch the history, or set MULTIRAFT_PREVIOUS_{RELEASE} to its program")
     assert built.returncode == 0, built.stderr
     return built.stdout.strip()
 
@@ -38,7 +38,7 @@ class Writer(threading.Thread):
 
     def run(self):
         for number in itertools.count():
-            if self.ended.wait(0.02):
+            if self.ended.wait(WRITE_PAUSE_SECONDS):
                 return
             key, value = f"{self.node.id}/{number}", f"{self.group} {number}"
             try:
@@ -95,7 +95,7 @@ def test(older):
     def roll(program, *chosen):
         for node in chosen:
             node.stop()
-            if program == older:
+            if program == older and RELEASE == "09a7341":
                 run(PROGRAM, "store", "downgrade", node.data)
             node.start(program)
             progress(writers)
