@@ -1,8 +1,10 @@
 //! Upgrades, packages, monitoring and the manual. Each test is a program in `tests/operations`.
 
-// A change that keeps this module from compiling breaks the public API of that release.
+// A change that keeps one of these modules from compiling breaks the public API of that release.
 #[rustfmt::skip]
 mod api_09a7341;
+#[rustfmt::skip]
+mod api_a51012b;
 
 use std::process::Command;
 

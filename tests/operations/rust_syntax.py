@@ -14,7 +14,7 @@ FOREIGN = [
     (r"tracing_core::", "tracing::level_filters::"),
     (r"clap_builder::(\w+::)+", "clap::"),
     (r"serde_core::(ser|de)::", "serde::"),
-    (r"tonic::(status|request|response)::", "tonic::"),
+    (r"tonic::(status|request|response|codec::decode)::", "tonic::"),
     (r"tonic::(metadata|transport)::(\w+::)+", r"tonic::\1::"),
     (r"tokio::runtime::task::(\w+::)+", "tokio::task::"),
     (r"tokio::net::tcp::split_owned::", "tokio::net::tcp::"),
