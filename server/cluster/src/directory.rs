@@ -5,6 +5,7 @@
 
 mod fences;
 mod groups;
+mod histories;
 mod moves;
 mod nodes;
 mod replacement;
@@ -21,6 +22,7 @@ use multiraft_proto::cluster::{
 use multiraft_server_planner::{Health, Planner};
 use tonic::Status;
 
+use self::histories::Rival;
 use self::moves::Progress;
 use self::nodes::Observed;
 pub use self::nodes::reused_id;
@@ -51,6 +53,8 @@ pub struct Directory {
     sightings: BTreeMap<u32, Sighting>,
     /// The replicas that nodes lack, by group and node, with the revision of the record that lists them.
     absences: BTreeMap<(u32, u32), u64>,
+    /// The groups that are reported from a second history.
+    rivals: BTreeMap<u32, Rival>,
     /// The groups that have a move.
     moves: BTreeMap<u32, Progress>,
     /// Groups whose move has stalled, with the time of the next try.
@@ -72,6 +76,7 @@ impl Directory {
             bytes: BTreeMap::new(),
             sightings: BTreeMap::new(),
             absences: BTreeMap::new(),
+            rivals: BTreeMap::new(),
             moves: BTreeMap::new(),
             stalled: BTreeMap::new(),
             requested: BTreeSet::new(),
@@ -132,8 +137,15 @@ impl Directory {
                 .into_iter()
                 .map(|(group, revision)| ((group, node), revision)),
         );
-        let groups = groups.into_iter().map(|group| (group.group_id, group));
-        self.sightings.extend(groups);
+        for seen in groups {
+            // A rival's report must not hide that of the recorded leader.
+            let record = self.catalog.group(seen.group_id);
+            if !self.sightings.contains_key(&seen.group_id)
+                || record.is_none_or(|old| self.is_credible(old, &seen))
+            {
+                self.sightings.insert(seen.group_id, seen);
+            }
+        }
         has_news
     }
 

@@ -75,6 +75,10 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         .saturating_mul(SKIPPED_IDS)
         .saturating_add(lane * (SKIPPED_IDS / LANES));
     for node in &mut records.nodes {
+        // A retired node may be all that is left, and the planner would not grow a directory on it.
+        if node.node_id == founder && node.wish() == Wish::Retired {
+            node.set_wish(Wish::Active);
+        }
         if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
             // It may have joined again in a change that no survivor has, and must not delete that replica.
             for group in &mut records.groups {

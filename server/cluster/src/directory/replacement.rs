@@ -13,7 +13,6 @@ use tonic::Status;
 use super::Directory;
 use super::fences::Fencing;
 use super::groups::{KEPT_MILLIS, purged, take_id};
-use super::sightings::is_credible;
 use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list};
 
@@ -52,6 +51,9 @@ impl Directory {
                 "group {} was deleted or replaced meanwhile",
                 old.group_id
             )),
+            _ if old.state() == State::Creating => {
+                refuse(format!("group {} has not started yet", label(old)))
+            }
             _ if old.successor != 0 && !is_repeated && fencing == Fencing::Logged => {
                 refuse(format!(
                     "group {} is being replaced by group {}, and has not logged that yet: start its nodes, or add --force",
@@ -146,10 +148,10 @@ impl Directory {
     pub(super) fn due_replacement(&mut self) -> Option<Change> {
         let is_due = |seen: &Sighting| {
             let old = self.catalog.group(seen.group_id)?;
-            (seen.is_fenced && old.successor != 0 && is_live(old) && is_credible(old, seen))
+            (seen.is_fenced && old.successor != 0 && is_live(old) && self.is_credible(old, seen))
                 .then_some(old)
         };
-        let old = self.sightings.values().find_map(is_due)?;
+        let old = &self.sightings.values().find_map(is_due)?.clone();
         self.sightings.remove(&old.group_id);
         Some(
             match self

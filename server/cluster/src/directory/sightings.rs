@@ -9,40 +9,8 @@ use tonic::Status;
 
 use super::Directory;
 use super::fences::settled;
-use crate::{Change, FIRST_GROUP_ID, members, same_group};
-
-fn has_member(seen: &Sighting, node: u32) -> bool {
-    seen.nodes.contains(&node) || seen.other_members.contains(&node)
-}
-
-/// Whether a report is about this version of a record, and from the history that the record follows.
-///
-/// The members that a recovery has left out may elect a leader among themselves. They can learn the survivors' term while
-/// they are being removed, so the epoch alone does not tell the two histories apart.
-pub(super) fn is_credible(old: &GroupRecord, seen: &Sighting) -> bool {
-    let is_known = |node: &u32| members(old).any(|member| member == *node);
-    let is_later = (seen.epoch, seen.configuration) >= (old.epoch, old.configuration);
-    seen.revision == old.revision
-        && old.state() != State::Purged
-        && same_group(old, seen)
-        && (is_later || seen.nodes.iter().all(is_known))
-        && !old.outcasts.iter().any(|node| has_member(seen, *node))
-}
-
-/// Notes a recovery: the term has leapt, and members are gone that no move has removed.
-fn note_recovery(group: &mut GroupRecord, seen: &Sighting) {
-    let mut present = group.nodes.iter().chain(&group.other_members);
-    let is_gone =
-        |node: &u32| !has_member(seen, *node) && group.r#move.is_none_or(|step| step.from != *node);
-    if seen.epoch > group.epoch && present.any(is_gone) {
-        let left_out: Vec<u32> = members(group)
-            .filter(|node| !has_member(seen, *node) && !group.outcasts.contains(node))
-            .collect();
-        group.outcasts.extend(left_out);
-        (group.epoch, group.r#move, group.destination) = (seen.epoch, None, Vec::new());
-        group.founders.clear();
-    }
-}
+use super::histories::note_recovery;
+use crate::{Change, FIRST_GROUP_ID, same_group};
 
 /// Whether these members are the end of a move. One that was undone too late has ended like any other.
 fn has_ended(step: Move, group: &Sighting) -> bool {
@@ -96,11 +64,12 @@ impl Directory {
         let Some(old) = self.catalog.group(seen.group_id) else {
             return adopted(seen);
         };
-        if !is_credible(old, seen) {
-            return None;
+        let old = &old.clone();
+        if !self.is_credible(old, seen) {
+            return self.challenge(old, seen);
         }
         let mut new = old.clone();
-        note_recovery(&mut new, seen);
+        note_recovery(&mut new, seen, self.rivals.remove(&seen.group_id));
         if old.state() == State::Creating {
             new.set_state(State::Active);
         }

@@ -10,6 +10,7 @@ use multiraft_proto::cluster::{
 use tonic::Code;
 
 use super::*;
+use crate::internal::RECORDS_VERSION;
 use crate::{FIRST_GROUP_ID, founding, is_directory};
 
 fn node(id: u32, incarnation: u64) -> NodeRecord {
@@ -97,6 +98,7 @@ fn a_copy_takes_only_records_that_leave_no_gap() {
 /// Nodes in three zones that are up, with groups. A node is dead after a minute.
 fn cluster(nodes: u32, groups: u32) -> Directory {
     let zoned = |id| NodeRecord {
+        records_version: RECORDS_VERSION,
         zone: format!("zone-{}", id % 3),
         ..node(id, 7)
     };
@@ -155,6 +157,7 @@ fn sighting(group: &GroupRecord, nodes: Vec<u32>, configuration: u64) -> Sightin
         revision: group.revision,
         nodes,
         configuration,
+        is_fenced: group.pending.is_some(),
         ..Sighting::default()
     }
 }
@@ -299,4 +302,35 @@ fn a_record_follows_only_its_own_group() {
     assert_eq!(report(&mut directory, 7, &[1, 4, 5], 14), [1, 4, 5]);
     // The survivor of another recovery has missed the last change.
     assert_eq!(report(&mut directory, 7, &[4], 13), [4]);
+}
+
+#[test]
+fn a_recovery_on_a_former_member_wins_only_against_voters_that_do_not_answer() {
+    for (answers, nodes, outcasts) in [(true, &[1, 2, 3][..], &[4][..]), (false, &[4], &[1, 2, 3])]
+    {
+        let mut directory = cluster(6, 1);
+        request_move(&mut directory, "t0", &[1, 2, 3]);
+        pass(&mut directory, 10, &[]);
+        for _ in 0..40 {
+            let seen = Sighting {
+                epoch: 1,
+                ..sighting(directory.catalog.find("t0").unwrap(), vec![4], 1)
+            };
+            let groups = Vec::from_iter(directory.after_sighting(&seen));
+            write(
+                &mut directory,
+                Change {
+                    groups,
+                    ..Change::default()
+                },
+            );
+            pass(
+                &mut directory,
+                1,
+                if answers { &[] } else { &[1, 2, 3, 4, 5, 6] },
+            );
+        }
+        let group = directory.catalog.find("t0").unwrap();
+        assert_eq!((&group.nodes[..], &group.outcasts[..]), (nodes, outcasts));
+    }
 }

@@ -71,7 +71,10 @@ impl Steward<'_> {
         mut seen: Sighting,
         waited: Duration,
     ) -> Action {
-        let step = record.r#move.filter(|step| !step.is_undone);
+        // An outcast is about to delete its replica, also one that has just joined.
+        let step = record
+            .r#move
+            .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
         let mut strays = seen
             .other_members
             .iter()

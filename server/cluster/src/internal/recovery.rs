@@ -127,7 +127,9 @@ impl Recovery {
                 Some(false) => {}
             }
         }
-        if find(self.founder.get()).is_none_or(|node| node.wish() == Wish::Retired) {
+        if find(self.founder.get())
+            .is_none_or(|node| node.wish() == Wish::Retired && survivors.clone().next().is_some())
+        {
             return Err(refused(format!(
                 "node {} is retired: name another node in --endpoint",
                 self.founder

@@ -187,19 +187,22 @@ impl World {
                 .newest
                 .directory()
                 .is_some_and(|it| it.group_id != group.0);
-        let lost = self
-            .judge
-            .recovered
-            .get(&group)
-            .map(|recovery| recovery.lost.clone())
-            .unwrap_or_default();
-        if is_former || self.judge.purged.contains(&group) || lost.contains(&id) {
+        if is_former || self.judge.purged.contains(&group) {
             return;
         }
-        let others = self.nodes.iter().filter(|(node, _)| !lost.contains(node));
+        // Of two histories, the one that the node's record follows counts.
+        let is_recovered = self.judge.recovered.contains_key(&group);
+        let record = if is_recovered {
+            &self.nodes[&id].catalog
+        } else {
+            &self.judge.newest
+        }
+        .group(group.0);
+        let others = self.nodes.iter().filter(|(node, _)| {
+            !is_recovered || record.is_some_and(|record| record.nodes.contains(&node.get()))
+        });
         let memberships =
             others.filter_map(|(_, node)| Some(&node.engine.replicas.get(&group)?.membership));
-        let record = self.judge.newest.group(group.0);
         let is_voter = match memberships.max_by_key(|membership| membership.index) {
             Some(newest) if record.is_none_or(|record| record.configuration <= newest.index.0) => {
                 newest
