@@ -49,12 +49,9 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
                     return Err(format!("another group on this node has port {port} too"));
                 }
                 let shifted = backend.shifted_port(port)?;
-                let others = open.len();
                 if let Entry::Vacant(place) = open.entry((group, port)) {
                     let door = Door::of_group(group);
-                    let accepting = doors
-                        .clone()
-                        .accept(bind_beside(others, &node, port).await?, door);
+                    let accepting = doors.clone().accept(listen(&node, port).await?, door);
                     place.insert(tasks.spawn(accepting));
                 }
                 let host = host_of(&node.about.api_address)
@@ -84,20 +81,20 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
     }
 }
 
-/// Listens where this node serves a group's port.
+/// Tries a new port. New ports take at most half of the clients' files, so that clients can still connect.
 pub(crate) async fn bind(node: &NodeParts, port: u16) -> Result<TcpListener, String> {
-    bind_beside(node.gate.backend().ports().len(), node, port).await
-}
-
-/// The same beside so many other ports. Ports take at most half of the clients' files, so that clients can still connect.
-async fn bind_beside(others: usize, node: &NodeParts, port: u16) -> Result<TcpListener, String> {
     let most = files_for_clients() / 2;
-    if others >= most {
+    if node.gate.backend().ports().len() >= most {
         return Err(format!(
             "node {} has open files for only {most} group ports: raise its limit (LimitNOFILE, ulimit -n)",
             node.about.node
         ));
     }
+    listen(node, port).await
+}
+
+/// Listens where this node serves a group's port.
+async fn listen(node: &NodeParts, port: u16) -> Result<TcpListener, String> {
     let backend = node.gate.backend();
     let (host, port) = (backend.listen_host(), backend.shifted_port(port)?);
     let bound = TcpListener::bind((host, port)).await;
