@@ -249,10 +249,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     .gate
                     .check_role(request.extensions(), Role::Operate)
                     .is_ok());
+        let gate = self.gate.for_call(&request)?;
         let index = if is_operator {
-            self.gate.copy_point(group).await?.index
+            gate.copy_point(group).await?.index
         } else {
-            self.gate.barrier(group, false).await?
+            gate.barrier(group, false).await?
         };
         self.gate.admit(&request, Need::Root).await?; // a replica that was behind may have learnt of users now
         if self.gate.is_corrupt(group).await {
