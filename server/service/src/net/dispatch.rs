@@ -12,6 +12,8 @@
 //! [forwarded](crate::net::forward) then, and so are those for any group that the node cannot serve. Calls of gRPC's own libraries
 //! that are not forwarded, or that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
 
+mod responses;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -38,6 +40,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
+use self::responses::{hosted, refused};
 use super::authority;
 use super::door::Protocols;
 use super::forward::{self, Credentials, ForwardTarget, Forwarder, Protocol};
@@ -160,18 +163,8 @@ where
                         .map_or_else(Status::into_http, |response| response.map(Body::new)))
                 })
             }
-            // Frames for a stream that has ended count as errors of its connection, so the request is read first.
             Ok((request, Target::Refuse(status))) => {
-                let (body, open) = (
-                    axum::body::Body::new(request.into_body()),
-                    Arc::clone(&open),
-                );
-                Box::pin(async move {
-                    if !method.has_request_stream() {
-                        drop(request_body::read_message(body, &open).await);
-                    }
-                    Ok(status.into_http())
-                })
+                refused(request, method, Arc::clone(&open), status)
             }
             Err(status) => {
                 let mut refusal = status.into_http();
@@ -283,22 +276,6 @@ where
             Err(status) => Target::Refuse(status),
         }
     }
-}
-
-/// The response to a peer's call, unless this node gives the call up.
-fn hosted(
-    answer: BoxFuture<Response<Body>, Infallible>,
-    forwarder: Arc<Forwarder>,
-    group: GroupId,
-    method: Method,
-) -> BoxFuture<Response<Body>, Infallible> {
-    Box::pin(async move {
-        tokio::select! {
-            biased;
-            response = answer => response,
-            status = forwarder.given_up(group, method) => Ok(status.into_http()),
-        }
-    })
 }
 
 /// Where a request is served.

@@ -1,0 +1,47 @@
+//! The responses that the dispatcher gives in place of a service.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::http::{Request, Response};
+use multiraft_engine::types::GroupId;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+
+use crate::admission::connection::OpenCall;
+use crate::admission::request_body::{RequestBody, read_message};
+use crate::methods::Method;
+use crate::net::forward::Forwarder;
+
+/// The response to a peer's call, unless this node gives the call up.
+pub(super) fn hosted(
+    answer: BoxFuture<Response<Body>, Infallible>,
+    forwarder: Arc<Forwarder>,
+    group: GroupId,
+    method: Method,
+) -> BoxFuture<Response<Body>, Infallible> {
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            response = answer => response,
+            status = forwarder.given_up(group, method) => Ok(status.into_http()),
+        }
+    })
+}
+
+/// Frames for a stream that has ended count as errors of its connection, so the request is read first.
+pub(super) fn refused(
+    request: Request<RequestBody>,
+    method: Method,
+    open: Arc<OpenCall>,
+    status: Status,
+) -> BoxFuture<Response<Body>, Infallible> {
+    let body = axum::body::Body::new(request.into_body());
+    Box::pin(async move {
+        if !method.has_request_stream() {
+            drop(read_message(body, &open).await);
+        }
+        Ok(status.into_http())
+    })
+}
