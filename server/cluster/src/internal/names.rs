@@ -2,6 +2,7 @@
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
+use multiraft_proto::cluster::node_record::Wish;
 
 use crate::{Catalog, FIRST_GROUP_ID, is_live, members};
 
@@ -15,9 +16,20 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
 }
 
 /// Whether a replica on `node` belongs to a deleted group, or was left out by a recovery.
+///
+/// A recovery of the directory forgets which of its lost nodes were outcasts. It has retired them.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
-    record_of(catalog, group, node)
-        .is_some_and(|record| !is_live(record) || record.outcasts.contains(&node.get()))
+    let me = node.get();
+    let is_retired = || {
+        catalog
+            .node(me)
+            .is_some_and(|node| node.wish() == Wish::Retired)
+    };
+    record_of(catalog, group, node).is_some_and(|record| {
+        !is_live(record)
+            || record.outcasts.contains(&me)
+            || (record.epoch > 0 && is_retired() && members(record).all(|member| member != me))
+    })
 }
 
 /// The groups that a name can mean on `node`, whose replicas `local` have it in their logs.

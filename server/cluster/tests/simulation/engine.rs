@@ -137,7 +137,7 @@ impl Engine {
                 node,
             },
         );
-        (options.segment_bytes, options.min_free_bytes) = (256 << 10, 1);
+        (options.segment_bytes, options.min_free_bytes) = (64 << 10, 1);
         let (log, writer) = LogDb::open_on(log, INCARNATION, options).unwrap();
         let (marks, machine) = (Arc::new(Marks::default()), Arc::new(InMemory::default()));
         log.set_observer(marks.clone());

@@ -72,6 +72,15 @@ impl World {
                     .count()
                     > 3 =>
             {
+                for group in self.nodes[&id]
+                    .engine
+                    .replicas
+                    .keys()
+                    .copied()
+                    .collect::<Vec<_>>()
+                {
+                    self.note_destroyed(group, id);
+                }
                 self.crash(id);
                 self.machines.remove(&id);
                 self.note("wipe", format_args!("node {id}"));
@@ -141,13 +150,30 @@ impl World {
         node.engine.inbox.push(ShardInput::LeadAgain);
     }
 
+    fn note_destroyed(&mut self, group: GroupId, id: NodeId) {
+        let voters = self.nodes[&id].engine.replicas[&group]
+            .membership
+            .configuration()
+            .voters;
+        self.judge.destroyed.insert((group, id));
+        self.judge
+            .crippled
+            .extend((voters.contains(&id) && voters.len() < 3).then_some(group));
+    }
+
     /// A node returns without one of its replicas.
     fn lose_replica(&mut self, id: NodeId) {
-        let engine = &mut self.nodes.get_mut(&id).unwrap().engine;
-        if let Some(group) = engine.replicas.keys().copied().choose(&mut self.rng) {
+        if let Some(group) = self.nodes[&id]
+            .engine
+            .replicas
+            .keys()
+            .copied()
+            .choose(&mut self.rng)
+        {
+            self.note_destroyed(group, id);
+            let engine = &mut self.nodes.get_mut(&id).unwrap().engine;
             engine.shard.discard(group);
             engine.status(group, self.tick);
-            self.judge.destroyed.insert((group, id));
             self.note("lost replica", format_args!("node {id}, group {group}"));
             self.stop(id, 1);
         }

@@ -34,6 +34,8 @@ pub struct Judge {
     pub recovered: BTreeMap<GroupId, Recovered>,
     /// The replicas that a fault has destroyed.
     pub destroyed: BTreeSet<(GroupId, NodeId)>,
+    /// The groups of which a destroyed replica was half of the voters, or more.
+    pub crippled: BTreeSet<GroupId>,
     /// The groups that any directory has purged.
     pub purged: BTreeSet<GroupId>,
     /// The last tick at which a machine had the records of a former directory.

@@ -168,6 +168,7 @@ impl World {
             .values()
             .filter_map(|node| node.engine.replicas.get(&group));
         self.judge.purged.contains(&group)
+            || self.judge.crippled.contains(&group)
             || self
                 .judge
                 .recovered
