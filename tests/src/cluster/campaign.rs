@@ -57,6 +57,9 @@ pub struct Options {
     /// Tenants. Every third one begins with etcd's authentication.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u16).range(2..))]
     tenants: u16,
+    /// Random calls per second to all nodes together, beside the probes.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
     /// Seconds for which availability is measured under each fault, at least.
     #[arg(long, default_value_t = 6)]
     hold: u64,
@@ -66,6 +69,9 @@ pub struct Options {
     /// Seconds for the directory's --dead-after, in place of its default.
     #[arg(long)]
     dead_after: Option<u64>,
+    /// Keep the files of a sound history too.
+    #[arg(long)]
+    keep: bool,
 }
 
 impl Options {
@@ -142,12 +148,14 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
     report
         .problems
         .extend(judge::judge(&history, settings.porcupine.as_ref()));
-    if report.problems.is_empty() {
+    if report.problems.is_empty() && !options.keep {
         std::fs::remove_dir_all(&dir)?;
     } else {
         std::fs::write(dir.join("problems.txt"), report.problems.join("\n"))?;
         std::fs::write(dir.join("faults.txt"), format!("{options:?}\n{timeline}\n"))?;
         std::fs::write(dir.join("history.txt"), calls)?;
+    }
+    if !report.problems.is_empty() {
         report
             .problems
             .push(format!("written down in {}", dir.display()));
@@ -170,8 +178,7 @@ impl Campaign {
         }
         self.check_whole().await?;
         for round in round::draw(self.cluster.plan.seed, &self.options) {
-            let context = |Problem(text)| Problem(format!("{round}: {text}"));
-            self.play(&round).await.map_err(context)?;
+            self.play(round).await?;
         }
         tasks.shutdown().await;
         self.cluster.comes_to_rest(REST).await

@@ -20,8 +20,6 @@ use crate::cluster::clients::serial;
 
 /// The time after which a client gives up a call.
 pub const DEADLINE: Duration = Duration::from_secs(10);
-/// The interval between two calls to one node.
-const INTERVAL_MS: std::ops::Range<u64> = 50..450;
 /// The size of every fourth value, which the store keeps in a value file.
 const LONG_BYTES: usize = 1100;
 
@@ -214,6 +212,7 @@ impl Campaign {
     /// Sends random calls to a node for ever. A call does not wait for the one before it.
     pub async fn work(self: Arc<Self>, node: u32) {
         let mut rng = SmallRng::seed_from_u64(self.cluster.plan.seed ^ u64::from(node) << 32);
+        let interval = Duration::from_secs(1) * *NODES.end() / self.options.rate;
         let mut calls = JoinSet::new();
         loop {
             let key = rng.random_range(NODES);
@@ -224,7 +223,7 @@ impl Campaign {
                 _ => Ask::Watch(0),
             };
             calls.spawn(Arc::clone(&self).record(self.draw_client(node, &mut rng), ask));
-            sleep(Duration::from_millis(rng.random_range(INTERVAL_MS))).await;
+            sleep(interval.mul_f64(rng.random_range(0.0..2.0))).await;
             while calls.try_join_next().is_some() {}
         }
     }

@@ -246,6 +246,7 @@ impl Operator<'_> {
         let request = DeleteGroupRequest {
             group: tenant.group_id.to_string(),
             is_immediate: rng.random(),
+            ..DeleteGroupRequest::default()
         };
         let delete = || async {
             done_if(

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use crate::cluster::history::Serial;
 
+/// A violation shows no more events of a watch. The whole history shows all.
+const SHOWN_EVENTS: usize = 12;
+
 /// The `cluster_id` of a response's header, which identifies the group that answered.
 pub type ClusterId = u64;
 
@@ -134,7 +137,7 @@ impl fmt::Display for History {
         self.bindings
             .iter()
             .try_for_each(|it| writeln!(f, "{it:?}"))?;
-        self.calls.iter().try_for_each(|it| writeln!(f, "{it}"))
+        self.calls.iter().try_for_each(|it| writeln!(f, "{it:#}"))
     }
 }
 
@@ -162,6 +165,9 @@ impl fmt::Display for Call {
                 values,
             }) => {
                 write!(f, "member {member} of {group} at revision {revision}:")?;
+                if values.len() > SHOWN_EVENTS && !f.alternate() {
+                    return write!(f, " {} events", values.len());
+                }
                 values
                     .iter()
                     .try_for_each(|it| write!(f, " {}={}@{}", it.key, it.serial, it.revision))

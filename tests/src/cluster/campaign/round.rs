@@ -68,8 +68,17 @@ impl fmt::Display for Round {
 }
 
 impl Campaign {
-    pub async fn play(self: &Arc<Self>, round: &Round) -> Result<(), Problem> {
+    pub async fn play(self: &Arc<Self>, mut round: Round) -> Result<(), Problem> {
         let members = persist("the records", self.patience(), || self.members()).await?;
+        // The first operation takes one of the node's tenants, and the checks need another.
+        let has_two = |node: &u32| members.iter().filter(|it| it.contains(node)).count() >= 2;
+        let mut candidates = (round.node..=*NODES.end()).chain(NODES);
+        round.node = candidates.find(has_two).unwrap_or(round.node);
+        let context = |Problem(text)| Problem(format!("{round}: {text}"));
+        self.disturb(&round, &members).await.map_err(context)
+    }
+
+    async fn disturb(self: &Arc<Self>, round: &Round, members: &[Vec<u32>]) -> Result<(), Problem> {
         self.cluster
             .note(format!("next: {round}; the members are {members:?}"));
         let hosted: Vec<usize> = self
@@ -100,7 +109,7 @@ impl Campaign {
                     .slots()
                     .filter(|it| targets.first() != Some(it))
                     .collect();
-                self.observe(round, &untouched, &members).await?;
+                self.observe(round, &untouched, members).await?;
             }
             observed.notify_one();
             if timeout(OPERATING, operated.notified()).await.is_err() {

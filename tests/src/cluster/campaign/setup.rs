@@ -78,7 +78,7 @@ impl Campaign {
 
 /// Starts the nodes, each in a zone of its own.
 pub async fn start(seed: u64, options: &Options, program: &Program) -> Result<Cluster, Problem> {
-    let fills = options.faults.contains(&Sickness::FullDisk);
+    let has_tmpfs = options.faults.contains(&Sickness::FullDisk);
     let plan = Plan {
         seed,
         members: *NODES.end(),
@@ -86,7 +86,7 @@ pub async fn start(seed: u64, options: &Options, program: &Program) -> Result<Cl
         groups: 0,
         keys: 0,
         clients: 0,
-        small_disks: NODES.filter(|_| fills).collect(),
+        small_disks: NODES.filter(|_| has_tmpfs).collect(),
         rounds: Vec::new(),
     };
     let library = build_library(&program.dir).await?;

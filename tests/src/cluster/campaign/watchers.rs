@@ -17,6 +17,7 @@ impl Campaign {
     /// Watches the tenant of a slot for ever. The watcher never leaves a silent stream, as etcd's clients do not: the
     /// node has to end a stream whose replica is sick, or whose group was deleted or replaced.
     pub async fn follow(self: Arc<Self>, slot: usize, node: u32) {
+        let mut cause = String::new();
         loop {
             let tenant = self.tenant(slot);
             let client = self.client(&tenant, node, By::turn(slot + node as usize));
@@ -29,11 +30,11 @@ impl Campaign {
                 }
                 is_wanted
             };
-            let began = self.now();
             if let Err(status) = self.watch(&client, from, on_progress).await
-                && self.now() > began + RETRY
+                && status.message() != cause
             {
-                let (name, cause) = (&tenant.name, status.message());
+                status.message().clone_into(&mut cause);
+                let name = &tenant.name;
                 self.cluster.note(format!(
                     "    the watch of {name} through node {node} ends: {cause}"
                 ));
