@@ -348,6 +348,7 @@ async fn a_salvage_lists_an_unreadable_value_and_does_not_bring_the_older_one_ba
         assert!(told.starts_with("Lost at revision 5: long\n"), "{told}");
         assert!(salvage().contains("exists"));
     });
+    cluster.ready().await;
     let node = &cluster.nodes[0];
     done(&[node], &["group", "import", "2", file.to_str().unwrap()]);
     assert_eq!(read(node, 2).await, intact);
