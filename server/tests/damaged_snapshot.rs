@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::support::cli::{bootstrap, done};
 use crate::support::load::read;
 use crate::support::watching::Watcher;
-use crate::support::{Cluster, put};
+use crate::support::{Cluster, Process, put};
 use multiraft_proto::node::event::Event as Kind;
 
 const KEYS: usize = 40;
@@ -59,9 +59,14 @@ async fn a_damaged_snapshot_is_fetched_again() {
         node.kill();
         damage(&file(&node.data_dir));
         fs::remove_dir_all(node.data_dir.join("kv")).unwrap();
-        node.start();
+        // The snapshot must not arrive before the watcher does.
+        cluster.nodes[..2].iter().for_each(Process::freeze);
+        cluster.nodes[2].start();
         let node = &cluster.nodes[2];
         let watcher = Watcher::start(node).await;
+        for peer in &cluster.nodes[..2] {
+            peer.signal("-CONT");
+        }
         let found = read(node, 1).await;
         let expected = read(&cluster.nodes[1], 1).await;
         assert!(

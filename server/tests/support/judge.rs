@@ -39,6 +39,9 @@ pub fn output(judge: &str) -> PathBuf {
 /// # Errors
 /// Go is not there or too old, or cannot fetch what the judge is built on.
 pub fn build_go(judge: &str) -> Result<PathBuf, String> {
+    // Simultaneous builds would each compile all libraries.
+    static BUILDING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _building = BUILDING.lock();
     let go = |arguments: &[&str]| {
         let mut go = Command::new("go");
         go.current_dir(source(judge)).env("CGO_ENABLED", "0");
