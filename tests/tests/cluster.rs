@@ -13,13 +13,25 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use clap::Parser;
 use multiraft_judges::linearize::{Call, Operation, Verdict, check};
-use multiraft_tests::cluster::{self, Check, Choice, Fault, Plan, Porcupine, Register, Settings};
+use multiraft_tests::cluster::{
+    self, Check, Choice, Fault, Plan, Porcupine, Register, Settings, campaign,
+};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 /// Long beyond anything that works, also where many tests run at once.
 const RECOVERY: Duration = Duration::from_secs(60);
+
+fn settings(dir: &str) -> Settings {
+    Settings {
+        program: env!("CARGO_BIN_EXE_cluster").into(),
+        out: Path::new(env!("CARGO_TARGET_TMPDIR")).join(dir),
+        porcupine: None, // a test must not need the network
+        recovery: RECOVERY,
+    }
+}
 
 async fn run(seed: u64, witnesses: u32, faults: &[Fault]) {
     let choice = Choice {
@@ -27,14 +39,8 @@ async fn run(seed: u64, witnesses: u32, faults: &[Fault]) {
         rounds: 1,
         witnesses: Some(witnesses),
     };
-    let settings = Settings {
-        program: env!("CARGO_BIN_EXE_cluster").into(),
-        out: Path::new(env!("CARGO_TARGET_TMPDIR")).join("cluster"),
-        porcupine: None, // a test must not need the network
-        recovery: RECOVERY,
-    };
     let plan = Plan::draw(seed, &choice);
-    let outcome = cluster::run(&plan, &settings).await.unwrap();
+    let outcome = cluster::run(&plan, &settings("cluster")).await.unwrap();
     let problems = outcome.problems.join("\n");
     let dir = outcome.dir.display();
     assert!(problems.is_empty(), "{problems}\nwritten down in {dir}");
@@ -86,6 +92,31 @@ async fn what_operators_do_leaves_answers_right() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_nodes_and_moving_groups_leave_answers_right() {
     run(4, 0, &[Fault::Wipe, Fault::Move, Fault::Kill]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sick_node_hurts_no_tenant() {
+    let flags = "campaign --tenants 3 --rate 5 --hold 0 --faults hung-disk,short-pause,kill";
+    let options = campaign::Options::parse_from(flags.split(' '));
+    let report = campaign::run(1, &options, &settings("campaign"))
+        .await
+        .unwrap();
+    assert!(report.problems.is_empty(), "{}", report.problems.join("\n"));
+    for kind in [
+        "answers by name",
+        "answers by certificate",
+        "answers forwarded",
+        "calls without credentials",
+        "watch events",
+        "watches resumed",
+        "recreate",
+        "rename",
+        "move",
+        "restore",
+        "protect",
+    ] {
+        assert!(report.counts[kind] > 0, "no {kind}: {report}");
+    }
 }
 
 /// Few operations that overlap, with few values, so that about half of the histories are sound.
