@@ -1,5 +1,6 @@
 //! One stream of watchers.
 
+mod access;
 mod delivery;
 
 use std::future::ready;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
+use self::access::Admitted;
 use super::dispatcher::Dispatcher;
 use super::encoding::EncodedResponse;
 use super::watchers::{Watcher, Watchers};
@@ -47,6 +49,7 @@ pub(super) struct Session<B> {
     binding: Arc<Binding<B>>,
     from: Credentials,
     opened: SystemTime,
+    admitted: Admitted,
     needs_leader: bool,
     answers: mpsc::Sender<Result<EncodedResponse, Status>>,
     dispatcher: Arc<Dispatcher>,
@@ -86,6 +89,7 @@ impl<B: Backend> Session<B> {
             group,
             from,
             opened: SystemTime::now(),
+            admitted: Admitted::ByRules,
             needs_leader,
             answers,
             watchers: Watchers::new(Arc::clone(&dispatcher)),
@@ -199,34 +203,6 @@ impl<B: Backend> Session<B> {
         self.answer(response).await
     }
 
-    /// Why the client may not read what it wants to watch. A stream cannot change its token, so that does not expire on it.
-    /// Looked at once: whoever watches goes on when a role is revoked, as in etcd.
-    async fn check_reader(&self, watcher: &Watcher) -> Result<Option<String>, Ended> {
-        let (group, opened) = (self.group, self.opened);
-        if let Err(status) = self.gate.await_current(group).await {
-            return self.end(status).await.map(|()| None);
-        }
-        if self.gate.backend().machine().is_open(group) {
-            return Ok(None);
-        }
-        let (key, range_end) = (watcher.filter.key.clone(), watcher.filter.range_end.clone());
-        let checked = self
-            .gate
-            .ask_about(group, &self.from, move |machine, from| {
-                machine.check_stream(group, from, opened, &key, &range_end)
-            });
-        let Err(status) = checked.await else {
-            return Ok(None);
-        };
-        match status.code() {
-            code @ (Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated) => {
-                let text = status.message();
-                Ok(Some(format!("rpc error: code = {code:?} desc = {text}")))
-            }
-            _ => self.end(status).await.map(|()| None),
-        }
-    }
-
     /// Whether there can be such a watcher; if not, why, in etcd's words.
     fn check_watcher(&self, id: i64, watcher: &Watcher) -> Result<(), String> {
         let refusal = if watcher.next < 0 {
@@ -282,7 +258,7 @@ impl<B: Backend> Session<B> {
             self.pay(Cost::of_waking(woken)).await;
         }
         match self.binding.check() {
-            Ok(()) => Ok(()),
+            Ok(()) => self.check_still_open().await,
             Err(status) => self.end(status).await,
         }
     }

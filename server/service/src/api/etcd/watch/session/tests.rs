@@ -2,11 +2,15 @@
 //! Sessions at their edges; what watchers are told is judged by etcd's own clients.
 
 use multiraft_kv::command;
+use multiraft_proto::etcdserverpb::auth_server::Auth;
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
-use multiraft_proto::etcdserverpb::{PutRequest, PutResponse};
+use multiraft_proto::etcdserverpb::{
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest, PutResponse,
+};
 use prost::Message;
 
 use super::*;
+use crate::api::etcd::auth::AuthService;
 use crate::api::etcd::watch::WatchService;
 use crate::api::etcd::watch::dispatcher::Dispatchers;
 use crate::api::testing::connect;
@@ -54,6 +58,44 @@ fn watch_k(start_revision: i64) -> WatchCreateRequest {
         start_revision,
         ..WatchCreateRequest::default()
     }
+}
+
+#[tokio::test]
+async fn a_watcher_from_before_authentication_gets_no_later_event() {
+    let gate = Gate::new(GroupOfOne::new());
+    let (answers, mut told) = mpsc::channel(4);
+    let mut session = session(&gate, answers);
+    assert!(session.create(watch_k(0)).await.is_ok() && told.try_recv().unwrap().is_ok());
+
+    let auth = AuthService::new(gate.clone());
+    let user = AuthUserAddRequest {
+        name: "root".into(),
+        password: "secret".into(),
+        ..AuthUserAddRequest::default()
+    };
+    auth.user_add(tonic::Request::new(user)).await.unwrap();
+    let grant = AuthUserGrantRoleRequest {
+        user: "root".into(),
+        role: "root".into(),
+    };
+    auth.user_grant_role(tonic::Request::new(grant))
+        .await
+        .unwrap();
+    auth.auth_enable(tonic::Request::new(AuthEnableRequest {}))
+        .await
+        .unwrap();
+    let secret = command::Request::Put(PutRequest {
+        key: "k".into(),
+        ..PutRequest::default()
+    });
+    let root = Credentials::CommonName("root".into());
+    gate.propose::<PutResponse>(GROUPS[0], &root, secret)
+        .await
+        .unwrap();
+
+    settle(&mut session).await;
+    assert!(session.serve().await.is_err());
+    assert!(matches!(told.try_recv(), Ok(Err(status)) if status.code() == Code::Unavailable));
 }
 
 #[tokio::test]

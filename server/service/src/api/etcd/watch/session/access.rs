@@ -1,0 +1,80 @@
+//! The right of a stream's client to watch.
+
+use multiraft_engine::types::Index;
+use multiraft_kv::Credentials;
+use tonic::{Code, Status};
+
+use super::{Ended, Session, Watcher};
+use crate::admission::Lane;
+use crate::groups::backend::Backend;
+
+/// How the watchers of a stream were admitted.
+#[derive(PartialEq, Eq)]
+pub(super) enum Admitted {
+    /// The group's users and roles allowed each of them.
+    ByRules,
+    /// At least one came while this replica had no authentication.
+    WhileOpen,
+}
+
+impl<B: Backend> Session<B> {
+    /// Why the client may not read what it wants to watch. A stream cannot change its token, so that does not expire on it.
+    /// Looked at once: whoever watches goes on when a role is revoked, as in etcd.
+    pub(super) async fn check_reader(
+        &mut self,
+        watcher: &Watcher,
+    ) -> Result<Option<String>, Ended> {
+        let (group, opened) = (self.group, self.opened);
+        if let Err(status) = self.gate.await_current(group).await {
+            return self.end(status).await.map(|()| None);
+        }
+        if self.is_open().await? {
+            self.admitted = Admitted::WhileOpen;
+            return Ok(None);
+        }
+        let (key, range_end) = (watcher.filter.key.clone(), watcher.filter.range_end.clone());
+        let checked = self
+            .gate
+            .ask_about(group, &self.from, move |machine, from| {
+                machine.check_stream(group, from, opened, &key, &range_end)
+            });
+        let Err(status) = checked.await else {
+            return Ok(None);
+        };
+        match status.code() {
+            code @ (Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated) => {
+                let text = status.message();
+                Ok(Some(format!("rpc error: code = {code:?} desc = {text}")))
+            }
+            _ => self.end(status).await.map(|()| None),
+        }
+    }
+
+    /// Ends a stream with unchecked watchers once the group has authentication. Its client watches again, under the rules.
+    /// Otherwise: 1. a replica is paused during `auth enable`; 2. it admits a watcher without credentials before it catches
+    /// up; 3. that watcher receives all later secrets.
+    pub(super) async fn check_still_open(&self) -> Result<(), Ended> {
+        if self.admitted == Admitted::ByRules || self.is_open().await? {
+            return Ok(());
+        }
+        let cause = "multiraft: the group has enabled authentication: watch again";
+        self.end(Status::unavailable(cause)).await
+    }
+
+    async fn is_open(&self) -> Result<bool, Ended> {
+        let group = self.group;
+        if self.gate.backend().machine().is_open(group) {
+            return Ok(true);
+        }
+        // The quick answer is also false while entries wait for the group's index.
+        let asking = self.gate.ask_on(Lane::Watches, group, move |machine| {
+            machine.ask_auth(group, Index(0), &Credentials::None, |auth, _| {
+                Ok(!auth.is_enabled())
+            })
+        });
+        match Box::pin(asking).await {
+            Ok((_, is_open)) => Ok(is_open),
+            Err(status) => self.end(status).await.map(|()| false),
+        }
+    }
+}
