@@ -10,7 +10,7 @@ use tonic::Status;
 use super::Directory;
 use super::fences::settled;
 use super::histories::note_recovery;
-use crate::{Change, FIRST_GROUP_ID, same_group};
+use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
 /// Whether these members are the end of a move. One that was undone too late has ended like any other.
 fn has_ended(step: Move, group: &Sighting) -> bool {
@@ -93,7 +93,7 @@ impl Directory {
             progress.percent = seen.percent;
             progress.waits_for.clone_from(&seen.waits_for);
         }
-        if seen.is_fenced && old.successor == 0 {
+        if seen.is_fenced && (old.successor == 0 || !is_live(old)) {
             new = settled(new);
         }
         (new != *old).then_some(new)

@@ -106,6 +106,12 @@ impl World {
             .iter()
             .for_each(|group| self.trace(format_args!("{copy:?} {group:?}")));
         let judge = &mut self.judge;
+        if news.since == 0 {
+            // A recovered directory may lack the record of a quorum recovery.
+            for recovery in judge.recovered.values_mut() {
+                recovery.recorded = None;
+            }
+        }
         judge.newest.apply(news);
         let mut taken = BTreeSet::new();
         for record in judge
