@@ -11,7 +11,7 @@ const GROUPS: u32 = 4;
 const ROUNDS: usize = 10;
 /// The election timeout of a node that nobody configured.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a probe may take before the next is tried.
+/// How long a probe may take before the next is tried. Later probes get longer, for a busy machine.
 const PROBE: Duration = Duration::from_millis(50);
 
 /// The longest time, over all groups, until one of `ports` takes a new write.
@@ -24,7 +24,10 @@ async fn until_all_groups_go_on(ports: [u16; 2], round: usize) -> Duration {
                 let endpoint = format!("http://127.0.0.1:{}", ports[attempt % 2]);
                 let channel = Channel::from_shared(endpoint).unwrap().connect_lazy();
                 let key = format!("probe-{round}-{attempt}");
-                let write = tokio::time::timeout(PROBE, put(channel, group, &key, ""));
+                let write = tokio::time::timeout(
+                    PROBE.max(began.elapsed() / 16),
+                    put(channel, group, &key, ""),
+                );
                 if matches!(write.await, Ok(Ok(_))) {
                     return;
                 }

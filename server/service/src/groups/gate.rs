@@ -376,6 +376,16 @@ impl<B: Backend> Gate<B> {
         need: Need,
     ) -> Result<(), Status> {
         self.await_rules(group, &need).await?;
+        self.check_applied(group, from, need).await
+    }
+
+    /// The same by the rules that are applied here, however old they are.
+    async fn check_applied(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        need: Need,
+    ) -> Result<(), Status> {
         if self.backend.machine().is_open(group) {
             return Ok(());
         }

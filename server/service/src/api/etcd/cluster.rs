@@ -297,7 +297,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         request: Request<MemberListRequest>,
     ) -> Result<Reply<MemberListResponse>, Status> {
         let asked = self.asked(&request)?;
-        let group = self.gate.admit(&request, Need::Known).await?;
+        let group = self.gate.admit_without_quorum(&request).await?;
         if request.into_inner().linearizable {
             self.gate.barrier(group, false).await?;
         }

@@ -31,6 +31,19 @@ impl<B: Backend> Gate<B> {
         self.await_current(group).await
     }
 
+    /// Admits a question about a group's members. They are no part of its data, and a recovery begins with them.
+    pub(crate) async fn admit_without_quorum<T: Sync>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<GroupId, Status> {
+        let (group, from) = self.sender(request)?;
+        if self.backend.has_leader(group) || self.backend.check_local(group).is_err() {
+            return self.admit(request, Need::Known).await;
+        }
+        self.check_applied(group, &from, Need::Known).await?;
+        Ok(group)
+    }
+
     /// Waits for the end of a replay. Fails for a replica without a state.
     pub(crate) async fn await_current(&self, group: GroupId) -> Result<(), Status> {
         self.backend.catch_up(group).await?;
