@@ -22,7 +22,8 @@ const REVISION_GAP: u64 = 1_000_000_000;
 pub(crate) struct ReplaceArgs {
     /// Replace the data of the existing group GROUP.
     ///
-    /// The tenant keeps its name, credentials, policy, labels and port. Its revision rises by at least a billion and is marked
+    /// The tenant keeps its name, certificates, policy, labels and port. etcd's users, roles and `auth enable` come from the
+    /// snapshot. The revision rises by at least a billion and is marked
     /// compacted. The old group serves until the new one has all its voters. The flag needs a directory and --confirm.
     #[arg(long, conflicts_with = "follow")]
     pub replace: bool,
@@ -100,7 +101,7 @@ pub(super) async fn replace(
         })
         .await?;
     let text = format!(
-        "{}\nIt has replaced group {}, at revision {first_revision}",
+        "{}\nIt has replaced group {}, at revision {first_revision}. etcd's users and `auth enable` are those of the snapshot",
         lines(&changed.groups, runs_on),
         old.group_id
     );
