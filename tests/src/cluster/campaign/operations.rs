@@ -124,7 +124,7 @@ impl Operator<'_> {
         let note = |status: &Status| {
             self.campaign
                 .cluster
-                .note(format!("    {what}: {}", status.message()))
+                .note(format!("    {what}: {}", status.message()));
         };
         persist(what, self.campaign.patience(), || async {
             attempt().await.inspect_err(note)

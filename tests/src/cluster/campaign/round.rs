@@ -133,7 +133,7 @@ impl Campaign {
 
     /// A slot for each operation. Tenants with a replica on the sick node come first.
     fn targets(&self, round: &Round, hosted: &[usize], rng: &mut SmallRng) -> Vec<usize> {
-        let (mut slots, mut targets) = (Vec::from_iter(self.slots()), Vec::new());
+        let (mut slots, mut targets) = (self.slots().collect::<Vec<_>>(), Vec::new());
         slots.shuffle(rng);
         for &operation in &round.operations {
             let rank = |slot: &usize| {

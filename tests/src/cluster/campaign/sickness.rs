@@ -87,7 +87,7 @@ pub fn switch(node: &Node, fault: &str) -> PathBuf {
 }
 
 fn links(is_chosen: impl Fn(u32, u32) -> bool) -> Vec<Direction> {
-    pairs(&Vec::from_iter(NODES), is_chosen)
+    pairs(&NODES.collect::<Vec<_>>(), is_chosen)
 }
 
 impl Campaign {
