@@ -305,10 +305,10 @@ impl Progress {
     /// The peer refused an append after `prev`; its log may agree up to `hint`. Returns whether
     /// the answer was to something still open.
     pub fn on_rejected(&mut self, prev: Index, hint: Index) -> bool {
+        if prev <= self.matched {
+            return false; // from before the match: stale
+        }
         if self.state == ProgressState::Replicate {
-            if prev <= self.matched {
-                return false; // from before the match: stale
-            }
             self.become_probe();
             return true;
         }

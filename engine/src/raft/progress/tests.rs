@@ -225,6 +225,8 @@ fn a_rejection_counts_if_it_answers_what_is_open() {
         ((PROBE, 0, 10), (9, 50), true, (PROBE, 9)),
         // Never below the match.
         ((PROBE, 6, 10), (9, 2), true, (PROBE, 7)),
+        // The match itself: a peer on an old copy of its disk would reject each repetition at once.
+        ((PROBE, 6, 7), (6, 2), false, (PROBE, 7)),
         // Another probe's.
         ((PROBE, 0, 10), (3, 2), false, (PROBE, 10)),
         ((PROBE, 0, 10), (10, 2), false, (PROBE, 10)),
