@@ -257,7 +257,7 @@ impl Group {
     /// proposer what became of it, wherever it is.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
         if let Some(reason) = self.why_not(change) {
-            tracing::info!(group = %self.id, ?change, reason, "configuration change refused");
+            tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
             return self.append_proposal(EntryKind::Normal, Bytes::new());
         }
         let index = self.append_proposal(EntryKind::ConfChange, change.encode())?;
