@@ -4,6 +4,7 @@
 //! alone, here everybody. So all answers together have a bound, and beyond it a read waits in a queue in which groups take turns.
 //! No single group gets all of it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use bytesize::ByteSize;
 use futures_util::future::OptionFuture;
 use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Response as Reply, Status};
 
@@ -38,6 +40,8 @@ pub struct ResponseBudget {
     reserve: Arc<Budget<GroupId>>,
     /// One read of each group is in the node's queue, `None`. The others wait in that of their group.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
+    /// When a large read of a group last got room. Responses of one size replace each other without a change of the amount held.
+    admissions: Arc<Mutex<HashMap<GroupId, Instant>>>,
 }
 
 /// Goes with an answer as long as it is here: in its extensions, then with its bytes.
@@ -58,6 +62,7 @@ impl ResponseBudget {
             all: Budget::with_floor(bytes, FLOOR_BYTES),
             reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
             queues: Arc::new(ConcurrencyLimit::new(1)),
+            admissions: Arc::default(),
         }
     }
 
@@ -81,12 +86,20 @@ impl ResponseBudget {
         let queue =
             |group| OptionFuture::from((bytes > WRITE_BYTES).then(|| self.queues.take(group)));
         let _first_of_group = queue(Some(group)).await;
+        if let Some(&admission) = self.admissions.lock().get(&group) {
+            progress = progress.max(admission);
+        }
         let mut answer = self.begin(group);
         loop {
             let _first = queue(None).await;
             let began = Instant::now();
             while began.elapsed() < TURN {
                 if answer.reserve(bytes.min(self.most())) {
+                    if bytes > WRITE_BYTES {
+                        let mut admissions = self.admissions.lock();
+                        admissions.retain(|_, at| at.elapsed() <= STUCK_TIME);
+                        admissions.insert(group, Instant::now());
+                    }
                     return Ok(answer);
                 }
                 let before = std::mem::replace(&mut held, self.all.held(group));
@@ -216,6 +229,8 @@ pub fn counted<T>(response: T, held: Option<ResponseReservation>) -> Reply<T> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     const GROUP: GroupId = GroupId(1);
@@ -236,6 +251,21 @@ mod tests {
         assert_eq!(first, [(1, true), (2, true)]);
         assert_eq!(served.lock()[2..], [(1, true); 2]);
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_queue_that_moves_is_not_stuck() -> Result<(), Status> {
+        let answers = ResponseBudget::new(16 * MIB);
+        let read = || Box::pin(answers.wait_for(GROUP, 11 * MIB));
+        let (first, mut second, mut third) = (read().await?, read(), read());
+        assert!((&mut second).now_or_never().is_none());
+        assert!((&mut third).now_or_never().is_none());
+        tokio::time::sleep(STUCK_TIME + TURN).await;
+        drop(first);
+        let second = second.await?;
+        assert!((&mut third).now_or_never().is_none());
+        drop(second);
+        third.await.map(drop)
     }
 
     #[tokio::test]
