@@ -150,9 +150,13 @@ async fn top_names_a_node_that_lacks_a_replica() {
         cli::multiraft(&[first], &["group", "create", "shop", "--voters=3"])
     })
     .await;
-    cli::until("the group is active", || {
+    // A node that is still recorded as a founder would create its replica again.
+    cli::until("the founders have met", || {
         let (is_listed, text) = cli::multiraft(&[first], &["group", "list", "--json"]);
-        (is_listed && text.contains(r#""state":"ACTIVE""#), text)
+        (
+            is_listed && text.contains("shop") && !text.contains("founders"),
+            text,
+        )
     })
     .await;
     third.data_dir = copy;
