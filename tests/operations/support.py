@@ -92,8 +92,12 @@ def manual():
     return {anchor(title): text for title, text in zip(parts[1::2], parts[2::2])}
 
 
+def shell_blocks(text):
+    return re.findall(r"^```sh\n(.*?)^```", text, re.M | re.S)
+
+
 def blocks(section):
-    return re.findall(r"^```sh\n(.*?)^```", manual()[section], re.M | re.S)
+    return shell_blocks(manual()[section])
 
 
 class Node:
