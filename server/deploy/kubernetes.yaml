@@ -29,7 +29,7 @@ metadata:
 spec:
   serviceName: multiraft
   replicas: 3
-  # A pod's ordinal is its node id.
+  # A pod's ordinal is its seat, and the node id of its first volume.
   ordinals: {start: 1}
   podManagementPolicy: Parallel
   # A node is ready once its groups have caught up. This adds time for leadership to return to it; Kubernetes before 1.34
@@ -68,7 +68,7 @@ spec:
                 fieldRef: {fieldPath: metadata.namespace}
           args:
             - serve
-            - --node=$(ID)
+            - --seat=$(ID)
             - --api-host=0.0.0.0
             - --raft-host=0.0.0.0
             - --metrics-port=8081

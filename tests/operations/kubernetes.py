@@ -75,7 +75,7 @@ class Pod:
                 (path / name).chmod(secret["defaultMode"])
         return path
 
-    def start(self):
+    def start(self, *settings):
         fields = {f"metadata.{name}": value for name, value in self.metadata.items()}
         fields |= {f"metadata.labels['{name}']": value for name, value in self.metadata["labels"].items()}
         variables = {each["name"]: fields[each["valueFrom"]["fieldRef"]["fieldPath"]] for each in self.container["env"]}
@@ -83,7 +83,7 @@ class Pod:
         mounts = [f"--volume={self.volumes[each['name']]}:{each['mountPath']}" for each in self.container["volumeMounts"]]
         name = run(*BUILDAH, "from", "--pull-never", self.container["image"]).strip()
         entrypoint = json.loads(run(*BUILDAH, "inspect", name))["OCIv1"]["config"]["Entrypoint"]
-        self.process = spawn(self.host, *self.network, *BUILDAH, "run", "--cap-drop=all", *mounts, name, "--", *entrypoint, *arguments)
+        self.process = spawn(self.host, *self.network, *BUILDAH, "run", "--cap-drop=all", *settings, *mounts, name, "--", *entrypoint, *arguments)
 
     def await_probes(self):
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
@@ -104,11 +104,18 @@ class Pod:
     def kv(self, *words):
         return until(words, lambda: run(PROGRAM, "kv", *words, "--group", "orders", "--endpoint", self.address("api"), *OPERATOR))
 
+    def survey(self):
+        return json.loads(run(PROGRAM, "node", "list", "--json", "--endpoint", self.address("api"), *OPERATOR))
 
-def start_all(pods):
+
+def has_settled(survey):
+    return not survey.get("moves") and all(node.get("replicas") == 2 for node in survey["nodes"])
+
+
+def start_all(pods, *settings):
     """As with the manifest's `podManagementPolicy: Parallel`. A restarted node is not ready until its groups have a quorum."""
     for pod in pods:
-        pod.start()
+        pod.start(*settings)
     for pod in pods:
         pod.await_probes()
 
@@ -123,10 +130,16 @@ def test():
     start_all(pods)
     run("bash", "-euc", create_group)
     pods[0].kv("put", "colour", "blue")
-    # New containers find the data on their volumes.
+    until("the directory has three voters", lambda: has_settled(pods[0].survey()))
+    # New containers find the data on their volumes. A pod that has lost its volume returns under a new id.
     for pod in pods:
         pod.kill()
-    start_all(pods)
+    (container,) = get("statefulset", "multiraft")["spec"]["template"]["spec"]["containers"]
+    (join,) = [f"--env={each['name']}={each['value']}" for each in container["env"] if "value" in each]
+    run("find", pods[2].volumes["data"], "-mindepth", 1, "-delete")
+    start_all(pods[:2], join)
+    start_all(pods[2:], join)
+    until("the new id is enrolled", lambda: [node["record"]["nodeId"] for node in pods[0].survey()["nodes"]] == [1, 2, 3, 10003])
     assert [pod.kv("get", "colour") for pod in pods] == ["blue"] * 3
 
 

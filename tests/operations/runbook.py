@@ -18,6 +18,11 @@ def shell(commands, runner=run):
     return runner("bash", "-euo", "pipefail", "-c", "source prelude\n" + commands)
 
 
+def run_block(commands):
+    """A block has the lowercase variables that earlier blocks of its section have set."""
+    return shell(f"source variables\n{commands}declare -p | sed -n '/^declare -- [a-z]/p' >variables")
+
+
 def fails(commands):
     return shell(commands, attempt).returncode != 0
 
@@ -36,7 +41,7 @@ def check_data():
 
 
 def voters():
-    status = json.loads(shell("multiraft group status orders --endpoint one:8080 --json"))
+    status = json.loads(shell("multiraft group status orders --endpoint one:8080 --json").splitlines()[0])
     return sorted(member["nodeId"] for member in status["groups"][0]["members"] if member["role"] == "MEMBER")
 
 
@@ -46,6 +51,8 @@ def admitted(host, client):
 
 def install(step, one, two, three):
     step(), step(), step()
+    assert [node["record"]["zone"] for node in json.loads(shell("multiraft node list --json"))["nodes"]] == ["a", "b", "c"]
+    assert "service Node" in one.run("cat /usr/share/multiraft/proto/atomix/multiraft/v1/node.proto")
     assert one.run("systemd-analyze verify --man=no multiraft.service 2>&1") == ""
     one.run("systemd-analyze security --threshold 20 multiraft")
     status = one.run(f"cat /proc/{one.service('MainPID')}/status")
@@ -61,14 +68,15 @@ def sizing(step, one, two, three):
 
 def monitoring(step, one, two, three):
     until("the group is counted", lambda: metric("one:8081", "groups"))
-    assert "multiraft_groups 1" in step()
+    assert "multiraft_groups 2" in step(), "orders and the directory"
+    assert metric("one:8081", "log_appends_per_fsync_sum") and metric("one:8081", "log_appends_per_fsync_count")
 
 
 def backup_and_restore(step, one, two, three):
     step()
     assert str(len(written)) in step().splitlines()
     shell("multiraft kv del --group orders --prefix key; multiraft kv put --group orders rubbish 1")
-    step(), step()
+    step()
     assert "compacted" in shell("multiraft kv get --group orders --rev 1000", attempt).stderr, "the revision was not bumped"
 
 
@@ -164,7 +172,7 @@ def a_group_has_no_quorum(step, one, two, three):
     shell("multiraft kv get --group orders --endpoint one:8080")  # the survivor has all writes now
     two.replace(), three.replace()
     until("the group has no leader", lambda: metric("one:8081", "groups_without_leader"))
-    os.environ["code"] = re.search(r"--confirm (\w+)", step())[1]
+    os.environ["group_code"], os.environ["directory_code"] = re.findall(r"--confirm (\w+)", step())
     step()
     assert voters() == [1, 5, 6]
 
@@ -188,7 +196,11 @@ def test(*machines):
         if section == "install-on-kubernetes":
             continue  # kubernetes.py runs it
         left, began = blocks(section), time.monotonic()
-        globals()[section.replace("-", "_")](lambda: shell(left.pop(0)), *machines)
+        assert section == "install" or not re.search(r"(node-{?|(certify|set_up|retire|--lost|--survivors) )\d", "".join(left)), (
+            f"{section} assumes a node's id, which another section may have changed"
+        )
+        Path("variables").write_text("")
+        globals()[section.replace("-", "_")](lambda: run_block(left.pop(0)), *machines)
         assert not left, f"these commands were not run: {left}"
         check_data()
         print(f"{section}: {time.monotonic() - began:.1f} s", flush=True)
