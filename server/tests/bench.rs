@@ -9,7 +9,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::MACHINE;
-use crate::support::skip;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_multiraft");
 /// Seconds of a run: its figures are there, whatever they are.
@@ -398,10 +397,6 @@ fn ctrl_c_leaves_nothing_behind() {
     interrupt(&["log", "read", "--seconds", "600"], FIRST);
 }
 
-fn skip_traces(test: &str) {
-    skip::skip(test, "there is no strace that may trace", &["strace"]);
-}
-
 /// Sync calls of a whole run, by strace, and writes that are durable by themselves; `None` where it is not
 /// installed or not allowed to trace.
 fn traced_syncs(dir: &Path, arguments: &[&str]) -> Option<(u64, Value)> {
@@ -443,6 +438,7 @@ fn traced_syncs(dir: &Path, arguments: &[&str]) -> Option<(u64, Value)> {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn every_sync_is_counted() {
     let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
@@ -460,9 +456,7 @@ fn every_sync_is_counted() {
         [&log[..], &SHORT, &raw].concat(),
         [&log[..], &SHORT, &["--no-raw"]].concat(),
     ] {
-        let Some((calls, report)) = traced_syncs(dir.path(), &run) else {
-            return skip_traces("the count of syncs");
-        };
+        let (calls, report) = traced_syncs(dir.path(), &run).expect("strace may trace");
         assert_eq!(report["fsyncs_of_run"], calls, "{report}");
         assert!(
             number(&report, "fsyncs") <= number(&report, "fsyncs_of_run"),
@@ -486,13 +480,12 @@ fn faulty(dir: &Path, inject: &str, flags: &[&str]) -> Option<Output> {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn interrupted_and_short_writes_are_made_again_and_failed_ones_end_the_log() {
     let _shared = MACHINE.blocking_read();
     let dir = tempfile::tempdir().unwrap();
     let interrupted = "inject=pwrite64,fsync,fdatasync:error=EINTR:when=2+3";
-    let Some(output) = faulty(dir.path(), interrupted, &["--seconds", "0.5"]) else {
-        return skip_traces("writes that fail");
-    };
+    let output = faulty(dir.path(), interrupted, &["--seconds", "0.5"]).expect("strace may trace");
     assert!(number(&json(&output), "appends_per_s") > 0.0);
     // In each thread behind the zeros of a new segment; it ends long before the time is over.
     let failed = "inject=pwrite64:error=EIO:when=40+";

@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use crate::support::Cluster;
 use crate::support::judge::{endpoints, holds, output, source, succeeds};
-use crate::support::{Cluster, skip};
 
 /// Not the default group: a host name leads to it.
 const GROUP: u32 = 7;
@@ -65,20 +65,14 @@ fn install_python() -> Result<PathBuf, String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs protoc"]
 async fn a_rust_client_finds_an_etcd_also_when_a_leader_dies() {
-    match build_rust() {
-        Ok(program) => judge(&mut Command::new(program)).await,
-        Err(reason) => skip::skip("the crate etcd-client", &reason, &["protoc"]),
-    }
+    judge(&mut Command::new(build_rust().unwrap())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Python with venv"]
 async fn a_python_client_finds_an_etcd_also_when_a_leader_dies() {
-    match install_python() {
-        Ok(python) => {
-            let program = source("python_client").join("client.py");
-            judge(Command::new(python).arg(program)).await;
-        }
-        Err(reason) => skip::skip("the Python package aetcd", &reason, &["python3"]),
-    }
+    let program = source("python_client").join("client.py");
+    judge(Command::new(install_python().unwrap()).arg(program)).await;
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::support::cli::{done, multiraft, until};
 use crate::support::judge::{output, source, succeeds};
 use crate::support::running::Running;
-use crate::support::{Cluster, Process, all, put, skip, to_group};
+use crate::support::{Cluster, Process, all, put, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
@@ -177,10 +177,9 @@ fn browse(cluster: &Cluster, task: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium and npm"]
 async fn a_browser_finds_each_fault_with_its_cause_and_its_command() {
-    if let Err(reason) = install_driver() {
-        return skip::skip("the console", &reason, &["chromium", "npm"]);
-    }
+    install_driver().unwrap();
     let mut cluster = cluster().await;
     if IS_MEASURED {
         browse(&cluster, "measure");

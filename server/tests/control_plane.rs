@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::support::certificates::Authority;
 use crate::support::load::LOOK;
 use crate::support::running::Running;
-use crate::support::{Cluster, free_ports, skip};
+use crate::support::{Cluster, free_ports};
 use rcgen::KeyPair;
 
 /// Long beyond anything that works: five programs of Kubernetes begin on what processors there are.
@@ -196,13 +196,15 @@ fn program(name: &str, dir: &Path) -> Command {
 }
 
 #[test]
+#[ignore = "needs the programs of Kubernetes"]
 fn kubernetes_clusters_keep_their_data_in_groups() {
     const PROGRAMS: [&str; 3] = ["kube-apiserver", "kube-controller-manager", "kubectl"];
     let is_missing = |name: &&&str| Command::new(**name).arg("--help").output().is_err();
-    if let Some(missing) = PROGRAMS.iter().find(is_missing) {
-        let reason = format!("{missing} is not there");
-        return skip::skip("a control plane of Kubernetes", &reason, &[]);
-    }
+    assert_eq!(
+        PROGRAMS.iter().find(is_missing),
+        None,
+        "a program is missing"
+    );
     let mut nodes = Nodes::start();
     for group in ["orders", "bills"] {
         until(|| nodes.ask(&["group", "create", group]));

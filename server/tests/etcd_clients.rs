@@ -5,10 +5,10 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use crate::support::Cluster;
 use crate::support::judge::{build_go, end, endpoints, holds, start};
 use crate::support::lines::Lines;
 use crate::support::running::Running;
-use crate::support::{Cluster, skip};
 
 const DEFAULT_GROUP: u32 = 1;
 const GROUP: u32 = 7;
@@ -17,20 +17,19 @@ const MOVED: u32 = 9;
 const TENANTS: std::ops::Range<u32> = 101..121;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Go"]
 async fn etcds_clients_find_an_etcd_also_when_a_leader_dies() {
     find_an_etcd(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Go"]
 async fn etcds_clients_find_an_etcd_through_a_node_without_the_group() {
     find_an_etcd(true).await;
 }
 
 async fn find_an_etcd(is_routed: bool) {
-    let program = match build_go("etcd_clients") {
-        Ok(program) => program,
-        Err(reason) => return skip::skip("etcd's clients", &reason, &["go"]),
-    };
+    let program = build_go("etcd_clients").unwrap();
     let mut cluster = Cluster::start(3);
     cluster.bootstrap(DEFAULT_GROUP).await;
     cluster.bootstrap(GROUP).await;
@@ -63,11 +62,9 @@ async fn find_an_etcd(is_routed: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Go"]
 async fn a_group_follows_an_etcd_and_an_etcd_begins_with_a_group() {
-    let program = match build_go("etcd_clients") {
-        Ok(program) => program,
-        Err(reason) => return skip::skip("moving from etcd and back", &reason, &["go"]),
-    };
+    let program = build_go("etcd_clients").unwrap();
     let cluster = Cluster::start(3);
     cluster.ready().await;
     let endpoints = endpoints(&cluster);

@@ -129,11 +129,9 @@ async fn all_take_writes(nodes: &[Process]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, to mount a tmpfs"]
 async fn full_disks_of_one_two_and_all_nodes_are_survived_without_a_hand() {
-    let disks = match Disks::mount(3) {
-        Ok(disks) => disks,
-        Err(reason) => return crate::support::skip::skip("full disks", &reason, &["mount"]),
-    };
+    let disks = Disks::mount(3).unwrap();
     let cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
     for group in 1..=GROUPS {
         cluster.bootstrap(group).await;

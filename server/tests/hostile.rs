@@ -266,10 +266,9 @@ async fn a_client_that_does_not_read_loses_its_connection() {
 }
 
 #[tokio::test]
+#[ignore = "needs a hard limit of 18,000 open files"]
 async fn ten_thousand_connections_are_served_and_leave_the_node_small() {
-    if multiraft_logdb::raise_open_files().unwrap() < 18_000 {
-        return crate::support::skip::skip("10,000 connections", "too few files may be open", &[]);
-    }
+    assert!(multiraft_logdb::raise_open_files().unwrap() >= 18_000);
     let cluster = start(&[]).await;
     let mut held = Vec::new();
     for host in (2..100).cycle().take(10_000) {

@@ -3,7 +3,7 @@
 //! The judge is `tests/kubernetes`, a program in Go with two API servers in it, which takes many minutes to build:
 //!
 //! ```sh
-//! MULTIRAFT_TEST_KUBERNETES=1 cargo test --workspace --test server kubernetes:: -- --nocapture
+//! cargo test --workspace --test server kubernetes:: -- --ignored --nocapture
 //! ```
 
 use std::fs::File;
@@ -17,11 +17,8 @@ use crate::support::judge::{build_go, endpoints, holds, output};
 const GROUP: u32 = 7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Go, and ten minutes for its build"]
 async fn a_kubernetes_api_server_finds_an_etcd_also_when_leaders_die() {
-    if std::env::var_os("MULTIRAFT_TEST_KUBERNETES").is_none() {
-        eprintln!("skipped: MULTIRAFT_TEST_KUBERNETES=1 runs it");
-        return;
-    }
     let program = build_go("kubernetes").unwrap();
     for is_routed in [false, true] {
         judge(&program, is_routed).await;

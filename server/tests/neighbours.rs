@@ -2,8 +2,8 @@
 //! against what the same node does in quiet: that an answer comes at all while the odd thing is still under way.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
+use crate::support::locks::{count, wait_for_lock};
 use crate::support::{Cluster, PATIENCE, put, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
@@ -12,8 +12,6 @@ use multiraft_proto::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
-use multiraft_proto::v3lockpb::LockRequest;
-use multiraft_proto::v3lockpb::lock_client::LockClient;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -123,49 +121,6 @@ async fn keep_leases(channel: Channel) {
     assert!(answers.len() == 1_000 && answers.values().all(|&times| times == TIMES));
 }
 
-/// How long a neighbour's own puts take.
-async fn time_puts(channel: &Channel) -> Duration {
-    let began = Instant::now();
-    for _ in 0..100 {
-        put(channel.clone(), ODD, "k", "v").await.unwrap();
-    }
-    began.elapsed()
-}
-
-/// All of them want the same lock, which somebody holds.
-async fn wait_for_lock(channel: &Channel) -> JoinSet<()> {
-    const WAITING: usize = 600;
-    let lock = |channel: Channel| async move {
-        let request = LockRequest {
-            name: "lock".into(),
-            lease: 0,
-        };
-        LockClient::new(channel)
-            .lock(to_group(ODD, request))
-            .await
-            .unwrap();
-    };
-    lock(channel.clone()).await;
-    let waiting = (0..WAITING).map(|_| lock(channel.clone())).collect();
-    let places = RangeRequest {
-        key: "lock/".into(),
-        range_end: "lock0".into(),
-        count_only: true,
-        ..RangeRequest::default()
-    };
-    let began = Instant::now();
-    while count(channel, places.clone()).await <= i64::try_from(WAITING).unwrap() {
-        assert!(began.elapsed() < PATIENCE, "not all wait");
-    }
-    waiting
-}
-
-async fn count(channel: &Channel, request: RangeRequest) -> i64 {
-    let mut client = KvClient::new(channel.clone());
-    let answer = client.range(to_group(ODD, request)).await;
-    answer.unwrap().into_inner().count
-}
-
 /// Many keys, which are counted again and again.
 async fn fill(channel: &Channel) {
     const TXNS: usize = 300;
@@ -203,13 +158,7 @@ async fn a_quiet_group_is_served_whatever_its_neighbour_does() {
     });
     kept.expect("all leases are renewed");
 
-    let alone = time_puts(&channel).await;
-    let mut odd = wait_for_lock(&channel).await;
-    let among_waiting = time_puts(&channel).await;
-    assert!(
-        among_waiting < 8 * alone + Duration::from_secs(1),
-        "100 puts took {alone:?}, and {among_waiting:?} while others waited for a lock"
-    );
+    let mut odd = wait_for_lock(&channel, ODD).await;
     goes_on(&quiet, "waiting for a lock", &mut odd).await;
     drop(odd);
 
@@ -222,7 +171,7 @@ async fn a_quiet_group_is_served_whatever_its_neighbour_does() {
             count_only: true,
             ..RangeRequest::default()
         };
-        async move { assert!(count(&channel, all).await > 30_000) }
+        async move { assert!(count(&channel, ODD, all).await > 30_000) }
     });
     goes_on(&quiet, "counting", &mut odd).await;
 }

@@ -10,10 +10,6 @@ use std::process::Command;
 
 use crate::support::judge::{output, source};
 use crate::support::ports::free_base;
-use crate::support::skip::skip;
-
-/// The exit code of a program that cannot run on this machine. The program prints the reason.
-const SKIPPED: i32 = 77;
 
 fn passes(name: &str) {
     passes_with(name, &[]);
@@ -28,106 +24,105 @@ fn passes_with(name: &str, arguments: &[&str]) {
         .arg(free_base().to_string())
         .arg(output("operations"))
         .args(arguments)
-        .output();
-    let ended = match ended {
-        Ok(ended) => ended,
-        Err(error) => return skip(&test, &format!("python3: {error}"), &["python3"]),
-    };
-    let printed = String::from_utf8_lossy(&ended.stdout);
-    if ended.status.code() == Some(SKIPPED) {
-        return skip(&test, printed.trim(), &[]);
-    }
-    println!("{printed}");
+        .output()
+        .expect("python3 runs");
+    println!("{}", String::from_utf8_lossy(&ended.stdout));
     let errors = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.success(), "{errors}");
 }
 
 #[test]
-fn the_files_of_every_version_give_their_recorded_answers() {
-    passes("golden");
-}
-
-#[test]
+#[ignore = "needs Python 3.11 and curl"]
 fn the_commands_flags_calls_and_routes_of_every_release_are_still_there() {
     passes("interface");
 }
 
 #[test]
+#[ignore = "needs Python 3.11 and the git history"]
 fn a_rolling_upgrade_and_a_roll_back_lose_no_write() {
     passes_with("upgrade", &["09a7341"]);
 }
 
 #[test]
+#[ignore = "needs Python 3.11 and the git history"]
 fn a_rolling_upgrade_from_a51012b_and_a_roll_back_lose_no_write() {
     passes_with("upgrade", &["a51012b"]);
 }
 
 #[test]
+#[ignore = "needs Python 3.11 and the git history"]
 fn tenants_come_and_go_during_a_rolling_upgrade_with_a_directory() {
     passes_with("upgrade_directory", &["a51012b"]);
 }
 
 #[test]
-fn a_released_cluster_and_etcd_member_open_at_new_addresses() {
-    passes("golden_modes");
-}
-
-#[test]
+#[ignore = "needs Python 3.11, root and Debian with systemd"]
 fn the_manual_mends_each_fault_on_machines_with_the_package() {
     passes("runbook");
 }
 
 #[test]
+#[ignore = "needs Python 3.11, root, buildah and the programs of Kubernetes"]
 fn the_manifests_run_three_nodes_from_the_image() {
     passes("kubernetes");
 }
 
 #[test]
+#[ignore = "needs Python 3.11 and Prometheus"]
 fn alerts_and_dashboard_find_their_metrics() {
     passes("monitoring");
 }
 
 #[test]
+#[ignore = "needs Python 3.11 and Prometheus"]
 fn alerts_on_the_metrics_of_etcd_fire_and_clear_for_one_group() {
     passes("etcd_alerts");
 }
 
 #[test]
+#[ignore = "needs Python 3.11, PostgreSQL and user namespaces"]
 fn patroni_bootstraps_replicates_and_switches_over_while_nodes_die() {
     passes("patroni");
 }
 
 #[test]
+#[ignore = "needs Python 3.11 with venv"]
 fn etcd3gw_and_tooz_keep_their_watches_and_locks_when_a_leader_dies() {
     passes("openstack");
 }
 
 #[test]
+#[ignore = "needs Python 3.11"]
 fn the_gateway_has_the_routing_and_the_guards_of_grpc() {
     passes("gateway");
 }
 
 #[test]
+#[ignore = "needs Python 3.11"]
 fn the_options_of_a_group_hold_on_all_replicas() {
     passes("group_options");
 }
 
 #[test]
+#[ignore = "needs Python 3.11"]
 fn a_cluster_places_routes_and_heals_its_groups() {
     passes("cluster");
 }
 
 #[test]
+#[ignore = "needs Python 3.11, openssl and kube-apiserver"]
 fn a_kubernetes_api_server_works_while_all_replicas_of_its_group_move() {
     passes("moving_tenant");
 }
 
 #[test]
+#[ignore = "needs Python 3.11, openssl and curl"]
 fn the_program_stands_in_for_etcd() {
     passes("drop_in");
 }
 
 #[test]
+#[ignore = "needs Python 3.11"]
 fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
     passes("documents");
 }

@@ -1,4 +1,4 @@
-//! Tests that compare rates or latencies. They have an executable of their own, so that no other test runs beside them.
+//! Tests that load the whole machine. They have an executable of their own, so that no other test runs beside them.
 #![allow(
     missing_docs,
     clippy::unwrap_used,
@@ -7,7 +7,6 @@
 
 mod bench;
 mod fairness;
-mod latency;
 mod support;
 
 /// A test that other load would disturb holds this for writing, and all others for reading.

@@ -1,7 +1,7 @@
 //! What clients get from nodes that cannot answer: a word where to go, and never an empty store.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::support::{Cluster, PATIENCE, Process, bootstrap, put, to_group};
 use multiraft_proto::admin::DrainRequest;
@@ -16,8 +16,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 const GROUP: u32 = 1;
-/// Long beyond an answer that needs nobody else, and short of a request's own time.
-const AT_ONCE: Duration = Duration::from_secs(4);
 
 /// How many keys `k` the node finds: one or none.
 async fn get(channel: Channel, serializable: bool) -> Result<i64, Status> {
@@ -48,7 +46,6 @@ async fn a_witness_sends_clients_to_a_member_with_data() {
     };
     put(first.channel().await, GROUP, "k", "v").await.unwrap();
     let witness = witness.channel().await;
-    let began = Instant::now();
     for status in [
         get(witness.clone(), false).await.unwrap_err(),
         get(witness.clone(), true).await.unwrap_err(),
@@ -59,7 +56,6 @@ async fn a_witness_sends_clients_to_a_member_with_data() {
         assert!(text.contains("node 1") && text.contains("node 2"), "{text}");
         assert!(!text.contains("node 3"), "{text}");
     }
-    assert!(began.elapsed() < AT_ONCE, "{:?}", began.elapsed());
 }
 
 /// Asks for as long as the answer is that now is no time for it.

@@ -24,7 +24,7 @@ use crate::support::certificates::Authority;
 use crate::support::judge::build_go;
 use crate::support::load::LOOK;
 use crate::support::running::Running;
-use crate::support::{PATIENCE, free_ports, skip};
+use crate::support::{PATIENCE, free_ports};
 
 /// A node with TLS, and a client of it.
 struct Secure {
@@ -253,6 +253,7 @@ fn one_self_signed_certificate_is_authority_server_and_client() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_key_on_the_curve_p521_serves_authority_server_and_client() {
     for hash in ["-sha256", "-sha512"] {
         let authority = Authority::new();
@@ -263,9 +264,11 @@ fn a_key_on_the_curve_p521_serves_authority_server_and_client() {
         openssl.args(["-subj", "/CN=multiraft-operator"]);
         openssl.args(["-addext", "subjectAltName=DNS:localhost"]);
         openssl.arg("-out").arg(&files.0);
-        let Ok(made) = openssl.arg("-keyout").arg(&files.1).output() else {
-            return skip::skip("P-521", "openssl is missing", &["openssl"]);
-        };
+        let made = openssl
+            .arg("-keyout")
+            .arg(&files.1)
+            .output()
+            .expect("openssl runs");
         assert!(made.status.success(), "{made:?}");
         Secure::start_with(authority, &files).wait_for(&files);
     }
@@ -309,11 +312,9 @@ fn certificates_let_in_whom_they_are_for() {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn etcds_own_client_comes_with_a_certificate_to_its_group() {
-    let program = match build_go("etcd_clients") {
-        Ok(program) => program,
-        Err(reason) => return skip::skip("etcdctl with certificates", &reason, &["go"]),
-    };
+    let program = build_go("etcd_clients").unwrap();
     let node = Secure::start();
     let operator = node.operator();
     node.done(&operator, &["group", "create", "orders"]);

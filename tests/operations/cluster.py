@@ -82,7 +82,7 @@ def adopt(nodes):
     traffic = Traffic(at(nodes[1], "old"))
     refused("cluster init", nodes[0], "node", "list")
     for _ in range(2):
-        nodes[0].ask("cluster", "init", "--dead-after", "10s")
+        nodes[0].ask("cluster", "init")
     traffic.check()
 
 
@@ -150,8 +150,10 @@ def replace_wiped(nodes):
     assert not lost.try_start()
     assert "never used again" in Path(f"{lost.data}.log").read_text()
     new = Node(5, "--zone", "c", "--join", raft(nodes[0])).start()
+    entry.ask("cluster", "set", "--dead-after", "10s")
     for name in [*TENANTS, "old"]:
         until(f"{name} is healed", lambda name=name: len(ids := voters(entry, name)) == 3 and new.id in ids and lost.id not in ids)
+    entry.ask("cluster", "set", "--dead-after", "1h")
     entry.ask("node", "retire", lost.id)
     entry.ask("group", "move", TENANTS[0], "--to", "1,2,4")
     traffic.check()

@@ -27,14 +27,12 @@ cleanup = contextlib.ExitStack()
 
 
 def skip(reason):
-    print(reason)
-    sys.exit(SKIPPED)
+    sys.exit(f"the test cannot run here: {reason}")
 
 
 def need(*programs):
-    """Skips the test if a program is missing. CI can install programs, so the test fails there."""
+    """Fails the test if a program is missing."""
     if missing := [program for program in programs if not shutil.which(program)]:
-        assert not os.environ.get("CI"), f"CI lacks {missing}"
         skip(f"it needs {', '.join(missing)}")
 
 

@@ -7,7 +7,6 @@
     reason = "a test fails by panicking"
 )]
 
-use crate::skip;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,6 +22,7 @@ use rand::{Rng, SeedableRng};
 
 /// Long beyond anything that works, also where many tests run at once.
 const RECOVERY: Duration = Duration::from_secs(60);
+const ATTEMPTS: u32 = 3;
 
 fn settings(dir: &str) -> Settings {
     Settings {
@@ -40,18 +40,17 @@ async fn run(seed: u64, witnesses: u32, faults: &[Fault]) {
         witnesses: Some(witnesses),
     };
     let plan = Plan::draw(seed, &choice);
+    // A history lasts a fixed time, so a stalled machine may leave too little to check. Each history must be sound.
+    for _ in 0..ATTEMPTS {
     let outcome = cluster::run(&plan, &settings("cluster")).await.unwrap();
     let problems = outcome.problems.join("\n");
     let dir = outcome.dir.display();
     assert!(problems.is_empty(), "{problems}\nwritten down in {dir}");
-    assert!(outcome.answered > 100, "little happened: {outcome:?}");
-    for check in [Check::Events, Check::Transactions, Check::Reads] {
-        assert!(outcome.checked[&check] > 0, "no {check:?}: {outcome:?}");
+let checks = [Check::Events, Check::Transactions, Check::Reads];
+    if outcome.answered > 100 && checks.iter().all(|check| outcome.checked[check] > 0) && outcome.undecided == 0 && !outcome.fired.is_empty() { return; }
+    println!("{outcome:?}");
     }
-    assert!(
-        outcome.undecided == 0 && !outcome.fired.is_empty(),
-        "{outcome:?}"
-    );
+    panic!("no history of {ATTEMPTS} had enough to check");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -144,12 +143,10 @@ fn draw_history(rng: &mut SmallRng) -> Vec<Call> {
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn both_judges_say_the_same_of_drawn_histories() {
     let dir = tempfile::tempdir().unwrap();
-    let porcupine = match Porcupine::build(dir.path()) {
-        Ok(porcupine) => porcupine,
-        Err(error) => return skip::skip("the second judge", &error.to_string(), &["go"]),
-    };
+    let porcupine = Porcupine::build(dir.path()).unwrap();
     let mut rng = SmallRng::seed_from_u64(1);
     let register = |key| Register { group: 1, key };
     let histories = (0..2_000).map(|key| (register(key), draw_history(&mut rng)));

@@ -10,5 +10,5 @@ mod layout;
 mod log_memory;
 mod power_cuts;
 mod regressions;
-#[path = "../../server/tests/support/skip.rs"]
-mod skip;
+mod rust_version;
+mod surface;

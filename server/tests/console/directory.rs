@@ -9,7 +9,7 @@ use super::{browse, fill_with_noise, install_driver, top_shows};
 use crate::support::cli::{done, multiraft, until};
 use crate::support::load::LOOK;
 use crate::support::pages::{page, until_page};
-use crate::support::{Cluster, PATIENCE, Process, overview, skip};
+use crate::support::{Cluster, PATIENCE, Process, overview};
 
 /// The directory has voters in three zones before zone d joins, so the loss of that zone leaves it a leader.
 const ZONES: [&str; 6] = ["a", "b", "c", "a", "d", "d"];
@@ -118,10 +118,9 @@ async fn start_slow_move(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium and npm"]
 async fn a_browser_finds_zones_moves_and_what_stops_the_planner() {
-    if let Err(reason) = install_driver() {
-        return skip::skip("the console", &reason, &["chromium", "npm"]);
-    }
+    install_driver().unwrap();
     let mut cluster = cluster().await;
     start_slow_move(&cluster).await;
     leader_shows(&cluster, "moves", 1..=1).await;

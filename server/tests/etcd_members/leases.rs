@@ -74,9 +74,9 @@ async fn a_restarted_follower_reports_the_leaders_time_and_a_new_leader_keeps_it
 async fn time_without_a_quorum_does_not_count() {
     const TTL: u8 = 6;
     let cluster = led_by_first(3).await;
+    let granted = Instant::now();
     grant(&cluster.nodes[0], TTL.into()).await;
     // Their connections stay open, so the quiesced leader does not notice.
-    let granted = Instant::now();
     cluster.nodes[1..].iter().for_each(Process::freeze);
     let mut served = granted.elapsed();
     sleep(Duration::from_secs(u64::from(TTL) + 1)).await;

@@ -5,17 +5,18 @@
     reason = "shared by tests that each use a part"
 )]
 
+pub mod abuse;
 pub mod certificates;
 pub mod cli;
 pub mod damage;
 pub mod judge;
 pub mod lines;
 pub mod load;
+pub mod locks;
 pub mod pages;
 pub mod ports;
 pub mod proxy;
 pub mod running;
-pub mod skip;
 pub mod watching;
 
 use std::path::{Path, PathBuf};

@@ -191,6 +191,7 @@ fn a_seed_is_a_run() {
 
 /// A seed that fails in a release build must replay in this one, so no debug assertion may have an effect.
 #[test]
+#[ignore = "needs bash, tar and a second build"]
 fn a_build_without_debug_assertions_does_the_same() {
     let built = Path::new(env!("CARGO_BIN_EXE_simulate")).parent().unwrap();
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("without-assertions");

@@ -10,9 +10,6 @@ use crate::disk_space::free_bytes;
 use crate::keys::Dropped;
 use crate::rows::{Revision, encode_change};
 
-#[path = "../../../tests/support/skip.rs"]
-pub mod skip;
-
 const CACHE_BYTES: u64 = 1 << 20;
 const GROUP: GroupId = GroupId(1);
 
@@ -199,11 +196,9 @@ fn many_checkpoints_leave_few_files() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn space_comes_back_on_a_disk_with_far_less_room_than_the_live_values() {
-    let disk = match Disk::mount(64) {
-        Ok(disk) => disk,
-        Err(reason) => return skip::skip("reclaiming on a full disk", &reason, &["mount"]),
-    };
+    let disk = Disk::mount(64).unwrap();
     let store = Store::open(&disk.path().join("kv"), CACHE_BYTES).unwrap();
     put(&store, 1..=400, 100_000).unwrap();
     disk.fill(8 << 20);
@@ -227,11 +222,9 @@ fn space_comes_back_on_a_disk_with_far_less_room_than_the_live_values() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_rewrite_under_a_backup_stops_before_it_fills_the_disk() {
-    let disk = match Disk::mount(64) {
-        Ok(disk) => disk,
-        Err(reason) => return skip::skip("reclaiming under a backup", &reason, &["mount"]),
-    };
+    let disk = Disk::mount(64).unwrap();
     let store = Store::open(&disk.path().join("kv"), CACHE_BYTES).unwrap();
     put(&store, 1..=400, 100_000).unwrap();
     delete(&store, (1..=400).step_by(2), 100_000);
@@ -461,11 +454,9 @@ fn a_start_deletes_the_temporary_files_of_a_crash() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_disk_without_inodes_stays_full() {
-    let disk = match Disk::mount_with("nr_inodes=64") {
-        Ok(disk) => disk,
-        Err(reason) => return skip::skip("a disk without inodes", &reason, &["mount"]),
-    };
+    let disk = Disk::mount_with("nr_inodes=64").unwrap();
     let (space, ballast) = (Space::new(disk.path()), disk.path().join("ballast"));
     fs::create_dir(&ballast).unwrap();
     assert!((0..64).any(|name| File::create(ballast.join(name.to_string())).is_err()));

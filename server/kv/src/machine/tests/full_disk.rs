@@ -8,26 +8,19 @@ use rand::{RngCore, SeedableRng};
 
 use super::*;
 use crate::store::tests::Disk;
-use crate::store::tests::skip::skip;
 
 const MIB: usize = 1 << 20;
 /// More than may wait in memory for the store.
 const VALUES: usize = 100;
 
-fn full_disk() -> Option<(Disk, Bench, PathBuf)> {
-    let disk = match Disk::mount(600) {
-        Ok(disk) => disk,
-        Err(reason) => {
-            skip("a machine on a full disk", &reason, &["mount"]);
-            return None;
-        }
-    };
+fn full_disk() -> (Disk, Bench, PathBuf) {
+    let disk = Disk::mount(600).unwrap();
     let mut bench = Bench::new();
     bench.machine = open(&disk.path().join("kv"));
     bench.set("old", "value");
     bench.machine.flush().unwrap();
     let ballast = disk.fill(1 << 20);
-    Some((disk, bench, ballast))
+    (disk, bench, ballast)
 }
 
 /// Entries of one mebibyte each that cannot be compressed.
@@ -46,10 +39,9 @@ fn large_values(bench: &mut Bench) -> Vec<(GroupId, Entry)> {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn applies_go_on_in_memory_then_wait_and_reads_go_on() {
-    let Some((disk, mut bench, ballast)) = full_disk() else {
-        return;
-    };
+    let (disk, mut bench, ballast) = full_disk();
     let entries = large_values(&mut bench);
     let machine = &bench.machine;
     thread::scope(|scope| {
@@ -81,10 +73,9 @@ fn applies_go_on_in_memory_then_wait_and_reads_go_on() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_node_that_stops_does_not_wait_for_room() {
-    let Some((_disk, mut bench, _ballast)) = full_disk() else {
-        return;
-    };
+    let (_disk, mut bench, _ballast) = full_disk();
     let entries = large_values(&mut bench);
     let machine = &bench.machine;
     thread::scope(|scope| {

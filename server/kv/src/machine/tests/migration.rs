@@ -9,7 +9,6 @@ use crate::rows::head::Head;
 use crate::rows::{encode_change, revision_key};
 use crate::snapshot::tests::{Source, old_key_row, old_state_bytes, stored_rows};
 use crate::store::tests::Disk;
-use crate::store::tests::skip::skip;
 
 fn row_key(group: GroupId, key: &[u8]) -> Vec<u8> {
     [&group.0.to_be_bytes(), key].concat()
@@ -182,11 +181,9 @@ fn an_old_store_that_cannot_be_opened_is_moved_aside() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a tmpfs"]
 fn a_disk_that_is_too_small_is_named_before_anything_is_copied() {
-    let disk = match Disk::mount(200) {
-        Ok(disk) => disk,
-        Err(reason) => return skip("a migration on a full disk", &reason, &["mount"]),
-    };
+    let disk = Disk::mount(200).unwrap();
     let dir = disk.path().join("kv");
     copy_dir(legacy_store().path(), &dir);
     edit(&dir, "groups", |_| ()); // trims the journal, which was copied with its holes filled

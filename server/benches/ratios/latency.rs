@@ -13,7 +13,6 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::MACHINE;
 use crate::support::{Cluster, PATIENCE};
 
 const GROUP: u32 = 1;
@@ -23,9 +22,7 @@ const ROUNDS: u32 = 101;
 /// a busy machine. A timer of 40 ms is far beyond it.
 const AT_MOST: u32 = 10;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_request_costs_at_most_ten_times_its_sync_and_an_empty_call() {
-    let _alone = MACHINE.write().await;
+pub async fn run() {
     let cluster = Cluster::start(3);
     cluster.bootstrap(GROUP).await;
     let mut disk = tempfile::tempfile_in(&cluster.nodes[0].data_dir).unwrap();

@@ -1,0 +1,45 @@
+//! The p99 of quiet groups beside an abusive one, against twice its usual value.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::support::abuse::{Abuse, INTERVAL, abuse, hundred_groups, others};
+
+/// The quiet groups have stalls of their own, which decide single rounds.
+const ROUNDS: usize = 7;
+
+/// Medians of alternating rounds. The node needs a moment to notice an abuser, which is told apart.
+pub async fn run() {
+    let cluster = hundred_groups().await;
+    let node = &cluster.nodes[0];
+    let channel = &node.channel().await;
+    let mut worst: f64 = 0.0;
+    for kind in [
+        Abuse::SmallPuts,
+        Abuse::LargePuts,
+        Abuse::Ranges,
+        Abuse::Comparisons,
+        Abuse::Refused,
+        Abuse::Connections,
+    ] {
+        let (mut p99s, mut rates) = ([const { Vec::new() }; 3], Vec::new());
+        for _ in 0..ROUNDS {
+            others(channel, 1000).await;
+            p99s[0].push(others(channel, 2500).await);
+            let served = Arc::default();
+            let _abuse = abuse(node, kind, &served);
+            p99s[1].push(others(channel, 1000).await);
+            served.store(0, Relaxed);
+            p99s[2].push(others(channel, 2500).await);
+            rates.push(served.load(Relaxed) / (2500 * INTERVAL).as_secs());
+        }
+        let [alone, onset, beside] =
+            p99s.map(|mut rounds| *rounds.select_nth_unstable(ROUNDS / 2).1);
+        let ratio = beside.div_duration_f64(alone);
+        println!(
+            "{kind:?}: p99 alone {alone:.1?}, in the first 2 s {onset:.1?}, then {beside:.1?}: {ratio:.2} times; the abuser's calls/s {rates:?}"
+        );
+        worst = worst.max(ratio);
+    }
+    assert!(worst <= 2.0);
+}
