@@ -19,6 +19,7 @@ mod etcd_members;
 mod events;
 mod faulty_disk;
 mod full_disk;
+mod golden;
 mod hostile;
 mod isolation;
 mod kill;

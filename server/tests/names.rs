@@ -3,10 +3,8 @@
 mod member_urls;
 mod streams;
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
 use crate::support::cli::{add, bootstrap, done, member, refused, until};
+use crate::support::pages::http;
 use crate::support::{Cluster, Process, free_ports};
 use multiraft_proto::admin::NameGroupRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
@@ -48,21 +46,6 @@ async fn urls(host: &str, node: &Process) -> Vec<String> {
 /// A page of a node, as a tool without gRPC gets it.
 fn page(node: &Process, host: &str, path: &str) -> String {
     http(node, &format!("GET {path} HTTP/1.1\r\nHost: {host}"), &[])
-}
-
-/// What a node answers to a request of HTTP/1.1.
-fn http(node: &Process, head: &str, body: &[u8]) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", node.api_port)).unwrap();
-    let length = body.len();
-    write!(
-        stream,
-        "{head}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
-    )
-    .unwrap();
-    stream.write_all(body).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """The set of release ef8e1ed, which had keys and history alone: no transactions, compaction, names, leases or users.
 
-golden.py checks it. Run with the program of that release, this file writes it.
+server/tests/golden.rs checks it. Run with the program of that release, this file writes it.
 """
 
 import hashlib

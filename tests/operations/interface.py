@@ -2,7 +2,7 @@
 """Each command, flag, variable, RPC, message field and HTTP route of every release is still there.
 
 `interface.py PROGRAM BASE-PORT` checks. With MULTIRAFT_RELEASE=NAME it records golden/NAME/interface.txt from that program.
-A line of such a file is `SUBJECT: FACT FACT ...`. The settings of configuration files are checked by golden.py.
+A line of such a file is `SUBJECT: FACT FACT ...`. The settings of configuration files are checked by server/tests/golden.rs.
 """
 
 import http.client

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Writes golden/VERSION for a release, or golden/NAME with MULTIRAFT_RELEASE=NAME. The set of a released version never changes."""
 
+import hashlib
 import json
 import lzma
 import os
@@ -9,8 +10,7 @@ import shutil
 from pathlib import Path
 
 from etcd import call
-from golden import GROUP, LEASE, READER, ROOT, answers, current_set, new_node
-from support import HERE, PROGRAM, main, run, until
+from support import HERE, PROGRAM, Node, attempt, main, run, until
 
 # A value for each setting that has no default.
 FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics-port 8081 --otlp-endpoint http://localhost:4317
@@ -20,6 +20,37 @@ FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics
     --peer-crl-file peer-ca.crl --refuse-node 8,9 --zone a --join one:5000 --memory 4GiB --max-streams 5000""".split()
 # These exclude certificates, so they have a file of their own.
 INSECURE_FLAGS = "--seat 1 --cluster-secret-file secret --insecure-peers --insecure-clients".split()
+GROUP, LEASE, ROOT, READER = "orders", 7, "root:first", "reader:second"
+
+
+def new_node(*flags):
+    return Node(1, "--segment-size", "64KiB", *flags)
+
+
+def answers(node):
+    """What clients see of the group."""
+
+    def get(*words, user=ROOT):
+        command = ["kv", "get", *words, "--group", GROUP, "--user", user, "--json", "--timeout", "60s"]
+        done = attempt(PROGRAM, *command, "--endpoint", node.api)
+        return json.loads(done.stdout) if done.stdout else re.search(r"\(([A-Z_]+)\)", done.stderr)[1]
+
+    name, password = ROOT.split(":")
+    token = until("root logs in", lambda: call(node, GROUP, "Auth/Authenticate", (1, name), (2, password)))[2][0]
+    lease = call(node, GROUP, "Lease/LeaseTimeToLive", (1, LEASE), (2, 1), token=token.decode())
+    now = get("key/", "--prefix")
+    bulk = get("bulk/", "--prefix")["kvs"] + get("bulk/", "--prefix", "--rev", 10)["kvs"]
+    bulk += get("bulk/long/", "--prefix", "--rev", 410)["kvs"]  # old revisions are in the store's tables
+    return {
+        "revision": now["header"]["revision"],
+        "keys": now["kvs"],
+        "history": get("key/", "--prefix", "--rev", 4)["kvs"],
+        "compacted": get("key/changed", "--rev", 2),
+        "bulk": [len(bulk), hashlib.sha256(json.dumps(bulk, sort_keys=True).encode()).hexdigest()],
+        "lease": [lease[4][0], sorted(key.decode() for key in lease[5])],
+        "permitted": get("key/changed", user=READER)["kvs"],
+        "forbidden": get("key/log", user=READER),
+    }
 
 
 def write_settings(out):
@@ -58,7 +89,7 @@ def add_user(node, user):
 
 
 def write():
-    golden = HERE / "golden" / os.environ.get("MULTIRAFT_RELEASE", current_set().name)
+    golden = HERE / "golden" / os.environ.get("MULTIRAFT_RELEASE", run(PROGRAM, "--version").split()[1])
     assert not (golden / "data.tar.xz").exists(), f"{golden} exists: raise the version first"
     out = Path("set")
     out.mkdir()

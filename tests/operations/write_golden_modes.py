@@ -1,13 +1,8 @@
 #!/usr/bin/env python3
-"""The data of a cluster with a directory, and that of `multiraft etcd`, opens and gives its recorded answers.
-
-With MULTIRAFT_RELEASE=NAME the program's data is added to golden/NAME instead. The check starts all nodes at new addresses.
-"""
+"""Adds a cluster with a directory and a `multiraft etcd` member to golden/NAME, with MULTIRAFT_RELEASE=NAME."""
 
 import json
 import os
-import shutil
-from pathlib import Path
 
 from json_calls import Endpoint, b64
 from support import BASE_PORT, HERE, PROGRAM, Node, main, run, spawn, until
@@ -32,10 +27,6 @@ class Cluster:
         self.first, self.directories = self.nodes[0], [node.data for node in self.nodes]
         for node in self.nodes[1:]:
             node.arguments += ["--join", f"{host}:{self.first.port + 1}"]
-
-    def start(self):
-        for node in self.nodes:
-            node.start()
 
     def at(self, name, number=0):
         return Endpoint(self.nodes[number].port, multiraft_group=name)
@@ -66,12 +57,6 @@ class Cluster:
         records = json.loads(self.first.ask("group", "list", "--json"))["groups"]
         fields = "groupId", "tenantId", "isPinned", "policy"
         return found | {"records": {record["name"]: [record.get(field) for field in fields] for record in records}}
-
-    def change(self):
-        for name in TENANTS:
-            self.at(name).put("who", "a later version")
-        self.first.ask("group", "create", "deleted")
-        assert self.at("deleted").get("who") is None
 
     def end(self):
         self.first.stop()
@@ -115,9 +100,6 @@ class Member:
             "members": [[member["ID"], member["name"]] for member in root.members()],
         }
 
-    def change(self):
-        self.root().put("key", "third")
-
     def end(self):
         self.process.kill()
         self.process.wait()
@@ -134,20 +116,4 @@ def record(release):
         run("tar", "-cSJf", archive, "--owner=0", "--group=0", *mode.directories)
 
 
-def test():
-    for mode in Cluster("127.0.0.1"), Member("127.0.0.1"):
-        archives = sorted(HERE.glob(f"golden/*/{mode.name}.tar.xz"))
-        assert archives, f"no release has data of {mode.name}"
-        for archive in archives:
-            run("tar", "-xf", archive, "--no-same-owner")
-            mode.start()
-            found = mode.answers()
-            assert found == json.loads(archive.with_name(f"{mode.name}.json").read_text()), f"{archive}: {found}"
-            mode.change()
-            mode.end()
-            assert not list(Path().rglob("*damaged*")), f"{archive}: a file was set aside"
-            for directory in mode.directories:
-                shutil.rmtree(directory)
-
-
-main(lambda: record(release) if (release := os.environ.get("MULTIRAFT_RELEASE")) else test())
+main(lambda: record(os.environ["MULTIRAFT_RELEASE"]))

@@ -7,7 +7,6 @@
     reason = "a test fails by panicking"
 )]
 
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -42,13 +41,19 @@ async fn run(seed: u64, witnesses: u32, faults: &[Fault]) {
     let plan = Plan::draw(seed, &choice);
     // A history lasts a fixed time, so a stalled machine may leave too little to check. Each history must be sound.
     for _ in 0..ATTEMPTS {
-    let outcome = cluster::run(&plan, &settings("cluster")).await.unwrap();
-    let problems = outcome.problems.join("\n");
-    let dir = outcome.dir.display();
-    assert!(problems.is_empty(), "{problems}\nwritten down in {dir}");
-let checks = [Check::Events, Check::Transactions, Check::Reads];
-    if outcome.answered > 100 && checks.iter().all(|check| outcome.checked[check] > 0) && outcome.undecided == 0 && !outcome.fired.is_empty() { return; }
-    println!("{outcome:?}");
+        let outcome = cluster::run(&plan, &settings("cluster")).await.unwrap();
+        let problems = outcome.problems.join("\n");
+        let dir = outcome.dir.display();
+        assert!(problems.is_empty(), "{problems}\nwritten down in {dir}");
+        let checks = [Check::Events, Check::Transactions, Check::Reads];
+        if outcome.answered > 100
+            && checks.iter().all(|check| outcome.checked[check] > 0)
+            && outcome.undecided == 0
+            && !outcome.fired.is_empty()
+        {
+            return;
+        }
+        println!("{outcome:?}");
     }
     panic!("no history of {ATTEMPTS} had enough to check");
 }

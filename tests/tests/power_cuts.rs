@@ -1,7 +1,6 @@
 //! A few power cuts of real file systems, where that is possible.
 #![allow(missing_docs, reason = "a test")]
 
-
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::Command;
@@ -21,8 +20,8 @@ fn child(dir: &Path, seed: u64) -> Command {
 }
 
 fn check(result: Result<Summary, Impossible>) {
-let summary = result.unwrap();
-assert!(summary.acknowledged > 0, "{summary:?}");
+    let summary = result.unwrap();
+    assert!(summary.acknowledged > 0, "{summary:?}");
 }
 
 #[test]

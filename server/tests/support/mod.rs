@@ -141,8 +141,15 @@ impl Cluster {
 
 impl Process {
     fn spawn(id: u32, data_dir: PathBuf, arguments: Vec<String>) -> Self {
+        let mut node = Self::new(id, data_dir, arguments);
+        node.start();
+        node
+    }
+
+    /// A node that has not started yet.
+    pub fn new(id: u32, data_dir: PathBuf, arguments: Vec<String>) -> Self {
         let ports = free_ports(3);
-        let mut node = Self {
+        Self {
             id,
             api_port: ports[0],
             raft_port: ports[1],
@@ -151,9 +158,7 @@ impl Process {
             advertised_port: ports[1],
             arguments,
             child: None,
-        };
-        node.start();
-        node
+        }
     }
 
     pub fn start(&mut self) {

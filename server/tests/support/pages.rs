@@ -1,4 +1,4 @@
-//! The pages of a node's metrics port.
+//! The pages of a node.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -23,4 +23,19 @@ pub async fn until_page(node: &Process, path: &str, text: &str) {
         (response.contains(text), response)
     })
     .await;
+}
+
+/// What a node answers to a request of HTTP/1.
+pub fn http(node: &Process, head: &str, body: &[u8]) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", node.api_port)).unwrap();
+    let length = body.len();
+    write!(
+        stream,
+        "{head}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
+    )
+    .unwrap();
+    stream.write_all(body).unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    answer
 }
