@@ -7,6 +7,9 @@ import sys
 from pathlib import Path
 
 from support import PROGRAM, REPOSITORY, anchor
+
+sys.path.append(str(REPOSITORY / "tests/generate"))
+
 from write_settings import COMMAND, PAGE, render
 
 GENERATED = {"target", "node_modules", "corpus", "artifacts", "multiraft-data"}

@@ -1,5 +1,7 @@
 //! The records of a cluster's directory, and the rules by which they change. The crate has no clock and no I/O.
 //!
+//! This crate is internal to the `multiraft` program. Its released items keep working, and new ones are hidden.
+//!
 //! ```text
 //! orders, reports ─▶ Directory (at the leader) ─▶ Change ─▶ the directory's log ─▶ the Catalog of every node
 //! ```

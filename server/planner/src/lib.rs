@@ -1,5 +1,7 @@
 //! Where the voters of each group belong.
 //!
+//! This crate is internal to the `multiraft` program. Its released items keep working, and new ones are hidden.
+//!
 //! The planner has no clock, no I/O and no randomness. Its caller describes the cluster with [`Planner::set_node`] and
 //! [`Planner::set_group`], and carries out the [`Step`]s of each [`Planner::round`].
 //!

@@ -11,10 +11,13 @@ import json
 import os
 import statistics
 import threading
+import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
 
 from fleet import as_operator, form
 from json_calls import b64

@@ -14,6 +14,8 @@ import sys
 import time
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
+
 from support import PROGRAM, Node, cleanup, main, metric, need, run, spawn, until
 
 MINUTES = float(sys.argv[3]) if len(sys.argv) > 3 else 60

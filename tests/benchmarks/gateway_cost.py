@@ -14,6 +14,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
+
 from json_calls import Endpoint, b64
 from support import BASE_PORT, PROGRAM, main, spawn
 
