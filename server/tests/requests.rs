@@ -1,7 +1,6 @@
 //! What clients get from nodes that cannot answer: a word where to go, and never an empty store.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use crate::support::{Cluster, PATIENCE, Process, bootstrap, put, to_group};
 use multiraft_proto::admin::DrainRequest;

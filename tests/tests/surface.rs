@@ -125,7 +125,7 @@ impl Names {
             let exports = self.modules.entry(path.to_owned()).or_default();
             match item {
                 Item::Use(it) if is_public(&it.vis, &it.attrs) => {
-                    exports.extend(imported(&it.tree, ""))
+                    exports.extend(imported(&it.tree, ""));
                 }
                 Item::Mod(it) if is_shown(&it.attrs) => {
                     let inner = format!("{path}::{}", it.ident);
@@ -133,7 +133,7 @@ impl Names {
                     self.read_module(&inner, dir, it);
                 }
                 _ => {
-                    exports.extend(declared(item).map(|name| (name.to_string(), name.to_string())))
+                    exports.extend(declared(item).map(|name| (name.to_string(), name.to_string())));
                 }
             }
         }
