@@ -126,3 +126,9 @@ fn the_program_stands_in_for_etcd() {
 fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
     passes("documents");
 }
+
+#[test]
+#[ignore = "needs Python 3.11 and grpcurl"]
+fn the_walk_through_of_the_node_api_works() {
+    passes("node_api");
+}
