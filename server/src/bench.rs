@@ -12,7 +12,7 @@ use multiraft_server_service::config::CLUSTER_ID;
 use multiraft_transport::Authentication;
 
 use crate::certs;
-use crate::cli::{BenchArgs, ConnectionArgs, Failure};
+use crate::cli::{BenchArgs, BenchCommand, ConnectionArgs, Failure};
 
 /// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
@@ -22,9 +22,9 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
         .map_err(failure)
 }
 
-/// The subcommand that [`BenchArgs`] cannot gain.
+/// The subcommands of `multiraft bench`.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Tenants {
+pub(crate) enum BenchVerb {
     /// Play many Kubernetes control planes against any etcd v3 endpoint.
     ///
     /// The benchmark writes keys below /multiraft-bench/, and leaves them there.
@@ -37,14 +37,20 @@ pub(crate) enum Tenants {
         #[command(flatten)]
         connection: ConnectionArgs,
     },
+    #[command(flatten)]
+    Offline(BenchCommand),
 }
 
-impl Tenants {
+impl BenchVerb {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let Self::Tenants { args, connection } = self;
-        tenants::run(args, connection.options(), connection.json)
-            .await
-            .map_err(failure)
+        match self {
+            Self::Offline(command) => run(BenchArgs { command }).await,
+            Self::Tenants { args, connection } => {
+                tenants::run(args, connection.options(), connection.json)
+                    .await
+                    .map_err(failure)
+            }
+        }
     }
 }
 

@@ -28,7 +28,8 @@ use rcgen::{
 };
 use x509_parser::prelude::{GeneralName, Pem};
 
-use crate::cli::{CertsCommand, ClientCertArgs, Failure, InitCertsArgs, NodeCertArgs, print_line};
+use crate::cli::{CertsVerb, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, print_line};
+pub use crate::compat::certs_command::run;
 
 /// Signs for clients, and what nodes show them.
 const CLIENTS: &str = "ca";
@@ -40,13 +41,14 @@ const AUTHORITY_DAYS: u16 = 3650;
 const BEFORE: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Does what the arguments ask for.
-pub fn run(command: &CertsCommand) -> Result<(), Failure> {
-    match command {
-        CertsCommand::Init(args) => init(args),
-        CertsCommand::Node(args) => node(args, None),
-        CertsCommand::Client(args) => client(args),
-        CertsCommand::Revoke(args) => revoke::run(args),
+impl CertsVerb {
+    pub(crate) fn run(&self) -> Result<(), Failure> {
+        match self {
+            Self::Init(args) => init(args),
+            Self::Node(args) => node(args),
+            Self::Client(args) => client(args),
+            Self::Revoke(args) => revoke::run(args),
+        }
     }
 }
 
@@ -117,11 +119,10 @@ impl Holder {
 }
 
 /// `certs node`. A seat takes the place of the node's id.
-pub(crate) fn node(args: &NodeCertArgs, seat: Option<u32>) -> Result<(), Failure> {
-    let (dir, holder) = (
-        &args.dir,
-        seat.map_or(Holder::Node(args.node), Holder::Seat),
-    );
+fn node(args: &HolderArgs) -> Result<(), Failure> {
+    let (dir, seat) = (&args.dir, args.seat);
+    let holder = seat.map(Holder::Seat).or(args.node.map(Holder::Node));
+    let holder = holder.expect("clap requires a seat or a node");
     let cluster = make_for(holder, dir, &args.host, args.days)?;
     let title = holder.title();
     let join = seat.map_or("", |_| " --join RAFT_ADDRESS");

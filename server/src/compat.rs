@@ -1,8 +1,10 @@
-//! The module paths and type names of this crate's public API. The items are defined in the service and client crates.
+//! The released Rust API of this crate: its module paths, its type names, and adapters to the present code.
+//!
+//! Each item is listed by name. A module that was re-exported whole would publish all that it gains later.
 
-pub use multiraft_server_service::groups::{condition, convert, events};
-pub use multiraft_server_service::telemetry::traces;
-pub use multiraft_server_service::{config, node};
+pub(crate) mod certs_command;
+pub(crate) mod command_line;
+pub(crate) mod new_member;
 
 /// Roles on a node.
 pub mod access {
@@ -12,7 +14,10 @@ pub mod access {
 
 /// The node's own gRPC services.
 pub mod api {
-    pub use multiraft_server_service::api::node;
+    /// The Node service.
+    pub mod node {
+        pub use multiraft_server_service::api::node::NodeService;
+    }
 
     /// The Admin service.
     pub mod admin {
@@ -26,17 +31,141 @@ pub mod backend {
     pub use multiraft_server_service::groups::local::HostBackend;
 }
 
+/// The health of a node.
+pub mod condition {
+    pub use multiraft_server_service::groups::condition::{condition, tell, watch};
+}
+
+/// The settings of a node.
+pub mod config {
+    pub use multiraft_server_service::config::{
+        API_PORT, CLUSTER_ID, CORRUPT_CHECK_TIME, ClientLimits, Config, ConfigError, DEFAULT_GROUP,
+        DefaultGroup, EtcdMember, GROUP_DOMAIN, Given, HEARTBEATS_PER_ELECTION, HOST, Listen,
+        MIN_QUEUE_BYTES, OPERATOR, PeerIdentity, Quota, Quotas, RAFT_PORT, Retention, Role, Roles,
+        Settings, TlsPolicy, Tuning, is_near_quota,
+    };
+
+    /// The flags of `serve`.
+    pub mod args {
+        pub use multiraft_server_service::config::args::{
+            CompactionMode, EntryCompression, HistoryArgs, LogFormat, LoggingArgs, SegmentArgs,
+            ServeArgs, SnapshotArgs,
+        };
+    }
+
+    /// The flags for limits.
+    pub mod limit_args {
+        pub use multiraft_server_service::config::limit_args::LimitArgs;
+    }
+
+    /// The spellings that all flags accept.
+    pub mod spelling {
+        pub use multiraft_server_service::config::spelling::{parse_switch, with_usual_spellings};
+    }
+
+    /// The flags for TLS.
+    pub mod tls_args {
+        pub use multiraft_server_service::config::tls_args::{PeerArgs, TlsArgs};
+    }
+
+    /// Parsers for the values of flags.
+    pub mod values {
+        pub use multiraft_server_service::config::values::{
+            parse_duration, parse_group, parse_period,
+        };
+    }
+}
+
+/// Conversions between messages and the engine's types.
+pub mod convert {
+    pub use multiraft_server_service::groups::convert::{
+        bootstrap_status, group, group_id, group_status, import_status, join_status, leave_status,
+        member_configs, node_id, patience, recover_status, role_in, timeout,
+    };
+}
+
 /// The etcd v3 API.
 pub mod etcd {
-    pub use multiraft_server_service::access::certificate;
-    pub use multiraft_server_service::api::etcd::{
-        ETCD_VERSION, auth, cluster, election, kv, lease, lock, maintenance, watch,
-    };
-    pub use multiraft_server_service::api::http::health as pages;
+    pub use multiraft_server_service::api::etcd::ETCD_VERSION;
     pub use multiraft_server_service::error::BackendError;
-    pub use multiraft_server_service::groups::{
-        Backend, Gate, HeaderInfo, backend, corruption, gate, outcome as answer, status,
-    };
+    pub use multiraft_server_service::groups::{Backend, Gate, HeaderInfo};
+
+    /// The Auth service.
+    pub mod auth {
+        pub use multiraft_server_service::api::etcd::auth::AuthService;
+    }
+
+    /// The Cluster service.
+    pub mod cluster {
+        pub use multiraft_server_service::api::etcd::cluster::ClusterService;
+    }
+
+    /// The Election service.
+    pub mod election {
+        pub use multiraft_server_service::api::etcd::election::ElectionService;
+    }
+
+    /// The KV service.
+    pub mod kv {
+        pub use multiraft_server_service::api::etcd::kv::KvService;
+    }
+
+    /// The Lease service.
+    pub mod lease {
+        pub use multiraft_server_service::api::etcd::lease::LeaseService;
+    }
+
+    /// The Lock service.
+    pub mod lock {
+        pub use multiraft_server_service::api::etcd::lock::LockService;
+    }
+
+    /// The Maintenance service.
+    pub mod maintenance {
+        pub use multiraft_server_service::api::etcd::maintenance::MaintenanceService;
+    }
+
+    /// The Watch service.
+    pub mod watch {
+        pub use multiraft_server_service::api::etcd::watch::WatchService;
+    }
+
+    /// The responses of the state machine.
+    pub mod answer {
+        pub use multiraft_server_service::groups::outcome::Answer;
+    }
+
+    /// What the services need of a node.
+    pub mod backend {
+        pub use multiraft_server_service::groups::backend::{Backend, BackendError, HeaderInfo};
+    }
+
+    /// Client certificates.
+    pub mod certificate {
+        pub use multiraft_server_service::access::certificate::{
+            ClientCertificate, ClientNames, TENANT_URI, expiry, tenant_uri,
+        };
+    }
+
+    /// The comparison of replicas.
+    pub mod corruption {
+        pub use multiraft_server_service::groups::corruption::watch;
+    }
+
+    /// The entry of requests into their groups.
+    pub mod gate {
+        pub use multiraft_server_service::groups::gate::{Gate, needs_leader};
+    }
+
+    /// The health and version pages.
+    pub mod pages {
+        pub use multiraft_server_service::api::http::health::router;
+    }
+
+    /// Errors as etcd's clients know them.
+    pub mod status {
+        pub use multiraft_server_service::groups::status::{failed, refused};
+    }
 
     /// The memory budget of responses.
     pub mod answers {
@@ -66,9 +195,31 @@ pub mod etcd {
     }
 }
 
+/// The events of a node.
+pub mod events {
+    pub use multiraft_server_service::groups::events::EventHub;
+
+    /// The delivery of events to watchers.
+    pub mod feed {
+        pub use multiraft_server_service::groups::events::feed::{
+            Feed, LOT, Lost, PAUSE, RING_EVENTS, Watcher,
+        };
+    }
+}
+
 /// The metrics page and its port.
 pub mod metrics_http {
     pub use multiraft_server_service::api::http::metrics::{Metrics, serve};
+}
+
+/// A running node.
+pub mod node {
+    pub use multiraft_server_service::node::{Node, NodeError};
+
+    /// A node in place of an etcd member.
+    pub mod member {
+        pub use multiraft_server_service::node::member::{Entry, ask_for_members};
+    }
 }
 
 /// The metrics of gRPC calls.
@@ -88,4 +239,9 @@ pub mod tenants {
 pub mod tls {
     pub use multiraft_server_client::tls::client_tls;
     pub use multiraft_server_service::access::tls::{Certificates, Uncertified};
+}
+
+/// The traces of slow requests.
+pub mod traces {
+    pub use multiraft_server_service::telemetry::traces::{Kind, Traces};
 }

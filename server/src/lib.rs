@@ -18,3 +18,6 @@ pub mod serve;
 pub mod stop;
 
 pub use compat::*;
+
+/// The release, and the commit if `build.rs` has found one.
+const VERSION: &str = env!("PROGRAM_VERSION");

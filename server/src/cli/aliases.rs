@@ -16,20 +16,22 @@ use multiraft_server_client::groups::bootstrap_each;
 use multiraft_server_client::{Client, GroupRef};
 use multiraft_server_service::config::DEFAULT_GROUP;
 
-use super::backup_verbs::{BumpArgs, hex};
-use super::key_client::may_name_group;
+use super::group::backup_verbs::{self, BumpArgs, hex};
+use super::group::{member_verbs, recover_verb, upkeep_verbs};
+use super::kv::key_client::may_name_group;
+use super::kv::kv_verbs;
+use super::node::node_args::Decommission;
+use super::node::node_verbs;
+use super::node::watch_verb::{self, Watch};
 use super::output::print_answer;
-use super::placement_verbs::WaitArgs;
 use super::status_table::{node_rows, replica_rows};
 use super::{
-    AddArgs, ConnectionArgs, DecommissionArgs, DelArgs, DrainArgs, ExportArgs, Failure, GetArgs,
-    ImportArgs, JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs,
-    ReplicaArgs, RoleName, SourceArgs, TransferArgs, WatchArgs, backup_verbs, escape, json_line,
-    kv_verbs, member_verbs, node_verbs, print_line, printable, recover_verb, status_verbs,
-    upkeep_verbs, watch_verb,
+    AddArgs, ConnectionArgs, DelArgs, DrainArgs, ExportArgs, Failure, GetArgs, ImportArgs,
+    JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs, ReplicaArgs,
+    RoleName, SourceArgs, TransferArgs, escape, json_line, print_line, printable, status_verbs,
 };
 
-/// The aliases. [`Invocation`](super::Invocation) hides them.
+/// The aliases. [`with_aliases`](super::tree::with_aliases) hides them.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Alias {
     /// Replaced by `group create`.
@@ -73,7 +75,7 @@ pub(crate) enum Alias {
     /// Replaced by `node drain`.
     Drain(ConnectionArgs),
     /// Replaced by `node decommission`.
-    Decommission(DecommissionArgs),
+    Decommission(Decommission),
     /// Replaced by `group recover-quorum`.
     RecoverQuorum(RecoverArgs),
     /// Replaced by `group export`.
@@ -81,7 +83,7 @@ pub(crate) enum Alias {
     /// Replaced by `group import`.
     Import(BackupFile),
     /// Replaced by `node watch`.
-    Watch(WatchArgs),
+    Watch(Watch),
     /// Replaced by `node status` and `group status`.
     Status {
         /// The id of a group to show.
@@ -200,9 +202,9 @@ impl Alias {
             Self::Compact(group) => upkeep_verbs::compact_log(replica(group).await?).await,
             Self::Drain(connection) => {
                 let node = first_reachable(connection).await?;
-                upkeep_verbs::drain(DrainArgs { node }).await
+                node_verbs::drain(DrainArgs { node }).await
             }
-            Self::Decommission(args) => node_verbs::decommission(args, WaitArgs::default()).await,
+            Self::Decommission(args) => node_verbs::decommission(args).await,
             Self::RecoverQuorum(args) => recover_verb::recover_quorum(args).await,
             Self::Export(args) => export(args).await,
             Self::Import(args) => import(args).await,
@@ -323,7 +325,7 @@ async fn import(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
         follow: false,
         connection,
     };
-    backup_verbs::import_with(args, BumpArgs::default(), announce_import).await
+    backup_verbs::import(args, BumpArgs::default(), announce_import).await
 }
 
 fn announce_import(

@@ -4,30 +4,23 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use multiraft_server_service::config::CLUSTER_ID;
+use multiraft_transport::credentials::SEAT_STRIDE;
 
 use super::parsers::{parse_file_name, parse_host_name};
 
-/// The arguments of `multiraft certs`.
-#[derive(Debug, Clone, Args)]
+/// The subcommands of `multiraft certs`.
+#[derive(Debug, Subcommand)]
 #[command(after_long_help = "Examples:\n  \
     multiraft certs init                                       creates the CAs of a new cluster\n  \
     multiraft certs node --node 1 --host one.example           for each node; prints its `serve` flags\n  \
     multiraft certs client --name multiraft-operator           for an operator\n  \
     multiraft certs client --name shop --host orders.localhost for a client of one group\n\n\
     Anyone with ca.key or peer-ca.key can issue any certificate. Do not store these files on a node.")]
-pub struct CertsArgs {
-    /// The subcommand.
-    #[command(subcommand)]
-    pub command: CertsCommand,
-}
-
-/// The subcommands of `multiraft certs`.
-#[derive(Debug, Clone, Subcommand)]
-pub enum CertsCommand {
+pub(crate) enum CertsVerb {
     /// Create a cluster's two CAs, one for clients and one for peers.
     Init(InitCertsArgs),
     /// Issue a node's two certificates, one for the API and one for peers.
-    Node(NodeCertArgs),
+    Node(HolderArgs),
     /// Issue a client certificate.
     Client(ClientCertArgs),
     /// Add certificates to the CRLs of their CAs.
@@ -62,14 +55,19 @@ pub struct InitCertsArgs {
 }
 
 /// The arguments of `multiraft certs node`.
-#[derive(Debug, Clone, Args)]
-pub struct NodeCertArgs {
+#[derive(Debug, Args)]
+pub(crate) struct HolderArgs {
     /// The directory that `certs init` created.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
     /// The id of the node.
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
-    pub node: u32,
+    #[arg(long, value_name = "ID", required_unless_present = "seat", value_parser = clap::value_parser!(u32).range(1..))]
+    pub node: Option<u32>,
+    /// The number of a seat, instead of --node.
+    ///
+    /// The peer certificate is valid for all node ids of the seat. Seat 3 has the ids 3, 10003, 20003 and so on.
+    #[arg(long, value_name = "SEAT", conflicts_with = "node", value_parser = clap::value_parser!(u32).range(1..i64::from(SEAT_STRIDE)))]
+    pub seat: Option<u32>,
     /// The host names or addresses that clients use to reach the node, separated by commas.
     ///
     /// The certificate always includes localhost, 127.0.0.1 and the names below localhost.

@@ -108,31 +108,6 @@ pub(super) fn report_warning(warning: Warning) {
 }
 
 impl Failure {
-    /// The failure of a call as the client library reported it. Any other failure is returned as the error.
-    pub(super) fn into_call_error(self) -> Result<ClientError, Self> {
-        match self {
-            Self::Status {
-                what,
-                endpoint,
-                status,
-            } => Ok(ClientError::Status {
-                what,
-                endpoint,
-                status,
-            }),
-            Self::Timeout {
-                what,
-                endpoint,
-                timeout,
-            } => Ok(ClientError::Timeout {
-                what,
-                endpoint,
-                timeout,
-            }),
-            other => Err(other),
-        }
-    }
-
     /// A failure of a node in this process.
     pub fn node(what: &'static str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Node {

@@ -21,7 +21,7 @@ pub fn print_line(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes a line to standard error. A closed standard error cannot be reported.
-pub(super) fn print_note(text: &str) {
+pub(crate) fn print_note(text: &str) {
     writeln!(io::stderr(), "{text}").ok();
 }
 

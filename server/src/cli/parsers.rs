@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use multiraft_server_client::address::parse_host;
+
 /// A user with a password, as in `root:secret`.
 pub(super) fn parse_user(text: &str) -> Result<(String, String), String> {
     let (name, password) = text.split_once(':').ok_or("write NAME:PASSWORD")?;
@@ -9,7 +11,7 @@ pub(super) fn parse_user(text: &str) -> Result<(String, String), String> {
 }
 
 /// The name of a host or an address, for a certificate; `*.example.com` stands for all names right below example.com.
-pub(super) fn parse_host_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_host_name(text: &str) -> Result<String, String> {
     let is_label = |label: &str| {
         let mut bytes = label.bytes();
         !label.is_empty() && bytes.all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
@@ -46,5 +48,24 @@ pub(super) fn parse_dns_label(text: &str) -> Result<String, String> {
         Ok(text.to_owned())
     } else {
         Err("write up to 63 lowercase letters, digits and inner hyphens".to_owned())
+    }
+}
+
+pub(super) fn parse_voters(text: &str) -> Result<u32, &'static str> {
+    let voters = text.trim().parse().ok();
+    voters
+        .filter(|voters| [1, 3, 5].contains(voters))
+        .ok_or("write 1, 3 or 5")
+}
+
+/// A host with its port.
+#[derive(Debug, Clone)]
+pub(crate) struct Address(pub String);
+
+pub(super) fn parse_address(text: &str) -> Result<Address, String> {
+    match parse_host(text)? {
+        (host, Some(port)) if host.contains(':') => Ok(Address(format!("[{host}]:{port}"))),
+        (host, Some(port)) => Ok(Address(format!("{host}:{port}"))),
+        (_, None) => Err("the port is missing: write HOST:PORT".to_owned()),
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use indicatif::HumanBytes;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::policy::Retention;
-use multiraft_proto::cluster::{Changed, GroupRecord, Move, NodeRecord};
+use multiraft_proto::cluster::{Changed, GroupRecord, Move, MoveState, NodeRecord};
 use multiraft_server_client::text::ids_text;
 use multiraft_server_service::config::values::parse_duration;
 
@@ -109,6 +109,13 @@ pub(super) fn move_text(step: Option<Move>) -> String {
     )
 }
 
+pub(super) fn under_way(step: &MoveState) -> String {
+    match &*step.waits_for {
+        "" => format!("{} %", step.percent),
+        cause => format!("{} %, waiting: {}", step.percent, escape(cause.as_bytes())),
+    }
+}
+
 /// A duration in milliseconds; at least one.
 pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
     let millis = u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX);
@@ -148,4 +155,13 @@ pub(super) fn time_until(end_millis: u64) -> String {
             seconds.next_multiple_of(60)
         },
     )
+}
+
+/// As in `node 1, node 2`.
+pub(super) fn nodes_text(nodes: &[u32]) -> String {
+    if nodes.is_empty() {
+        return "nobody".to_owned();
+    }
+    let nodes: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
+    nodes.join(", ")
 }

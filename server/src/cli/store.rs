@@ -12,14 +12,6 @@ use tempfile::NamedTempFile;
 
 use super::{Failure, print_line};
 
-/// The subcommand `store`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum Store {
-    /// Work on the key-value store of a stopped node.
-    #[command(subcommand)]
-    Store(StoreCommand),
-}
-
 /// The subcommands of `multiraft store`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
@@ -50,13 +42,11 @@ pub(crate) enum StoreCommand {
     },
 }
 
-impl Store {
+impl StoreCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
         match self {
-            Self::Store(StoreCommand::Downgrade { dir }) => Self::downgrade(&dir),
-            Self::Store(StoreCommand::Salvage { dir, group, file }) => {
-                Self::salvage(&dir, GroupId(group), &file)
-            }
+            Self::Downgrade { dir } => Self::downgrade(&dir),
+            Self::Salvage { dir, group, file } => Self::salvage(&dir, GroupId(group), &file),
         }
     }
 

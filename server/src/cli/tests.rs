@@ -23,7 +23,7 @@ fn parse_client(line: &str) -> ClientCommand {
 #[test]
 fn the_command_line_is_consistent() {
     Cli::command().debug_assert();
-    Invocation::command().debug_assert();
+    tree::with_aliases().debug_assert();
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn every_verb_and_flag_is_explained_in_sentences() {
         }
     }
     check(&Cli::command());
-    check(&Invocation::visible_command());
+    check(&tree::Tree::command());
 }
 
 #[test]

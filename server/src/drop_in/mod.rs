@@ -34,6 +34,7 @@ pub(crate) const NAME: &str = "etcd";
 
 /// The arguments of `multiraft etcd`. They have Go's syntax, so [`flags`] reads them.
 #[derive(Debug, Args)]
+#[command(after_long_help = table::help(), disable_help_flag = true)]
 pub(crate) struct EtcdArgs {
     /// The flags of etcd.
     #[arg(
@@ -42,16 +43,6 @@ pub(crate) struct EtcdArgs {
         allow_hyphen_values = true
     )]
     words: Vec<String>,
-}
-
-/// The subcommand.
-pub(crate) fn command() -> clap::Command {
-    let command = EtcdArgs::augment_args(clap::Command::new(NAME));
-    command
-        .about("Run a node in place of one etcd member, with etcd's flags")
-        .long_about(None)
-        .after_long_help(table::help())
-        .disable_help_flag(true)
 }
 
 /// The program's arguments, with the subcommand in front if the program is called `etcd`.
@@ -89,7 +80,7 @@ impl EtcdArgs {
                 return print_line(&format!("Usage: etcd [FLAG]...\n\n{}", table::help()));
             }
             Request::Version => {
-                let own = env!("CARGO_PKG_VERSION");
+                let own = crate::VERSION;
                 return print_line(&format!(
                     "etcd Version: {ETCD_VERSION}\nmultiraft Version: {own}"
                 ));

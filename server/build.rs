@@ -1,0 +1,42 @@
+//! Gives `--version` the commit. Its sources are `SOURCE_COMMIT`, then `git archive`, then the checkout. All may be missing.
+//!
+//! Cargo runs this script again only when that variable or the checkout's HEAD changes. Uncommitted changes are not marked.
+
+use std::path::Path;
+use std::process::Command;
+
+/// `git archive` replaces this text with the commit: see `.gitattributes`.
+const ARCHIVED: &str = "$Format:%H$";
+
+fn main() {
+    println!("cargo::rerun-if-env-changed=SOURCE_COMMIT");
+    let commit = std::env::var("SOURCE_COMMIT")
+        .ok()
+        .or_else(|| (!ARCHIVED.starts_with('$')).then(|| ARCHIVED.to_owned()))
+        .or_else(checked_out)
+        .filter(|commit| !commit.is_empty())
+        .map_or_else(String::new, |commit| format!(" ({commit:.7})"));
+    let release = env!("CARGO_PKG_VERSION");
+    println!("cargo::rustc-env=PROGRAM_VERSION={release}{commit}");
+}
+
+fn checked_out() -> Option<String> {
+    let commit = git(&["rev-parse", "HEAD"])?;
+    let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
+    let path = |name: &str| git(&["rev-parse", "--git-path", name]);
+    let table = path("reftable").filter(|table| Path::new(table).exists());
+    for file in [path("HEAD")?, table.or_else(|| path(&branch))?] {
+        // A missing file would rerun the script at each build. A packed branch gets its file with the next commit.
+        let watched = Path::new(&file).ancestors().find(|path| path.exists())?;
+        println!("cargo::rerun-if-changed={}", watched.display());
+    }
+    Some(commit)
+}
+
+/// Asks only the workspace's own repository. A copy of the sources may lie inside another one.
+fn git(arguments: &[&str]) -> Option<String> {
+    let mut git = Command::new("git");
+    let output = git.arg("--git-dir=../.git").args(arguments).output().ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    output.status.success().then(|| text.trim().to_owned())
+}

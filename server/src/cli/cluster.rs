@@ -1,0 +1,162 @@
+//! `multiraft cluster` and `multiraft top`.
+
+mod cluster_verbs;
+mod plan_verb;
+mod recover_verb;
+pub(crate) mod top_verb;
+mod version_verb;
+
+use clap::{Args, Subcommand};
+use multiraft_proto::cluster::{AdoptRequest, InitRequest, UpdateClusterRequest};
+
+use self::cluster_verbs::{adopt, confirm, init, set, update};
+use self::plan_verb::PlanArgs;
+use self::recover_verb::RecoverClusterArgs;
+use super::parsers::{Address, parse_address, parse_voters};
+use super::record_text::parse_millis;
+use super::{ConnectionArgs, Failure, TopArgs};
+
+/// In task order: found, inspect, steer and recover.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterVerb {
+    /// Found the cluster's directory, which places, routes and heals groups.
+    #[command(
+        after_long_help = "The first endpoint founds the directory. It enrols the other endpoints, and all nodes that share \
+        groups with them, while they serve. All these nodes must respond. Existing groups are pinned until `group manage`. The \
+        subcommand is safe to repeat.\n\n\
+        AN ENROLLED DISK CANNOT GO BACK TO AN EARLIER RELEASE.\n\n\
+        Further nodes start with `serve --join RAFT_ADDRESS`.\n\n\
+        Examples:\n  \
+        multiraft cluster init --endpoint a:8080\n  \
+        multiraft cluster init --endpoint a:8080,b:8080,c:8080 --dry-run"
+    )]
+    Init {
+        #[command(flatten)]
+        settings: Settings,
+        /// Show the nodes, obstacles and conflicts, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Enrol running nodes, with their groups.
+    #[command(
+        after_long_help = "All nodes that share groups with the named nodes are enrolled too. An enrolled disk cannot go back \
+        to an earlier release.\n\n\
+        Example:\n  multiraft cluster adopt d:5000 e:5000 --endpoint a:8080"
+    )]
+    Adopt {
+        /// The Raft addresses of the nodes.
+        #[arg(value_name = "RAFT_ADDRESS", required = true, value_delimiter = ',', value_parser = parse_address)]
+        addresses: Vec<Address>,
+        /// Show the nodes, obstacles and conflicts, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Show the cluster's health and problems.
+    ///
+    /// The output is one screen of `top`.
+    Status(ConnectionArgs),
+    /// Show the versions of the endpoints and their peers.
+    ///
+    /// The output also says whether an upgrade is complete.
+    Version(ConnectionArgs),
+    /// Show what the planner will do, and what blocks it.
+    Plan(PlanArgs),
+    /// Change the settings of the cluster.
+    #[command(
+        after_long_help = "Settings that are not given stay as they are.\n\nExample:\n  multiraft cluster set --dead-after 30m"
+    )]
+    Set {
+        #[command(flatten)]
+        settings: Settings,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
+    /// Stop the planner from starting moves.
+    #[command(
+        after_long_help = "A paused planner heals no group. Moves that are under way continue.\n\nExample:\n  multiraft cluster pause"
+    )]
+    Pause(ConnectionArgs),
+    /// Let a paused planner start moves again.
+    #[command(after_long_help = "Example:\n  multiraft cluster resume")]
+    Resume(ConnectionArgs),
+    /// Confirm that the silent nodes have failed, so that their replicas are replaced.
+    #[command(
+        after_long_help = "The planner stops when many nodes are silent at once, because a partition is the more likely cause. \
+        `cluster plan --without-node` shows the moves that would follow.\n\n\
+        Example:\n  multiraft cluster confirm"
+    )]
+    Confirm(ConnectionArgs),
+    /// Rebuild a directory that has permanently lost its quorum.
+    Recover(RecoverClusterArgs),
+}
+
+/// The settings of a cluster.
+#[derive(Debug, Args)]
+pub(crate) struct Settings {
+    /// The silence after which a node's replicas are replaced.
+    ///
+    /// A new cluster has 10m.
+    #[arg(long, value_name = "TIME", value_parser = parse_millis)]
+    dead_after: Option<u64>,
+    /// The default number of voters of a new group: 1, 3 or 5.
+    ///
+    /// A new cluster has 3.
+    #[arg(long, value_name = "COUNT", value_parser = parse_voters)]
+    voters: Option<u32>,
+}
+
+impl ClusterVerb {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        let paused = |is_paused| UpdateClusterRequest {
+            is_paused: Some(is_paused),
+            ..UpdateClusterRequest::default()
+        };
+        match self {
+            Self::Init {
+                settings,
+                dry_run,
+                connection,
+            } => {
+                let request = InitRequest {
+                    dead_after_millis: settings.dead_after.unwrap_or_default(),
+                    default_voters: settings.voters.unwrap_or_default(),
+                    is_dry_run: dry_run,
+                    ..InitRequest::default()
+                };
+                init(request, &connection).await
+            }
+            Self::Adopt {
+                addresses,
+                dry_run,
+                connection,
+            } => {
+                let request = AdoptRequest {
+                    raft_addresses: addresses.into_iter().map(|address| address.0).collect(),
+                    is_dry_run: dry_run,
+                };
+                adopt(request, &connection).await
+            }
+            Self::Status(connection) => {
+                top_verb::top(&TopArgs {
+                    once: true,
+                    connection,
+                })
+                .await
+            }
+            Self::Version(connection) => version_verb::version(&connection).await,
+            Self::Plan(args) => plan_verb::plan(args).await,
+            Self::Pause(connection) => update("cluster pause", paused(true), &connection).await,
+            Self::Resume(connection) => update("cluster resume", paused(false), &connection).await,
+            Self::Confirm(connection) => confirm(&connection).await,
+            Self::Set {
+                settings,
+                connection,
+            } => set(&settings, &connection).await,
+            Self::Recover(args) => recover_verb::recover_cluster(args).await,
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The verbs for a cluster's directory as a whole.
+
+use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest, UpdateClusterRequest};
+use multiraft_server_client::cluster::{self, Directory};
+use multiraft_server_client::text::{groups, ids_text};
+
+use super::Settings;
+use crate::cli::output::{print_answer, print_note};
+use crate::cli::record_text::{print_changed, print_warnings, time_text};
+use crate::cli::{ConnectionArgs, Failure, escape};
+
+const NO_WAY_BACK: &str = "note: an enrolled disk cannot go back to an earlier release";
+
+pub(super) async fn init(request: InitRequest, connection: &ConnectionArgs) -> Result<(), Failure> {
+    print_note(NO_WAY_BACK);
+    let verb = if request.is_dry_run { WOULD_BE } else { ARE };
+    let found = cluster::init(request.clone(), &connection.options()).await?;
+    if found.was_done && (request.dead_after_millis, request.default_voters) != (0, 0) {
+        print_note(
+            "note: the directory exists, and keeps its settings: `multiraft cluster set` changes them",
+        );
+    }
+    print_adoption("cluster init", verb, &found, connection)
+}
+
+pub(super) async fn adopt(
+    request: AdoptRequest,
+    connection: &ConnectionArgs,
+) -> Result<(), Failure> {
+    let directory = Directory::connect("cluster adopt", &connection.options()).await?;
+    print_note(NO_WAY_BACK);
+    let verb = if request.is_dry_run { WOULD_BE } else { ARE };
+    print_adoption(
+        "cluster adopt",
+        verb,
+        &directory.adopt(request).await?,
+        connection,
+    )
+}
+
+const ARE: &str = "are enrolled";
+const WOULD_BE: &str = "would be enrolled";
+
+/// A dry run that finds obstacles fails, as the real one would.
+fn print_adoption(
+    what: &'static str,
+    verb: &str,
+    found: &AdoptResponse,
+    connection: &ConnectionArgs,
+) -> Result<(), Failure> {
+    let nodes: Vec<u32> = found.nodes.iter().map(|node| node.node_id).collect();
+    let verb = if found.was_done {
+        "are enrolled already"
+    } else {
+        verb
+    };
+    let text = format!(
+        "the nodes {} {verb}, with {}",
+        ids_text(&nodes),
+        groups(found.groups as usize)
+    );
+    print_warnings(&found.conflicts);
+    print_answer(what, connection.json, found, &text)?;
+    if found.obstacles.is_empty() {
+        return Ok(());
+    }
+    let obstacles: Vec<String> = found
+        .obstacles
+        .iter()
+        .map(|obstacle| escape(obstacle.as_bytes()))
+        .collect();
+    Err(Failure::Refused {
+        what,
+        message: format!("these obstacles prevent it:\n  {}", obstacles.join("\n  ")),
+    })
+}
+
+pub(super) async fn set(settings: &Settings, connection: &ConnectionArgs) -> Result<(), Failure> {
+    let request = UpdateClusterRequest {
+        dead_after_millis: settings.dead_after.unwrap_or_default(),
+        default_voters: settings.voters.unwrap_or_default(),
+        ..UpdateClusterRequest::default()
+    };
+    if request == UpdateClusterRequest::default() {
+        return Err(Failure::Usage {
+            message: "nothing to set: give --dead-after or --voters".to_owned(),
+        });
+    }
+    update("cluster set", request, connection).await
+}
+
+pub(super) async fn update(
+    what: &'static str,
+    request: UpdateClusterRequest,
+    connection: &ConnectionArgs,
+) -> Result<(), Failure> {
+    let directory = Directory::connect(what, &connection.options()).await?;
+    let changed = directory.update_cluster(request).await?;
+    let cluster = changed.cluster.unwrap_or_default();
+    let text = format!(
+        "the planner {}; a node is dead after {}; voters of a new group: {}",
+        if cluster.is_paused {
+            "is paused"
+        } else {
+            "runs"
+        },
+        time_text(cluster.dead_after_millis),
+        cluster.default_voters
+    );
+    print_changed(what, connection.json, &changed, &text)
+}
+
+pub(super) async fn confirm(connection: &ConnectionArgs) -> Result<(), Failure> {
+    let directory = Directory::connect("cluster confirm", &connection.options()).await?;
+    let request = UpdateClusterRequest {
+        confirms_failures: true,
+        ..UpdateClusterRequest::default()
+    };
+    let changed = directory.update_cluster(request).await?;
+    let nodes: Vec<u32> = changed.nodes.iter().map(|node| node.node_id).collect();
+    let text = match &*nodes {
+        [] => "no silent node needs a confirmation".to_owned(),
+        nodes => format!(
+            "the failure of the nodes {} is confirmed: their replicas are replaced once they are dead",
+            ids_text(nodes)
+        ),
+    };
+    print_changed("cluster confirm", connection.json, &changed, &text)
+}

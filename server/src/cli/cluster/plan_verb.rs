@@ -1,0 +1,104 @@
+//! `cluster plan`.
+
+use clap::{Args, value_parser};
+use indicatif::HumanBytes;
+use multiraft_proto::cluster::{Blocked, MoveState, PlanRequest, PlanResponse};
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::group_label;
+
+use crate::cli::output::print_answer;
+use crate::cli::record_text::{move_text, under_way};
+use crate::cli::status_table::table;
+use crate::cli::{ConnectionArgs, Failure, escape};
+
+/// The arguments of `multiraft cluster plan`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The output has the moves under way, the further moves until the cluster is at rest, and the groups \
+    that are blocked then. The subcommand changes nothing.\n\n\
+    Examples:\n  multiraft cluster plan\n  multiraft cluster plan --without-node 4,5\n  multiraft cluster plan --without-zone b"
+)]
+pub(crate) struct PlanArgs {
+    /// The ids of nodes that the plan assumes to be dead, separated by commas.
+    #[arg(long, value_name = "NODE", value_delimiter = ',', value_parser = value_parser!(u32).range(1..))]
+    without_node: Vec<u32>,
+    /// The zones whose nodes the plan assumes to be dead, separated by commas.
+    #[arg(long, value_name = "ZONE", value_delimiter = ',')]
+    without_zone: Vec<String>,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+pub(super) async fn plan(args: PlanArgs) -> Result<(), Failure> {
+    let what = "cluster plan";
+    let directory = Directory::connect(what, &args.connection.options()).await?;
+    let nodes = || {
+        directory
+            .survey
+            .nodes
+            .iter()
+            .filter_map(|node| node.record.as_ref())
+    };
+    let unknown_node = args
+        .without_node
+        .iter()
+        .find(|id| nodes().all(|node| node.node_id != **id));
+    let unknown_zone = args
+        .without_zone
+        .iter()
+        .find(|zone| nodes().all(|node| node.zone != **zone));
+    let unknown = unknown_node
+        .map(|id| format!("node {id}"))
+        .or(unknown_zone.map(|zone| format!("zone {zone}")));
+    if let Some(unknown) = unknown {
+        let message = format!(
+            "the cluster has no {unknown}: `multiraft node list` shows its nodes and zones"
+        );
+        return Err(Failure::Refused { what, message });
+    }
+    let without = nodes().filter(|node| {
+        args.without_node.contains(&node.node_id) || args.without_zone.contains(&node.zone)
+    });
+    let without_nodes = without.map(|node| node.node_id).collect();
+    let plan = directory.plan(PlanRequest { without_nodes }).await?;
+    print_answer(what, args.connection.json, &plan, &text(&plan))
+}
+
+fn text(plan: &PlanResponse) -> String {
+    let PlanResponse {
+        moves,
+        steps,
+        blocked,
+    } = plan;
+    if moves.is_empty() && steps.is_empty() && blocked.is_empty() {
+        return "The cluster is at rest: no group needs a move.".to_owned();
+    }
+    let row = |step: &MoveState, state: String| {
+        [
+            group_label(step.group_id, &step.name),
+            move_text(step.r#move),
+            HumanBytes(step.bytes).to_string(),
+            state,
+        ]
+    };
+    let mut rows = table(&["group", "move", "size", "state"]);
+    rows.add_rows(moves.iter().map(|step| row(step, under_way(step))));
+    rows.add_rows(steps.iter().map(|step| row(step, "planned".to_owned())));
+    rows.add_rows(blocked.iter().map(blocked_row));
+    format!(
+        "{rows}\n{} under way, {} planned, {} blocked.",
+        moves.len(),
+        steps.len(),
+        blocked.len()
+    )
+}
+
+fn blocked_row(group: &Blocked) -> [String; 4] {
+    let state = format!("blocked: {}", escape(group.obstacle.as_bytes()));
+    [
+        group_label(group.group_id, &group.name),
+        move_text(group.r#move),
+        String::new(),
+        state,
+    ]
+}

@@ -1,0 +1,331 @@
+//! `multiraft top`: the console's first screen in a terminal.
+
+mod directory;
+
+use std::io::{IsTerminal, Write, stdout};
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use clap::Args;
+use crossterm::{cursor, execute, queue, terminal};
+use multiraft_proto::cluster::{SurveyRequest, SurveyResponse};
+use multiraft_proto::console::{
+    Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
+};
+use multiraft_server_client::Client;
+use multiraft_server_service::api::console::merge::{is_directory, unpack};
+use owo_colors::{AnsiColors, OwoColorize, Stream};
+
+use crate::cli::output::print_answer;
+use crate::cli::{ConnectionArgs, Failure, escape};
+use crate::stop::StopSignals;
+
+const PERIOD: Duration = Duration::from_secs(2);
+/// Lines of the map at most. A cell shows the worst of its groups.
+const MAP_LINES: usize = 4;
+/// Sign, colour and name of each [`Health`].
+const LOOKS: [(&str, AnsiColors, &str); 6] = [
+    ("·", AnsiColors::Green, "well"),
+    ("m", AnsiColors::Cyan, "member missing"),
+    ("L", AnsiColors::Yellow, "lagging"),
+    ("Q", AnsiColors::BrightBlue, "quota"),
+    ("D", AnsiColors::Magenta, "damaged"),
+    ("X", AnsiColors::BrightRed, "no leader"),
+];
+
+/// The arguments of `multiraft top`.
+#[derive(Debug, Clone, Args)]
+pub struct TopArgs {
+    /// A single screen instead of continuous updates.
+    ///
+    /// This is the default with --json, or if the output is not a terminal.
+    #[arg(long)]
+    pub once: bool,
+    /// How to reach a node.
+    #[command(flatten)]
+    pub connection: ConnectionArgs,
+}
+
+/// What one screen shows.
+struct Seen {
+    overview: OverviewResponse,
+    /// A node that is not enrolled has none.
+    survey: Option<SurveyResponse>,
+}
+
+pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Failure> {
+    let first = look(connection).await?;
+    if *once || connection.json || !stdout().is_terminal() {
+        return print_answer(
+            "top",
+            connection.json,
+            &first.overview,
+            &screen(&first, 100).join("\n"),
+        );
+    }
+    let mut signals = StopSignals::new()?;
+    execute!(
+        stdout(),
+        terminal::EnterAlternateScreen,
+        terminal::DisableLineWrap,
+        cursor::Hide
+    )?;
+    let showing = async {
+        draw(&Ok(first))?;
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            draw(&look(connection).await)?;
+        }
+    };
+    let ended = tokio::select! {
+        () = signals.recv() => Ok(()),
+        failed = showing => failed,
+    };
+    execute!(
+        stdout(),
+        cursor::Show,
+        terminal::EnableLineWrap,
+        terminal::LeaveAlternateScreen
+    )?;
+    ended
+}
+
+async fn look(args: &ConnectionArgs) -> Result<Seen, Failure> {
+    let client = Client::connect_any(&args.options()).await?;
+    let (mut console, mut directory) = (client.console(), client.directory());
+    let (overview, survey) = tokio::join!(
+        client.answer("top", console.overview(OverviewRequest {})),
+        client.answer("top", directory.survey(SurveyRequest {}))
+    );
+    Ok(Seen {
+        overview: overview?,
+        survey: survey.ok(),
+    })
+}
+
+fn draw(seen: &Result<Seen, Failure>) -> Result<(), Failure> {
+    let (width, height) = terminal::size()?;
+    let lines = match seen {
+        Ok(seen) => screen(seen, usize::from(width).max(40)),
+        Err(failure) => vec![
+            paint(Health::NoLeader, "No node answers. Trying again."),
+            failure.to_string(),
+        ],
+    };
+    let mut out = Vec::new();
+    for row in 0..height {
+        queue!(
+            out,
+            cursor::MoveTo(0, row),
+            terminal::Clear(terminal::ClearType::CurrentLine)
+        )?;
+        out.extend(
+            lines
+                .get(usize::from(row))
+                .into_iter()
+                .flat_map(|line| line.bytes()),
+        );
+    }
+    stdout().write_all(&out)?;
+    Ok(stdout().flush()?)
+}
+
+fn paint(health: Health, text: &str) -> String {
+    plain(text)
+        .if_supports_color(Stream::Stdout, |text| text.color(LOOKS[health as usize].1))
+        .to_string()
+}
+
+fn plain(text: &str) -> String {
+    escape(text.as_bytes())
+}
+
+fn group_name(id: u32, name: &str) -> String {
+    if is_directory(id) {
+        "directory".to_owned()
+    } else if name.is_empty() {
+        format!("g{id}")
+    } else {
+        plain(name)
+    }
+}
+
+fn screen(Seen { overview, survey }: &Seen, width: usize) -> Vec<String> {
+    let mut lines = problems(&overview.problems, width);
+    lines.push(String::new());
+    if let Some(survey) = survey {
+        lines.extend(directory::nodes(survey, &overview.nodes));
+        lines.extend(directory::moves(survey));
+    } else {
+        lines.push(node_head(""));
+        lines.extend(overview.nodes.iter().map(|node| node_line(node, "")));
+    }
+    lines.push(String::new());
+    let groups: Vec<_> = overview
+        .groups
+        .iter()
+        .flat_map(unpack)
+        .map(|(_, health)| health)
+        .collect();
+    lines.extend(map(&groups, width));
+    lines.push(String::new());
+    lines.extend(
+        overview
+            .activity
+            .iter()
+            .flat_map(|recent| activity(recent, width)),
+    );
+    lines
+}
+
+fn problems(problems: &[Problem], width: usize) -> Vec<String> {
+    let Some(worst) = problems.first() else {
+        return vec![paint(Health::Healthy, "All is well")];
+    };
+    let mut lines: Vec<_> = problems
+        .iter()
+        .map(|problem| paint(problem.health(), &problem.title))
+        .collect();
+    let remedy = worst
+        .remedies
+        .first()
+        .into_iter()
+        .flat_map(|remedy| [&remedy.text, &remedy.command]);
+    let mut details = Vec::new();
+    for text in std::iter::once(&worst.cause)
+        .chain(remedy)
+        .filter(|text| !text.is_empty())
+    {
+        let mut line = " ".to_owned();
+        for word in plain(text).split(' ') {
+            if line.len() + word.len() >= width {
+                details.push(std::mem::replace(&mut line, " ".to_owned()));
+            }
+            line.extend([" ", word]);
+        }
+        details.push(line);
+    }
+    lines.splice(1..1, details);
+    lines
+}
+
+fn node_head(columns: &str) -> String {
+    format!(
+        "NODE  {columns}STATE     GROUPS   LEADS    CPU      MEMORY         LOG   DISK FREE  CERT"
+    )
+}
+
+/// The `columns` stand after the node's id.
+fn node_line(node: &Node, columns: &str) -> String {
+    if !node.silence.is_empty() {
+        return paint(
+            Health::NoLeader,
+            &format!("{:>4}  {columns}no answer: {}", node.node_id, node.silence),
+        );
+    }
+    let log = node.log.unwrap_or_default();
+    let [memory, file, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
+        .map(|bytes| ByteSize(bytes).to_string());
+    format!(
+        "{:>4}  {columns}{:<9}{:>7}{:>8}{:>6.0}%{memory:>12}{file:>12}{free:>12}  {}",
+        node.node_id,
+        node.condition().as_str_name().to_lowercase(),
+        node.groups,
+        node.leads,
+        node.cores * 100.0,
+        node.certificate_days
+            .map_or("-".to_owned(), |days| format!("{days}d")),
+    )
+}
+
+fn map(groups: &[Health], width: usize) -> Vec<String> {
+    let each = groups.len().div_ceil(width * MAP_LINES).max(1);
+    let mut sorted = groups.to_vec();
+    sorted.sort_unstable();
+    let counts = sorted.chunk_by(|a, b| a == b).rev().map(|same| {
+        let (sign, _, name) = LOOKS[same[0] as usize];
+        paint(same[0], &format!("{sign} {} {name}", same.len()))
+    });
+    let head = format!(
+        "{} GROUPS, {each} a cell  {}",
+        groups.len(),
+        counts.collect::<Vec<_>>().join("  ")
+    );
+    let cell = |groups: &[Health]| {
+        groups
+            .iter()
+            .max()
+            .map(|&worst| paint(worst, LOOKS[worst as usize].0))
+    };
+    let lines = groups
+        .chunks(each * width)
+        .map(|line| line.chunks(each).filter_map(cell).collect());
+    std::iter::once(head).chain(lines).collect()
+}
+
+fn activity(activity: &Activity, width: usize) -> Vec<String> {
+    let series = activity.series.clone().unwrap_or_default();
+    let batching = series
+        .entries
+        .iter()
+        .zip(&series.syncs)
+        .map(|(entries, syncs)| if *syncs > 0.0 { entries / syncs } else { 0.0 })
+        .collect();
+    let rows = [
+        ("puts/s", series.puts),
+        ("gets/s", series.gets),
+        ("p50 ms", series.p50),
+        ("p99 ms", series.p99),
+        ("appends/fsync", batching),
+    ];
+    let mut lines = Vec::from(rows.map(|(name, values)| {
+        let shown = &values[..values.len().min(width - 26)];
+        let step = shown.iter().copied().fold(0.0, f32::max) / 8.0;
+        let bar = |value: &f32| {
+            "▁▂▃▄▅▆▇█"
+                .chars()
+                .zip(0_u8..)
+                .filter(|(_, level)| *value > step * f32::from(*level))
+                .last()
+                .map_or(' ', |(bar, _)| bar)
+        };
+        format!(
+            "{name:<14}{:>10.1}  {}",
+            values.first().unwrap_or(&0.0),
+            shown.iter().rev().map(bar).collect::<String>()
+        )
+    }));
+    let busiest = activity.busiest.iter().map(|load| {
+        let group = group_name(load.group_id, &load.name);
+        format!(
+            "{group} {:.0}{}",
+            load.units,
+            if load.is_throttled {
+                " (throttled)"
+            } else {
+                ""
+            }
+        )
+    });
+    lines.extend([
+        format!(
+            "busiest, units/s: {}",
+            busiest.collect::<Vec<_>>().join(", ")
+        ),
+        String::new(),
+    ]);
+    lines.extend(activity.events.iter().take(12).map(|event| {
+        let group = if event.group_id == 0 {
+            String::new()
+        } else if is_directory(event.group_id) {
+            "directory, ".to_owned()
+        } else {
+            format!("group {}, ", event.group_id)
+        };
+        plain(&format!(
+            "{}  node {}  {}  {group}{}",
+            event.time, event.node_id, event.kind, event.text
+        ))
+    }));
+    lines
+}

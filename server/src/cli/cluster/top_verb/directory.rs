@@ -1,0 +1,87 @@
+//! The lines of `top` that show a directory's survey: zones, moves and blocked groups.
+
+use std::collections::BTreeMap;
+
+use multiraft_proto::cluster::SurveyResponse;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::console::{Health, Node};
+
+use super::{group_name, node_head, node_line, paint, plain};
+use crate::cli::record_text::{move_text, under_way};
+
+/// The moves that are listed, and the blocked groups.
+const MOST_LISTED: usize = 6;
+
+/// The directory's leader, and the nodes by zone.
+pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node]) -> Vec<String> {
+    let columns = |health: &str, wish: &str| format!("{health:<9}{wish:<13}");
+    let mut zones = BTreeMap::<&str, Vec<String>>::new();
+    for state in &survey.nodes {
+        let Some(record) = state.record.as_ref().filter(|r| r.wish() != Wish::Retired) else {
+            continue;
+        };
+        let own = columns(state.health().as_str_name(), record.wish().as_str_name());
+        let node = nodes.iter().find(|node| node.node_id == record.node_id);
+        let line = node.map(|node| node_line(node, &own.to_lowercase()));
+        zones.entry(&record.zone).or_default().extend(line);
+    }
+    let mut lines = vec![leader(survey), node_head(&columns("HEALTH", "WISH"))];
+    for (zone, members) in zones {
+        lines.push(match zone {
+            "" => "without a zone".to_owned(),
+            zone => format!("zone {}", plain(zone)),
+        });
+        lines.extend(members);
+    }
+    lines
+}
+
+fn leader(survey: &SurveyResponse) -> String {
+    if survey.leader == 0 {
+        return paint(Health::NoLeader, "DIRECTORY without a leader");
+    }
+    let planner = if !survey.guarded_cells.is_empty() {
+        paint(Health::NoLeader, "stopped by a mass failure")
+    } else if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
+        paint(Health::Degraded, "paused")
+    } else {
+        "running".to_owned()
+    };
+    format!("DIRECTORY led by node {}, planner {planner}", survey.leader)
+}
+
+/// The first moves and blocked groups.
+pub(super) fn moves(survey: &SurveyResponse) -> Vec<String> {
+    let moves = survey.moves.iter().map(|state| {
+        let name = group_name(state.group_id, &state.name);
+        format!(
+            "  {name}  {}  {}",
+            move_text(state.r#move),
+            under_way(state)
+        )
+    });
+    let blocked = survey.blocked.iter().map(|group| {
+        let name = group_name(group.group_id, &group.name);
+        format!(
+            "  {name}  {}  {}",
+            move_text(group.r#move),
+            plain(&group.obstacle)
+        )
+    });
+    let mut lines = section("MOVING", survey.move_count, moves);
+    lines.extend(section("BLOCKED", survey.blocked_count, blocked));
+    lines
+}
+
+fn section(title: &str, count: u32, rows: impl Iterator<Item = String>) -> Vec<String> {
+    if count == 0 {
+        return Vec::new();
+    }
+    let hint = if count as usize > MOST_LISTED {
+        ", `multiraft cluster plan` lists more"
+    } else {
+        ""
+    };
+    let head = [String::new(), format!("{count} {title}{hint}")];
+    head.into_iter().chain(rows.take(MOST_LISTED)).collect()
+}

@@ -1,0 +1,501 @@
+//! `export` and `import`: a group as a snapshot of an etcd, and a group from one.
+
+mod input;
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::HumanBytes;
+use multiraft_engine::types::GroupId;
+use multiraft_kv::check::MAX_REQUEST_BYTES;
+use multiraft_proto::admin::import_request::Part;
+use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportRequest, ImportResponse};
+use multiraft_proto::node::member_config::Role;
+use multiraft_proto::node::{GroupConfig, MemberConfig};
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::groups::{add, name_group, new_id, own_member};
+use multiraft_server_client::{Client, Error, Failover, GroupRef, Options};
+use multiraft_server_service::api::admin::{CORRUPT_EXPORT, UNCONFIRMED_EXPORT};
+use tempfile::TempPath;
+use tokio::fs::File;
+use tokio::io::{AsyncWriteExt, BufWriter};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status};
+
+use super::follow::{Follower, Leases, Target};
+use super::source::Source;
+use crate::cli::output::print_answer;
+use crate::cli::{ExportArgs, Failure, ImportArgs, escape};
+
+/// Parts read ahead.
+const PARTS_QUEUED: usize = 4;
+/// How long a failed import waits for the node to confirm that it was aborted.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A snapshot ends with its SHA-256.
+const HASH_BYTES: usize = 32;
+
+fn at_file(path: &Path, source: io::Error) -> Failure {
+    Failure::File {
+        path: path.to_owned(),
+        source,
+    }
+}
+
+/// The directory in which a file is.
+fn directory(path: &Path) -> &Path {
+    let parent = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
+}
+
+/// A file under another name until it is whole: nobody else's, so that two copies to one place do not mix. It has all that
+/// the group has, passwords' hashes too, so nobody else may read it. Where it does not become whole it goes.
+fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
+    let mut prefix = path.file_name().map(OsString::from).unwrap_or_default();
+    prefix.push(".");
+    let partial = tempfile::Builder::new()
+        .prefix(&prefix)
+        .suffix(".partial")
+        .tempfile_in(directory(path))?;
+    let (file, name) = partial.into_parts();
+    Ok((File::from_std(file), name))
+}
+
+/// Makes the names of a directory durable, where the file system knows such a thing.
+async fn sync_directory(path: &Path) -> io::Result<()> {
+    let synced = File::open(path).await?.sync_all().await;
+    synced.or_else(|error| match error.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => Ok(()),
+        _ => Err(error),
+    })
+}
+
+/// A file that is there already may be the only good backup.
+fn check_absent(args: &ExportArgs) -> Result<(), Failure> {
+    if args.force || !args.file.exists() {
+        return Ok(());
+    }
+    Err(Failure::Refused {
+        what: "export",
+        message: format!(
+            "{} is there already: name another file, or replace it with --force",
+            args.file.display()
+        ),
+    })
+}
+
+pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
+    let backup = export_file(&args).await?;
+    let text = format!(
+        "wrote group {} to {}: {}",
+        args.group,
+        args.file.display(),
+        describe(&backup)
+    );
+    print_answer("export", args.connection.json, &backup, &text)
+}
+
+/// Writes the file from the first endpoint that delivers a whole snapshot.
+pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
+    check_absent(args)?;
+    let mut failover = Failover::new(&args.connection.options());
+    loop {
+        let (client, group_id) = failover.connect_to_replica(&args.group).await?;
+        match export_from(&client, group_id, args).await {
+            Ok(backup) => return Ok(backup),
+            Err(ExportError::Call(error)) => failover.skip(error)?,
+            Err(ExportError::Local(failure)) => return Err(failure),
+        }
+    }
+}
+
+/// Another endpoint can make up for a failed call, but not for a failure on this host.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+enum ExportError {
+    Call(#[from] Error),
+    Local(#[from] Failure),
+}
+
+async fn export_from(
+    client: &Client,
+    group_id: u32,
+    args: &ExportArgs,
+) -> Result<Backup, ExportError> {
+    let at_target = |source| at_file(&args.file, source);
+    let mut admin = client.admin();
+    let mut request = Request::new(ExportRequest { group_id });
+    request
+        .metadata_mut()
+        .insert(UNCONFIRMED_EXPORT, MetadataValue::from_static("1"));
+    let mut doubts = vec![
+        (
+            CORRUPT_EXPORT,
+            "this replica has the alarm CORRUPT, and its data may be wrong",
+        ),
+        (
+            UNCONFIRMED_EXPORT,
+            "this replica has no leader, and may lack acknowledged writes",
+        ),
+    ];
+    let export = async {
+        let response = admin.export(request).await?;
+        doubts.retain(|(mark, _)| response.metadata().contains_key(*mark));
+        Ok(response)
+    };
+    let mut parts = client.answer("export", export).await?;
+    for (_, what) in doubts {
+        if args.connection.endpoint.len() > 1 {
+            let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
+            return Err(client.failure("export", Status::unavailable(advice)).into());
+        }
+        eprintln!("warning: {what}");
+    }
+    let (file, partial) = partial_file(&args.file).map_err(at_target)?;
+    let mut file = BufWriter::new(file);
+    // The node reads the whole group before it sends the first part, and that may take minutes.
+    let first = parts.message().await;
+    let mut next = first.map_err(|status| client.failure("export", status))?;
+    let mut backup = Backup::default();
+    while let Some(part) = next {
+        let written = file.write_all(&part.blob).await;
+        written.map_err(at_target)?;
+        backup.revision = part.header.map_or(0, |header| header.revision);
+        if part.remaining_bytes == 0 && part.blob.len() == HASH_BYTES {
+            backup.sha256 = part.blob.to_vec();
+        } else {
+            backup.bytes += part.blob.len() as u64;
+        }
+        next = client.next("export", &mut parts).await?;
+    }
+    if backup.sha256.is_empty() {
+        let status = Status::unavailable("the node ended the copy too early: try again");
+        return Err(client.failure("export", status).into());
+    }
+    let durable = async {
+        file.flush().await?;
+        file.get_ref().sync_all().await
+    };
+    durable.await.map_err(at_target)?;
+    check_absent(args)?; // it may have come meanwhile
+    let renamed = partial.persist(&args.file);
+    renamed.map_err(|error| at_target(error.error))?;
+    sync_directory(directory(&args.file))
+        .await
+        .map_err(at_target)?;
+    Ok(backup)
+}
+
+/// The flags of `group import` that [`ImportArgs`] cannot gain without breaking its users.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct BumpArgs {
+    /// The amount to add to the snapshot's revision.
+    ///
+    /// The increase keeps clients from seeing a revision twice. Choose more than the number of writes since the
+    /// snapshot. The flag requires --mark-compacted.
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 0,
+        conflicts_with = "follow"
+    )]
+    bump_revision: u64,
+    /// Mark the new revision as compacted, so that watchers list again.
+    ///
+    /// The flag requires --bump-revision.
+    #[arg(long, conflicts_with = "follow")]
+    mark_compacted: bool,
+}
+
+impl BumpArgs {
+    /// The amount to add. As in `etcdutl`, each flag needs the other.
+    pub(super) fn amount(self) -> Result<u64, Failure> {
+        let message = match (self.bump_revision, self.mark_compacted) {
+            (0, true) => "--mark-compacted needs a --bump-revision above 0",
+            (1.., false) => {
+                "--bump-revision needs --mark-compacted: without it watchers would miss the restore"
+            }
+            (amount, _) => return Ok(amount),
+        };
+        Err(Failure::Usage {
+            message: message.to_owned(),
+        })
+    }
+}
+
+/// Prints that an imported group runs. The text is the first half of a sentence.
+pub(in crate::cli) type Announce = fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
+
+pub(in crate::cli) async fn import(
+    args: ImportArgs,
+    bump: BumpArgs,
+    announce: Announce,
+) -> Result<(), Failure> {
+    let imported = Box::pin(import_and_follow(args, bump.amount()?, announce)).await; // it is large
+    imported.map_err(Failure::loud)
+}
+
+pub(super) fn announce(
+    args: &ImportArgs,
+    text: &str,
+    response: &ImportResponse,
+) -> Result<(), Failure> {
+    let backup = response.backup.clone().unwrap_or_default();
+    let text = format!("{text}: {}", describe(&backup));
+    print_answer("import", args.connection.json, &backup, &text)
+}
+
+async fn import_and_follow(
+    args: ImportArgs,
+    bump_revision: u64,
+    announce: Announce,
+) -> Result<(), Failure> {
+    let [first, others @ ..] = args.connection.endpoint.as_slice() else {
+        return Err(Failure::Usage {
+            message: "--endpoint is empty".to_owned(),
+        });
+    };
+    let client = Client::connect(first, &args.connection.options())
+        .await?
+        .for_work();
+    let source = Source::new(&args.source)?;
+    let group_id = new_id(&client, &args.group, &args.connection.options()).await?;
+    let options = ImportOptions {
+        name: match &args.group {
+            GroupRef::Name(name) => name.clone(),
+            GroupRef::Id(_) => String::new(),
+        },
+        bump_revision,
+        ..ImportOptions::default()
+    };
+    let response = upload(&client, group_id, options, &args, &source).await?;
+    let revision = response.backup.as_ref().map_or(0, |backup| backup.revision);
+    // From here on the leases of the group would end by themselves.
+    let target = Target {
+        group: GroupRef::Id(GroupId(group_id)),
+        connection: args.connection.clone(),
+        user: source.user(),
+    };
+    let leases = args.follow.then(|| Leases::keep(target.clone()));
+    if let GroupRef::Name(name) = &args.group {
+        let named = name_group(&client, group_id, "", name).await;
+        if named.is_err() {
+            writeln!(
+                io::stderr(),
+                "group {group_id} has the state, perhaps without its name: `multiraft group rename {group_id} {name}` gives \
+                 it the name, another import would make a second group"
+            )?;
+        }
+        named?;
+    }
+    let from = match &args.file {
+        Some(path) => input::name(path).display().to_string(),
+        None => args.source.from.join(","),
+    };
+    let text = format!(
+        "group {} runs at {first} with the state of {from}",
+        args.group
+    );
+    // The nodes join, and the group follows, also when nobody reads this.
+    let told = announce(&args, &text, &response);
+    let mut missing = others.to_vec();
+    let joining = join_all(&args, &client, group_id, &mut missing);
+    match leases {
+        None => joining.await,
+        Some(leases) => {
+            // The etcd does not wait with forgetting its history until all nodes have the group.
+            let following = async {
+                let follower = Follower::new(target, args.group.clone(), source, leases);
+                follower.await?.follow(revision).await
+            };
+            let joining = async {
+                joining.await;
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                followed = following => followed?,
+                () = joining => {}
+            }
+        }
+    }
+    // The next command finds the group through any node.
+    if let Ok(Some(directory)) = Directory::find("import", &args.connection.options()).await {
+        directory.wait_until_listed(&args.group).await;
+    }
+    check_members(&args.group, first, others, &missing)?;
+    told
+}
+
+/// Starts a group on one node from the file, or else from the source.
+pub(super) async fn upload(
+    client: &Client,
+    group_id: u32,
+    options: ImportOptions,
+    args: &ImportArgs,
+    source: &Source,
+) -> Result<ImportResponse, Failure> {
+    let response = match &args.file {
+        Some(path) => import_at(client, group_id, options, |to| input::send(path, to)).await?,
+        None => import_at(client, group_id, options, |to| source.send_snapshot(to)).await?,
+    };
+    warn_of_oversized(&response);
+    Ok(response)
+}
+
+fn warn_of_oversized(response: &ImportResponse) {
+    let (count, keys) = (response.oversized_count, &response.oversized_keys);
+    if count == 0 {
+        return;
+    }
+    let more = if count > keys.len() as u64 {
+        ", ..."
+    } else {
+        ""
+    };
+    let keys: Vec<String> = keys.iter().map(|key| escape(key)).collect();
+    let text = format!(
+        "warning: values above the request limit of {} can be read, but not written again at that size. Keys with such \
+         a value ({count}): {}{more}",
+        HumanBytes(MAX_REQUEST_BYTES as u64),
+        keys.join(", ")
+    );
+    // A closed standard error cannot be reported.
+    writeln!(io::stderr(), "{text}").ok();
+}
+
+/// Has the nodes at the endpoints in `missing` join a group of which `member` is one. Takes those out that have done so.
+async fn join_all(args: &ImportArgs, member: &Client, group_id: u32, missing: &mut Vec<String>) {
+    for endpoint in missing.clone() {
+        match join_at_last(member, group_id, &endpoint, &args.connection.options()).await {
+            Ok(new) => {
+                missing.retain(|missing| *missing != endpoint);
+                if !args.connection.json {
+                    let text = format!("node {} is in group {}", new.node_id, args.group);
+                    crate::cli::print_line(&text).ok(); // the others join also when nobody reads this
+                }
+            }
+            Err(error) => Failure::from(error).report(),
+        }
+    }
+}
+
+/// However long it takes to send the group there.
+async fn join_at_last(
+    member: &Client,
+    group_id: u32,
+    endpoint: &str,
+    options: &Options,
+) -> Result<MemberConfig, Error> {
+    loop {
+        match add(member, group_id, endpoint, None, Role::Member, options).await {
+            // The node goes on catching up, and asks to be called again.
+            Err(error) if error.code() == Some(Code::DeadlineExceeded) => {}
+            joined => return joined,
+        }
+    }
+}
+
+/// Says it if a group has fewer nodes than it was to have, or a single one.
+fn check_members(
+    group: &GroupRef,
+    first: &str,
+    others: &[String],
+    missing: &[String],
+) -> Result<(), Failure> {
+    let add = format!("`multiraft group add {group} --new HOST:PORT --endpoint {first}`");
+    if !missing.is_empty() {
+        let missing = missing.join(", ");
+        return Err(Failure::Refused {
+            what: "import",
+            message: format!("group {group} runs, but not at {missing} yet: {add} adds a node"),
+        });
+    }
+    if others.is_empty() {
+        // There is nowhere left to tell that standard error is closed.
+        let text =
+            format!("group {group} is on one node alone, and lost with it: {add} adds another one");
+        writeln!(io::stderr(), "{text}").ok();
+    }
+    Ok(())
+}
+
+/// What a snapshot is sent to: nobody, once the node has answered.
+pub(super) type Parts = mpsc::Sender<ImportRequest>;
+
+/// Starts the group on one node, with the snapshot that `send` sends.
+async fn import_at<S: Future<Output = Result<(), Failure>>>(
+    client: &Client,
+    group_id: u32,
+    options: ImportOptions,
+    send: impl FnOnce(Parts) -> S,
+) -> Result<ImportResponse, Failure> {
+    let own = own_member(client, None).await?;
+    let group = ImportRequest {
+        part: Some(Part::Group(GroupConfig {
+            group_id,
+            members: vec![own],
+        })),
+        options: Some(options),
+    };
+    let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
+    // An older node would ignore the bump. It refuses a first request that has no group.
+    let bump = group
+        .options
+        .clone()
+        .filter(|options| options.bump_revision > 0);
+    let bump = bump.map(|options| ImportRequest {
+        part: None,
+        options: Some(options),
+    });
+    for request in bump.into_iter().chain([group.clone()]) {
+        sender
+            .try_send(request)
+            .expect("the queue has room for two");
+    }
+    let unfinished = sender.clone();
+    let mut admin = client.admin();
+    let importing = admin.import(Request::new(ReceiverStream::new(receiver)));
+    tokio::pin!(importing);
+    let answer = tokio::select! {
+        answer = &mut importing => answer,
+        result = send(sender) => {
+            if let Err(failure) = result {
+                // A regular end of the stream would make the data look whole. A second group aborts the import.
+                let abort = async { tokio::join!(unfinished.send(group), importing) };
+                tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
+                return Err(failure);
+            }
+            drop(unfinished);
+            importing.await
+        }
+    };
+    answer.map(Response::into_inner).map_err(|status| {
+        if status.message().contains("first part of an import") {
+            return Failure::Refused {
+                what: "import",
+                message: "the node is too old for --bump-revision: upgrade it first".to_owned(),
+            };
+        }
+        client.failure("import", status).into()
+    })
+}
+
+pub(in crate::cli) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("a string takes all");
+        text
+    })
+}
+
+fn describe(backup: &Backup) -> String {
+    let hash = hex(&backup.sha256);
+    let (revision, bytes) = (backup.revision, HumanBytes(backup.bytes));
+    format!("revision {revision}, {bytes}, sha256 {hash}")
+}

@@ -1,0 +1,174 @@
+//! `group create`: the planner places the groups, or the operator does.
+
+use std::collections::BTreeSet;
+
+use clap::{Args, value_parser};
+use multiraft_proto::cluster::CreateGroupsRequest;
+use multiraft_proto::node::BootstrapResponse;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::members_text;
+use multiraft_server_client::{GroupRef, groups};
+use multiraft_server_service::config::values::parse_group;
+
+use super::policy_args::PolicyArgs;
+use super::set_verb::{await_port, give_port};
+use crate::cli::output::{print_answer, print_line, print_note};
+use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
+use crate::cli::{CreateArgs, Failure};
+
+/// The arguments of `multiraft group create` that [`CreateArgs`] cannot gain.
+#[derive(Debug, Default, Args)]
+pub(crate) struct CreateFlags {
+    /// Further groups with the same settings.
+    #[arg(value_name = "MORE", value_parser = parse_group)]
+    more: Vec<GroupRef>,
+    /// A port on the group's nodes that serves this group alone.
+    ///
+    /// A client that can only be given an IP address selects the group by this port.
+    #[arg(long, value_name = "PORT", conflicts_with = "more", value_parser = value_parser!(u16).range(1..))]
+    port: Option<u16>,
+    /// The least number of zones for the voters of each group.
+    ///
+    /// The subcommand fails if the cluster cannot offer them. Without the flag, it uses as many zones as it can.
+    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..=5))]
+    zones: Option<u32>,
+    #[command(flatten)]
+    policy: PolicyArgs,
+}
+
+pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), Failure> {
+    let mut seen = BTreeSet::new();
+    let all = std::iter::once(&args.group).chain(&flags.more);
+    let all: Vec<&GroupRef> = all.filter(|group| seen.insert(group.to_string())).collect();
+    let has_nodes = !(args.nodes.is_empty() && args.members.is_empty());
+    let is_by_hand = |group: &&GroupRef| has_nodes || matches!(group, GroupRef::Id(_));
+    if flags.zones.or(flags.policy.voters).is_some() && all.iter().any(is_by_hand) {
+        return Err(Failure::Usage {
+            message: "--voters and --zones are for groups that the planner places: give names, without --nodes or --member".to_owned(),
+        });
+    }
+    let options = args.connection.options();
+    let directory = match flags.zones {
+        Some(_) => Some(Directory::connect("create", &options).await?),
+        // An operator's own placement needs no directory.
+        None if flags.policy.is_empty() && all.iter().all(is_by_hand) => {
+            Directory::if_any("create", &options).await
+        }
+        None => flags.policy.directory("create", &args.connection).await?,
+    };
+    let (by_hand, planned): (Vec<_>, Vec<_>) = all
+        .into_iter()
+        .partition(|group| directory.is_none() || is_by_hand(group));
+    // A closed pipe must not leave the later groups out.
+    let mut unprinted = None;
+    let mut go_on = |outcome| match outcome {
+        Err(failure @ Failure::Output(_)) => {
+            unprinted = Some(failure);
+            Ok(())
+        }
+        outcome => outcome,
+    };
+    if let Some(directory) = directory.as_ref().filter(|_| !planned.is_empty()) {
+        go_on(create_planned(directory, &planned, &args, &flags).await)?;
+    }
+    for group in by_hand {
+        go_on(create_by_hand(directory.as_ref(), group, &args, &flags).await)?;
+    }
+    unprinted.map_or(Ok(()), Err)
+}
+
+async fn create_planned(
+    directory: &Directory,
+    names: &[&GroupRef],
+    args: &CreateArgs,
+    flags: &CreateFlags,
+) -> Result<(), Failure> {
+    let mut settings = flags.policy.update(&args.group, flags.port);
+    settings.labels.retain(|_, value| !value.is_empty());
+    let request = CreateGroupsRequest {
+        names: names.iter().map(ToString::to_string).collect(),
+        voters: settings.voters,
+        zones: flags.zones.unwrap_or_default(),
+        policy: settings.policy,
+        labels: settings.labels,
+    };
+    let changed = directory.create_groups(request).await?;
+    for group in changed
+        .groups
+        .iter()
+        .filter(|group| changed.existing.contains(&group.group_id))
+    {
+        print_note(&format!("{} exists already", group_title(group)));
+    }
+    print_changed(
+        "create",
+        args.connection.json,
+        &changed,
+        &lines(&changed.groups, runs_on),
+    )?;
+    match flags.port {
+        Some(port) => print_port(
+            args,
+            &await_port(&args.group, port, &args.connection).await?,
+        ),
+        None => Ok(()),
+    }
+}
+
+async fn create_by_hand(
+    directory: Option<&Directory>,
+    group: &GroupRef,
+    args: &CreateArgs,
+    flags: &CreateFlags,
+) -> Result<(), Failure> {
+    let (connection, options) = (&args.connection, args.connection.options());
+    groups::check_port(group, flags.port.unwrap_or_default(), &options).await?;
+    let config = groups::create(group, &args.members, &args.nodes, &options).await?;
+    let (group_id, nodes) = (config.group_id, members_text(&config.members));
+    let text = match group {
+        GroupRef::Id(_) => format!("group {group_id} runs on the nodes {nodes}"),
+        GroupRef::Name(name) => format!("group {name} (id {group_id}) runs on the nodes {nodes}"),
+    };
+    let printed = print_answer("create", connection.json, &BootstrapResponse {}, &text);
+    if let Some(directory) = directory {
+        settle(directory, group, flags).await?;
+    }
+    match (flags.port, directory) {
+        (Some(port), Some(_)) => print_port(args, &await_port(group, port, connection).await?),
+        (Some(port), None) => print_port(args, &give_port(group, port, connection).await?),
+        (None, _) => printed,
+    }
+}
+
+/// Waits for the record of a group that was started by hand, so that the next command finds it. Then applies the settings.
+async fn settle(
+    directory: &Directory,
+    group: &GroupRef,
+    flags: &CreateFlags,
+) -> Result<(), Failure> {
+    let is_listed = directory.wait_until_listed(group).await;
+    if flags.policy.is_empty() && flags.port.is_none() {
+        return Ok(());
+    }
+    if !is_listed {
+        return Err(Failure::Incomplete {
+            what: "create",
+            left: format!(
+                "group {group} runs without its settings, because the directory has no record of it yet"
+            ),
+        });
+    }
+    let changed = directory
+        .update_group(flags.policy.update(group, flags.port))
+        .await?;
+    print_warnings(&changed.warnings);
+    Ok(())
+}
+
+fn print_port(args: &CreateArgs, text: &str) -> Result<(), Failure> {
+    if args.connection.json {
+        Ok(())
+    } else {
+        print_line(text)
+    }
+}

@@ -1,0 +1,316 @@
+//! `group credentials`: the client certificates of a group's tenant.
+//!
+//! ```text
+//! check the authority ─▶ sign ─▶ stage the files ─▶ raise the generation ─▶ publish the files ─▶ revoke older generations
+//! ```
+//! In this order no failure leaves a tenant without a valid certificate: the former ones end only after the new one is delivered.
+
+mod destination;
+mod formats;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueHint, value_parser};
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::{GroupRecord, Policy, UpdateGroupRequest};
+use multiraft_proto::etcdserverpb::RangeRequest;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::{Client, Error, GroupRef};
+use multiraft_server_service::config::values::parse_group;
+use serde_json::json;
+
+use self::destination::{Existing, Staged};
+use self::formats::{Bundle, Format};
+use crate::certs::tenant::{KeyAndCertificate, TenantAuthority};
+use crate::cli::output::{print_line, print_note};
+use crate::cli::parsers::{Address, parse_address, parse_dns_label, parse_file_name};
+use crate::cli::record_text::{group_title, print_warnings};
+use crate::cli::{ConnectionArgs, Failure};
+
+const WHAT: &str = "credentials";
+
+/// The arguments of `multiraft group credentials`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The certificate is signed on this host. It names the tenant and not the group's name, so it follows a \
+    rename and never opens a later group of that name. It selects its group at any node or load balancer. The cluster needs a \
+    directory.\n\n\
+    To replace a tenant's credentials, issue the next generation with --rotate and deploy it. Then end the former generations \
+    with --revoke-older. Both flags together lock out the former credentials at once.\n\n\
+    Examples:\n  \
+    multiraft group credentials orders --format kubeadm\n  \
+    multiraft group credentials orders --format cluster-api --address etcd.example:2379 --out - | kubectl apply -f -\n  \
+    multiraft group credentials orders --format kubeadm --rotate\n  \
+    multiraft group credentials orders --revoke-older"
+)]
+pub(crate) struct CredentialsArgs {
+    /// The name or id of the group.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    /// The program that takes the credentials.
+    ///
+    /// The default is `files`.
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Issue the next generation of credentials.
+    ///
+    /// Former generations stay valid. Existing files in --out are replaced.
+    #[arg(long)]
+    rotate: bool,
+    /// Refuse all generations but the newest from now on.
+    ///
+    /// Without --rotate, --format or --out, the subcommand issues no certificate.
+    #[arg(long)]
+    revoke_older: bool,
+    /// The directory that `certs init` created.
+    #[arg(long, value_name = "DIR", default_value = "certs", value_hint = ValueHint::DirPath)]
+    dir: PathBuf,
+    /// The directory for the new files, or - to print the Kubernetes Secrets.
+    ///
+    /// The default is credentials/GROUP. With -, the settings that use the Secrets go to standard error.
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    out: Option<PathBuf>,
+    /// Permission to replace existing files in --out.
+    #[arg(long)]
+    force: bool,
+    /// The addresses at which the tenant reaches the cluster, separated by commas.
+    ///
+    /// The default is --endpoint. The formats vcluster and hypershift take one address, such as that of a load balancer.
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = parse_address)]
+    address: Vec<Address>,
+    /// The Kubernetes namespace of the Secrets.
+    ///
+    /// Without the flag, the Secrets name no namespace.
+    #[arg(long, value_name = "NAME", value_parser = parse_dns_label)]
+    namespace: Option<String>,
+    /// The name of the tenant's Kubernetes cluster, with which the names of the Secrets begin.
+    ///
+    /// The default is the group's name.
+    #[arg(long, value_name = "NAME", value_parser = parse_dns_label)]
+    cluster_name: Option<String>,
+    /// The common name of the certificate, which is the etcd user name in the group.
+    ///
+    /// The default is tenant-ID.
+    #[arg(long, value_name = "NAME", value_parser = parse_file_name)]
+    common_name: Option<String>,
+    /// The validity period of the certificate.
+    #[arg(long, value_name = "DAYS", default_value_t = 365, value_parser = value_parser!(u16).range(1..))]
+    days: u16,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl CredentialsArgs {
+    fn is_to_stdout(&self) -> bool {
+        self.out.as_deref() == Some(Path::new("-"))
+    }
+
+    /// The URLs for the tenant.
+    fn urls(&self) -> Result<Vec<String>, Failure> {
+        let usage = |message: String| Failure::Usage { message };
+        let format = self.format.unwrap_or_default();
+        if self.is_to_stdout() && !format.has_secrets() {
+            return Err(usage(
+                "this format consists of files: give --out a directory".to_owned(),
+            ));
+        }
+        if self.address.len() > 1 && format.has_one_address() {
+            return Err(usage(
+                "this format takes one --address, such as that of a load balancer".to_owned(),
+            ));
+        }
+        let mut addresses = self.address.clone();
+        if addresses.is_empty() {
+            let endpoints = self
+                .connection
+                .endpoint
+                .iter()
+                .map(|endpoint| parse_address(endpoint));
+            addresses = endpoints
+                .collect::<Result<_, _>>()
+                .map_err(|reason| usage(format!("--endpoint: {reason}")))?;
+        }
+        Ok(addresses
+            .iter()
+            .map(|address| format!("https://{}", address.0))
+            .collect())
+    }
+}
+
+pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
+    let urls = args.urls()?;
+    let issues = !args.revoke_older || args.rotate || args.format.is_some() || args.out.is_some();
+    let authority = issues
+        .then(|| TenantAuthority::open(&args.dir))
+        .transpose()?;
+    let directory = Directory::connect(WHAT, &args.connection.options()).await?;
+    let (group, cluster_id) = directory.group(&args.group).await?;
+    if matches!(group.state(), State::Deleted | State::Purged) {
+        return Err(refused(format!("{} is deleted", group_title(&group))));
+    }
+    let policy = group.policy.unwrap_or_default();
+    let generation = policy
+        .credential_generation
+        .saturating_add(args.rotate.into());
+    let (mut files, mut text) = (Vec::new(), Vec::new());
+    if let Some(authority) = authority {
+        authority.check_cluster(cluster_id)?;
+        let staged = prepare(&authority, &directory, &group, (generation, urls), &args).await?;
+        if args.rotate {
+            raise(&directory, &group, generation, 0).await?;
+        }
+        text.push(format!(
+            "{}: credentials of generation {generation}{}",
+            group_title(&group),
+            staged.usage()
+        ));
+        files = staged.publish().map_err(Failure::loud)?;
+    }
+    let mut oldest = policy.oldest_credential_generation;
+    if args.revoke_older {
+        raise(&directory, &group, generation, generation).await?;
+        oldest = generation;
+        text.push(match generation {
+            0 => format!(
+                "{} has only generation 0, which stays valid: --rotate issues the next one",
+                group_title(&group)
+            ),
+            _ => format!(
+                "{} refuses credentials before generation {generation}",
+                group_title(&group)
+            ),
+        });
+    }
+    if args.is_to_stdout() {
+        print_note(&text.join("\n"));
+        return Ok(());
+    }
+    let json = json!({"groupId": group.group_id, "tenantId": group.tenant_id, "generation": generation, "oldestGeneration": oldest, "files": files});
+    print_line(&if args.connection.json {
+        json.to_string()
+    } else {
+        text.join("\n")
+    })
+}
+
+/// All that can fail before the cluster is changed.
+async fn prepare(
+    authority: &TenantAuthority,
+    directory: &Directory,
+    group: &GroupRecord,
+    (generation, urls): (u32, Vec<String>),
+    args: &CredentialsArgs,
+) -> Result<Staged, Failure> {
+    let common_name = args
+        .common_name
+        .clone()
+        .unwrap_or(format!("tenant-{}", group.tenant_id));
+    let cluster = directory.survey.cluster.unwrap_or_default();
+    let tenant = (cluster.directory_id, group.tenant_id);
+    let sign = |generation| authority.sign(&common_name, tenant, generation, args.days);
+    let present = group.policy.unwrap_or_default().credential_generation;
+    check_trusted(&sign(present)?, directory.client().endpoint(), args).await?;
+    // The tenant verifies the nodes as this command has done.
+    let ca = args
+        .connection
+        .cacert
+        .clone()
+        .unwrap_or_else(|| authority.certificate_file());
+    let name = Some(group.name.clone())
+        .filter(|name| !name.is_empty())
+        .unwrap_or(format!("g{}", group.group_id));
+    let out = args
+        .out
+        .clone()
+        .unwrap_or_else(|| Path::new("credentials").join(&name));
+    let bundle = Bundle {
+        ca: destination::read_certificates(&ca)?,
+        client: sign(generation)?,
+        urls,
+        name: args.cluster_name.clone().unwrap_or(name),
+        namespace: args.namespace.clone(),
+    };
+    let rendered = args.format.unwrap_or_default().render(&bundle, &out);
+    if args.is_to_stdout() {
+        return Ok(if args.connection.json {
+            Staged::json(&rendered)
+        } else {
+            Staged::yaml(&rendered)
+        });
+    }
+    let existing = if args.force || args.rotate {
+        Existing::Replace
+    } else {
+        Existing::Refuse
+    };
+    Staged::files(rendered, &out, existing)
+}
+
+/// Two clusters often have the same id, so only a connection shows that the nodes trust the authority.
+async fn check_trusted(
+    client: &KeyAndCertificate,
+    endpoint: &str,
+    args: &CredentialsArgs,
+) -> Result<(), Failure> {
+    if args.connection.cacert.is_none() && !endpoint.starts_with("https://") {
+        print_note(
+            "warning: the endpoint has no TLS; the credentials work only at nodes with --cert-file and --trusted-ca-file",
+        );
+        return Ok(());
+    }
+    let (certificate, key) = (
+        destination::scratch(&client.certificate)?,
+        destination::scratch(&client.key)?,
+    );
+    let mut options = args.connection.options();
+    (options.identity, options.token) =
+        (Some((certificate.to_path_buf(), key.to_path_buf())), None);
+    let tried = async {
+        let tenant = Client::connect(endpoint, &options).await?;
+        let range = RangeRequest {
+            key: vec![0].into(),
+            serializable: true,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        tenant
+            .answer(WHAT, tenant.kv().range(tenant.request(range)))
+            .await
+    };
+    match tried.await {
+        // Any response of the node comes after a handshake that has succeeded.
+        Err(Error::Status { status, .. }) if std::error::Error::source(&status).is_none() => Ok(()),
+        Err(failure) => Err(refused(format!(
+            "a certificate from {} was not accepted, and nothing was changed: is it the authority of the nodes' --trusted-ca-file? \
+             ({failure})",
+            args.dir.display()
+        ))),
+        Ok(_) => Ok(()),
+    }
+}
+
+async fn raise(
+    directory: &Directory,
+    group: &GroupRecord,
+    newest: u32,
+    oldest: u32,
+) -> Result<(), Failure> {
+    let request = UpdateGroupRequest {
+        group: group.group_id.to_string(),
+        policy: Some(Policy {
+            credential_generation: newest,
+            oldest_credential_generation: oldest,
+            ..Policy::default()
+        }),
+        ..UpdateGroupRequest::default()
+    };
+    print_warnings(&directory.update_group(request).await?.warnings);
+    Ok(())
+}
+
+fn refused(message: String) -> Failure {
+    Failure::Refused {
+        what: WHAT,
+        message,
+    }
+}

@@ -1,0 +1,110 @@
+//! `group delete` and `group undelete`.
+
+use clap::Args;
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::{DeleteGroupRequest, GroupRecord, UndeleteGroupRequest};
+use multiraft_proto::node::LeaveResponse;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::{GroupRef, groups};
+use multiraft_server_service::config::values::parse_group;
+
+use crate::cli::output::{print_answer, print_line};
+use crate::cli::record_text::{group_title, lines, print_changed, runs_on, time_until};
+use crate::cli::{ConnectionArgs, DeleteArgs, Failure};
+
+/// The arguments of `multiraft group undelete`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "A name selects the group that was last deleted with it. `group list --deleted` shows the ids. The \
+    tenant's certificates open the group again.\n\n\
+    Examples:\n  multiraft group undelete orders\n  multiraft group undelete 1000000007 --name orders-old"
+)]
+pub(crate) struct UndeleteArgs {
+    /// The former name or the id of the group.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    /// A new name, if another group has taken the former one.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// The flag of the commands that take a name from a group.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct ForceArgs {
+    /// Free the name of a group that has no quorum, in a cluster with a directory.
+    ///
+    /// Nodes that are cut off may serve the group under that name until they reach the cluster.
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// The flags of `multiraft group delete` for a cluster with a directory.
+#[derive(Debug, Default, Args)]
+pub(crate) struct DeleteFlags {
+    /// Delete the data at once, and not after a day.
+    #[arg(long)]
+    now: bool,
+    #[command(flatten)]
+    fence: ForceArgs,
+}
+
+/// Keeps the data for a day, if the cluster has a directory.
+pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), Failure> {
+    let (group, options, json) = (&args.group, args.connection.options(), args.connection.json);
+    if args.confirm.as_ref() != Some(group) {
+        return Err(Failure::Usage {
+            message: format!(
+                "this deletes group {group} and all its data on all nodes: say so with --confirm {group}"
+            ),
+        });
+    }
+    let is_gone = format!("group {group} is gone");
+    if let Some(directory) = Directory::find("delete", &options).await? {
+        let request = DeleteGroupRequest {
+            group: group.to_string(),
+            is_immediate: flags.now,
+            is_forced: flags.fence.force,
+        };
+        let changed = directory.delete_group(request).await?;
+        let kept = changed
+            .groups
+            .iter()
+            .find(|record| record.state() == State::Deleted);
+        return print_changed("delete", json, &changed, &kept.map_or(is_gone, is_kept));
+    }
+    let on_removed = |node_id| {
+        if !json {
+            // The group is deleted also when nobody reads this.
+            print_line(&format!("node {node_id} is out of it")).ok();
+        }
+    };
+    groups::delete(group, &options, on_removed).await?;
+    print_answer("delete", json, &LeaveResponse {}, &is_gone)
+}
+
+fn is_kept(group: &GroupRecord) -> String {
+    let (id, time) = (group.group_id, time_until(group.purge_at_millis));
+    format!(
+        "{} is deleted, and its data is kept for {time}\n  \
+         to undo:          multiraft group undelete {id}\n  \
+         to free its disk: multiraft group delete {id} --confirm {id} --now",
+        group_title(group)
+    )
+}
+
+pub(super) async fn undelete(args: UndeleteArgs) -> Result<(), Failure> {
+    let directory = Directory::connect("undelete", &args.connection.options()).await?;
+    let request = UndeleteGroupRequest {
+        group: args.group.to_string(),
+        name: args.name.unwrap_or_default(),
+    };
+    let changed = directory.undelete_group(request).await?;
+    print_changed(
+        "undelete",
+        args.connection.json,
+        &changed,
+        &lines(&changed.groups, runs_on),
+    )
+}

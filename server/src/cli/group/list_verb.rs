@@ -1,0 +1,140 @@
+//! `group list`: the groups of the directory, or without one those of the endpoints.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use multiraft_proto::admin::{GroupStatus, StatusResponse};
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest, ListGroupsResponse};
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::{ids_text, members_text};
+use serde_json::Value;
+
+use crate::cli::output::{json_line, print_line, print_note};
+use crate::cli::record_text::{move_text, settings, time_until};
+use crate::cli::status_table::{NO_GROUPS, leader_text, list_table, newest_replicas, table};
+use crate::cli::{Failure, GroupListArgs, escape, status_verbs};
+
+/// A group's record, and its most current replica if one has responded.
+type Row<'a> = (GroupRecord, Option<&'a GroupStatus>);
+
+/// The flags of `multiraft group list` that need a directory.
+#[derive(Debug, Default, Args)]
+pub(crate) struct ListFlags {
+    /// Include the deleted groups whose data is still kept.
+    #[arg(long)]
+    deleted: bool,
+}
+
+pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Failure> {
+    let options = args.connection.options();
+    let directory = if flags.deleted {
+        Directory::connect("list", &options).await?
+    } else if let Some(directory) = Directory::if_any("list", &options).await {
+        directory
+    } else {
+        return status_verbs::show(&args.connection, &[], list_table).await;
+    };
+    let request = ListGroupsRequest {
+        groups: Vec::new(),
+        with_deleted: flags.deleted,
+    };
+    let mut listed = directory.list(request).await?;
+    let statuses = directory.statuses(&[]).await?;
+    if directory.survey.leader == 0 {
+        print_note("warning: the directory has no leader, so its records may be out of date");
+    }
+    let mut replicas = newest_replicas(&statuses);
+    let with_replica = |record: GroupRecord| {
+        let replica = replicas.remove(&record.group_id);
+        (record, replica)
+    };
+    let rows: Vec<Row> = listed.groups.drain(..).map(with_replica).collect();
+    if args.connection.json {
+        let own = directory.client().status(&[]).await?;
+        return print_line(&json(own, &listed, &rows)?.to_string());
+    }
+    print_line(&text(&rows))
+}
+
+fn text(rows: &[Row]) -> String {
+    if rows.is_empty() {
+        return NO_GROUPS.to_owned();
+    }
+    let mut table = table(&[
+        "group", "name", "members", "leader", "port", "state", "policy",
+    ]);
+    for (record, replica) in rows {
+        let port = record.policy.map_or(0, |policy| policy.port);
+        let port = [port, replica.map_or(0, |replica| replica.port)]
+            .into_iter()
+            .find(|port| *port != 0);
+        table.add_row([
+            record.group_id.to_string(),
+            escape(record.name.as_bytes()),
+            replica.map_or_else(
+                || ids_text(&record.nodes),
+                |replica| members_text(&replica.members),
+            ),
+            replica.map_or("unknown".to_owned(), leader_text),
+            port.map(|port| port.to_string()).unwrap_or_default(),
+            state_text(record),
+            settings(record).join(", "),
+        ]);
+    }
+    table.to_string()
+}
+
+fn state_text(record: &GroupRecord) -> String {
+    match record.state() {
+        State::Creating => "creating".to_owned(),
+        State::Active if record.r#move.is_some() => format!("moving {}", move_text(record.r#move)),
+        State::Active if record.is_pinned => "pinned".to_owned(),
+        State::Active => "active".to_owned(),
+        State::Deleted => format!("deleted, kept for {}", time_until(record.purge_at_millis)),
+        State::Purged => "purged".to_owned(),
+    }
+}
+
+/// The endpoint's status as without a directory, but with all groups and nodes. Each group also has the fields of its record.
+///
+/// A group without a replica at the endpoint has only those fields of a replica that concern the whole group.
+fn json(
+    mut own: StatusResponse,
+    listed: &ListGroupsResponse,
+    rows: &[Row],
+) -> Result<Value, Failure> {
+    let local = std::mem::take(&mut own.groups).into_iter();
+    let mut local: BTreeMap<u32, GroupStatus> =
+        local.map(|replica| (replica.group_id, replica)).collect();
+    let mut groups = Vec::new();
+    for (record, replica) in rows {
+        let remote = replica.map(|replica| GroupStatus {
+            term: replica.term,
+            leader_id: replica.leader_id,
+            commit_index: replica.commit_index,
+            members: replica.members.clone(),
+            port: replica.port,
+            ..GroupStatus::default()
+        });
+        let replica = local
+            .remove(&record.group_id)
+            .or(remote)
+            .unwrap_or_default();
+        groups.push(merged(&[
+            json_line("list", &replica)?,
+            json_line("list", record)?,
+        ]));
+    }
+    let mut all = merged(&[json_line("list", &own)?, json_line("list", listed)?]);
+    all["groups"] = groups.into();
+    Ok(all)
+}
+
+/// One object with the fields of both.
+fn merged(objects: &[String; 2]) -> Value {
+    let fields = objects.iter().flat_map(|object| {
+        serde_json::from_str::<serde_json::Map<_, _>>(object).expect("a message is an object")
+    });
+    Value::Object(fields.collect())
+}

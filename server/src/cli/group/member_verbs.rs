@@ -1,0 +1,97 @@
+//! The verbs that change who belongs to a group.
+
+use multiraft_proto::admin::{DemoteMemberRequest, PromoteMemberRequest, RemoveMemberRequest};
+use multiraft_proto::node::{GroupConfig, JoinRequest, JoinResponse, LeaveRequest, MemberConfig};
+use multiraft_server_client::cluster::adopt_for_join;
+use multiraft_server_client::text::members_text;
+use multiraft_server_client::{Client, GroupRef, groups};
+
+use crate::cli::output::print_answer;
+use crate::cli::{AddArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
+
+pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let mut admin = client.admin();
+    let request = client.request(PromoteMemberRequest {
+        group_id,
+        node_id: args.node,
+    });
+    let answer = client
+        .answer("promote", admin.promote_member(request))
+        .await?;
+    let text = members_are(&args.group, &answer.members);
+    print_answer("promote", args.connection.json, &answer, &text)
+}
+
+pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let mut admin = client.admin();
+    let request = client.request(DemoteMemberRequest {
+        group_id,
+        node_id: args.node,
+    });
+    let answer = client
+        .answer("demote", admin.demote_member(request))
+        .await?;
+    let text = members_are(&args.group, &answer.members);
+    print_answer("demote", args.connection.json, &answer, &text)
+}
+
+pub(in crate::cli) async fn remove(args: MemberArgs) -> Result<(), Failure> {
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let mut admin = client.admin();
+    let request = client.request(RemoveMemberRequest {
+        group_id,
+        node_id: args.node,
+    });
+    let answer = client
+        .answer("remove", admin.remove_member(request))
+        .await?;
+    let text = members_are(&args.group, &answer.members);
+    print_answer("remove", args.connection.json, &answer, &text)
+}
+
+pub(in crate::cli) fn members_are(group: &GroupRef, members: &[MemberConfig]) -> String {
+    format!("the members of group {group} are {}", members_text(members))
+}
+
+pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let (raft_address, role) = (args.raft_address.as_deref(), args.role.into());
+    let options = args.connection.options();
+    let new = groups::add(&client, group_id, &args.new, raft_address, role, &options).await?;
+    let text = format!("node {} is in group {}", new.node_id, args.group);
+    print_answer("add", args.connection.json, &JoinResponse {}, &text)
+}
+
+pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
+    let client = args.node.connect("join").await?;
+    adopt_for_join(&client, &args.members, &args.node.connection.options()).await?;
+    let mut node = client.node();
+    let request = client.request(JoinRequest {
+        group: Some(GroupConfig {
+            group_id: args.group,
+            members: args.members,
+        }),
+    });
+    let answer = client.answer("join", node.join(request)).await?;
+    let text = format!("joined group {}", args.group);
+    print_answer("join", args.node.connection.json, &answer, &text)
+}
+
+pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
+    let client = args.node.connect("leave").await?;
+    let group_id = client.group_id_or_left(&args.group).await?;
+    if !args.delete_group {
+        groups::check_not_last(&client, group_id).await?;
+    }
+    let mut node = client.node();
+    let request = client.request(LeaveRequest { group_id });
+    let answer = client.answer("leave", node.leave(request)).await?;
+    let text = format!("left group {}", args.group);
+    print_answer("leave", args.node.connection.json, &answer, &text)
+}

@@ -1,0 +1,176 @@
+//! The verbs that say who places a group: `group move`, `group manage` and `group pin`.
+
+use std::collections::BTreeSet;
+
+use clap::{Args, value_parser};
+use futures_util::{StreamExt, stream};
+use multiraft_proto::cluster::{Changed, ListGroupsRequest, UpdateGroupRequest};
+use multiraft_server_client::GroupRef;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::ids_text;
+use multiraft_server_service::config::values::parse_group;
+
+use crate::cli::output::print_answer;
+use crate::cli::progress::{WaitArgs, show_progress};
+use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
+use crate::cli::{ConnectionArgs, Failure};
+
+/// Calls of `group manage` in flight. Each one waits until all nodes have its change.
+const CALLS_AT_ONCE: usize = 32;
+
+/// The arguments of `multiraft group move`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The planner replaces one voter at a time while the group serves. It continues if the subcommand is \
+    interrupted. A pinned group needs `group manage` first. The group stays there until one of these nodes is \
+    dead, leaving or retired, or until `group manage` lets the planner choose again.\n\n\
+    Example:\n  multiraft group move orders --to 4,5,6"
+)]
+pub(crate) struct MoveArgs {
+    /// The name or id of the group.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    /// The ids of all nodes that are to be its voters, separated by commas.
+    #[arg(long, value_name = "NODE", required = true, value_delimiter = ',', value_parser = value_parser!(u32).range(1..))]
+    to: Vec<u32>,
+    #[command(flatten)]
+    wait: WaitArgs,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// The arguments of `multiraft group manage`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "A group is pinned if it was adopted, or if an operator has chosen or changed its members. The \
+    planner neither moves nor heals a pinned group. A named group also loses the place that `group move` has given it.\n\n\
+    Examples:\n  multiraft group manage orders 7\n  multiraft group manage --all"
+)]
+pub(crate) struct ManageArgs {
+    /// The names or ids of the groups.
+    #[arg(value_name = "GROUP", required_unless_present = "all", value_parser = parse_group)]
+    groups: Vec<GroupRef>,
+    /// Select all pinned groups.
+    #[arg(long, conflicts_with = "groups")]
+    all: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// The arguments of `multiraft group pin`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The planner neither moves nor heals a pinned group. `group manage` hands it back.\n\n\
+    Example:\n  multiraft group pin orders"
+)]
+pub(crate) struct PinArgs {
+    /// The name or id of the group.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
+    let destination: BTreeSet<u32> = args.to.iter().copied().collect();
+    if destination.len() < args.to.len() {
+        return Err(Failure::Usage {
+            message: "--to names a node twice".to_owned(),
+        });
+    }
+    let mut directory = Directory::connect("move", &args.connection.options()).await?;
+    let request = UpdateGroupRequest {
+        group: args.group.to_string(),
+        destination: destination.iter().copied().collect(),
+        ..UpdateGroupRequest::default()
+    };
+    let mut changed = directory.update_group(request).await?;
+    print_warnings(&changed.warnings);
+    let text = if args.wait.no_wait {
+        lines(&changed.groups, |group| {
+            format!(
+                "{} moves to the nodes {}",
+                group_title(group),
+                ids_text(&args.to)
+            )
+        })
+    } else {
+        for group in &mut changed.groups {
+            let progress = show_progress(group_title(group));
+            *group = directory
+                .wait_until_moved(group.group_id, &destination, progress)
+                .await?;
+        }
+        lines(&changed.groups, runs_on)
+    };
+    print_answer("move", args.connection.json, &changed, &text)
+}
+
+/// A group that is refused does not keep the others pinned.
+pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
+    if args.groups.is_empty() && !args.all {
+        return Err(Failure::Usage {
+            message: "name groups, or give --all".to_owned(),
+        });
+    }
+    let directory = Directory::connect("manage", &args.connection.options()).await?;
+    let request = ListGroupsRequest {
+        groups: args.groups.iter().map(ToString::to_string).collect(),
+        with_deleted: false,
+    };
+    let mut groups = directory.list(request).await?.groups;
+    groups.retain(|group| group.is_pinned || !args.all);
+    let requests = groups.iter().map(|group| UpdateGroupRequest {
+        group: group.group_id.to_string(),
+        is_pinned: Some(false),
+        ..UpdateGroupRequest::default()
+    });
+    let calls = stream::iter(requests).map(|request| directory.update_group(request));
+    let mut answers = calls.buffered(CALLS_AT_ONCE);
+    let (mut all, mut warnings) = (Changed::default(), BTreeSet::new());
+    while let Some(answer) = answers.next().await {
+        match answer {
+            Ok(changed) => {
+                all.groups.extend(changed.groups);
+                warnings.extend(changed.warnings);
+            }
+            Err(failure) if failure.is_node_specific() || groups.len() == 1 => {
+                return Err(failure.into());
+            }
+            Err(failure) => Failure::from(failure).report(),
+        }
+    }
+    all.warnings.extend(warnings);
+    let text = match all.groups.len() {
+        0 if groups.is_empty() => "no group is pinned".to_owned(),
+        _ => lines(&all.groups, |group| {
+            format!("{} is managed by the planner", group_title(group))
+        }),
+    };
+    print_changed("manage", args.connection.json, &all, &text)?;
+    match groups.len().saturating_sub(all.groups.len()) {
+        0 => Ok(()),
+        count => Err(Failure::Incomplete {
+            what: "manage",
+            left: format!("{count} of {} groups are still pinned", groups.len()),
+        }),
+    }
+}
+
+pub(super) async fn pin(args: PinArgs) -> Result<(), Failure> {
+    let directory = Directory::connect("pin", &args.connection.options()).await?;
+    let request = UpdateGroupRequest {
+        group: args.group.to_string(),
+        is_pinned: Some(true),
+        ..UpdateGroupRequest::default()
+    };
+    let changed = directory.update_group(request).await?;
+    let text = lines(&changed.groups, |group| {
+        format!(
+            "{} is pinned to the nodes {}",
+            group_title(group),
+            ids_text(&group.nodes)
+        )
+    });
+    print_changed("pin", args.connection.json, &changed, &text)
+}

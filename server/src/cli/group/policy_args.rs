@@ -1,0 +1,143 @@
+//! The flags for the settings of a group, which `group create` and `group set` share.
+
+use bytesize::ByteSize;
+use clap::Args;
+use multiraft_proto::cluster::policy::Retention;
+use multiraft_proto::cluster::update_group_request::Setting;
+use multiraft_proto::cluster::{Policy, UpdateGroupRequest};
+use multiraft_server_client::GroupRef;
+use multiraft_server_client::cluster::Directory;
+
+use crate::cli::parsers::parse_voters;
+use crate::cli::record_text::parse_millis;
+use crate::cli::{ConnectionArgs, Failure};
+
+/// A value of one group, or the word `default`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Choice<T> {
+    Own(T),
+    Default,
+}
+
+/// The settings that need a directory.
+#[derive(Debug, Default, PartialEq, Args)]
+pub(crate) struct PolicyArgs {
+    /// The number of voters: 1, 3 or 5.
+    #[arg(long, value_name = "COUNT", value_parser = parse_voters)]
+    pub voters: Option<u32>,
+    /// The storage quota, as in 8GiB.
+    ///
+    /// 0 means no limit. With `default`, the nodes' --group-quota applies.
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| choice(text, parse_quota))]
+    quota: Option<Choice<u64>>,
+    /// The rate limit at each replica, in request units per second.
+    ///
+    /// 0 means no limit. With `default`, the nodes' --group-rate applies.
+    #[arg(long, value_name = "UNITS", value_parser = |text: &str| choice(text, parse_rate))]
+    rate: Option<Choice<u32>>,
+    /// The amount of history to keep: a duration, as in 5m, or a number of revisions.
+    ///
+    /// 0 keeps all history. With `default`, the nodes' --auto-compaction-retention applies.
+    #[arg(long, value_name = "TIME|REVISIONS", value_parser = |text: &str| choice(text, parse_retention))]
+    retention: Option<Choice<Retention>>,
+    /// A label for operators and their tools.
+    ///
+    /// Repeat the flag for each label. An empty value removes a label.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
+    labels: Vec<(String, String)>,
+}
+
+impl PolicyArgs {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The cluster's directory. It may be missing only if no flag needs it.
+    pub(super) async fn directory(
+        &self,
+        what: &'static str,
+        connection: &ConnectionArgs,
+    ) -> Result<Option<Directory>, Failure> {
+        let options = connection.options();
+        if self.is_empty() {
+            return Ok(Directory::find(what, &options).await?);
+        }
+        Ok(Some(Directory::connect(what, &options).await?))
+    }
+
+    /// The change that the flags ask for. Port 0 takes the group's port away.
+    pub(super) fn update(&self, group: &GroupRef, port: Option<u16>) -> UpdateGroupRequest {
+        let mut unset = Vec::new();
+        let port = port.map(|port| {
+            if port == 0 {
+                Choice::Default
+            } else {
+                Choice::Own(port)
+            }
+        });
+        let policy = Policy {
+            quota_bytes: own(self.quota, Setting::Quota, &mut unset),
+            rate: own(self.rate, Setting::Rate, &mut unset),
+            retention: own(self.retention, Setting::Retention, &mut unset),
+            port: own(port, Setting::Port, &mut unset)
+                .unwrap_or_default()
+                .into(),
+            ..Policy::default()
+        };
+        UpdateGroupRequest {
+            group: group.to_string(),
+            policy: Some(policy),
+            unset,
+            labels: self.labels.iter().cloned().collect(),
+            voters: self.voters.unwrap_or_default(),
+            ..UpdateGroupRequest::default()
+        }
+    }
+}
+
+/// The group's own value. A choice of the default is noted in `unset`.
+fn own<T>(choice: Option<Choice<T>>, setting: Setting, unset: &mut Vec<i32>) -> Option<T> {
+    match choice? {
+        Choice::Own(value) => Some(value),
+        Choice::Default => {
+            unset.push(setting.into());
+            None
+        }
+    }
+}
+
+fn choice<T>(text: &str, parse: fn(&str) -> Result<T, String>) -> Result<Choice<T>, String> {
+    let text = text.trim();
+    if text.eq_ignore_ascii_case("default") {
+        return Ok(Choice::Default);
+    }
+    parse(text).map(Choice::Own)
+}
+
+fn parse_quota(text: &str) -> Result<u64, String> {
+    let size = text
+        .parse::<ByteSize>()
+        .map_err(|_| "write a size, as in 8GiB, or default")?;
+    Ok(size.as_u64())
+}
+
+fn parse_rate(text: &str) -> Result<u32, String> {
+    Ok(text
+        .parse()
+        .map_err(|_| "write a whole number, as in 500, or default")?)
+}
+
+fn parse_retention(text: &str) -> Result<Retention, String> {
+    match text.parse() {
+        Ok(count) => Ok(Retention::RetentionRevisions(count)),
+        Err(_) => parse_millis(text).map(Retention::RetentionMillis),
+    }
+}
+
+fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    let pair = text
+        .split_once('=')
+        .filter(|(key, _)| !key.trim().is_empty());
+    let (key, value) = pair.ok_or("write KEY=VALUE")?;
+    Ok((key.trim().to_owned(), value.to_owned()))
+}

@@ -1,0 +1,57 @@
+//! `group recover-quorum`: prints a plan, or executes one that is confirmed.
+
+use multiraft_proto::admin::GroupStatus;
+use multiraft_server_client::groups::{Plan, Recovery};
+use multiraft_server_client::text::members_text;
+
+use crate::cli::output::{print_answer, print_line};
+use crate::cli::record_text::nodes_text;
+use crate::cli::status_table::role_text;
+use crate::cli::{Failure, RecoverArgs};
+
+pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Failure> {
+    let survivors = args.survivors.iter().copied().collect();
+    let recovery = Recovery::prepare(&args.group, &survivors, &args.connection.options()).await?;
+    let plan = &recovery.plan;
+    let Some(confirm) = &args.confirm else {
+        return print_line(&plan_text(plan));
+    };
+    let answer = recovery.execute(confirm).await?;
+    let text = format!(
+        "node {} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
+         were lost before any of them is started again: {}\nRecover their other groups first. With a directory, keep the \
+         data instead: an upgraded node that returns deletes only this group's replica",
+        plan.survivors[plan.best].0,
+        args.group,
+        answer.term,
+        members_text(&answer.members),
+        nodes_text(&plan.lost),
+    );
+    print_answer("recover-quorum", args.connection.json, &answer, &text)
+}
+
+fn plan_text(plan: &Plan) -> String {
+    let replica = |(node, replica): &(u32, GroupStatus)| {
+        format!(
+            "  node {node}, {}: log up to entry {} of term {}, committed up to {}\n",
+            role_text(replica),
+            replica.last_index,
+            replica.last_term,
+            replica.commit_index
+        )
+    };
+    let survivors: String = plan.survivors.iter().map(replica).collect();
+    let (node, best) = &plan.survivors[plan.best];
+    format!(
+        "Plan for group {}, nothing is changed yet.\n{survivors}\
+         Node {node} goes on with its log up to entry {} and leads; the other survivors follow it.\n\
+         Removed from the group: {}.\n\
+         ! WRITES THAT ONLY THE REMOVED NODES HAD ARE LOST, EVEN IF THEY WERE ACKNOWLEDGED.\n\
+         ! A REMOVED NODE THAT STARTS AGAIN WITH ITS OLD DATA CAN FORM A SECOND GROUP: destroy its data.\n\
+         To do it, repeat the command with --confirm {}",
+        plan.group,
+        best.last_index,
+        nodes_text(&plan.lost),
+        plan.code(),
+    )
+}

@@ -1,0 +1,145 @@
+//! `group set` and `group rename`.
+
+use clap::Args;
+use multiraft_proto::admin::{NameGroupResponse, SetGroupPortResponse};
+use multiraft_proto::cluster::{GroupRecord, UpdateGroupRequest};
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::{Client, GroupRef, groups};
+use multiraft_server_service::config::values::parse_group;
+
+use super::delete_verb::ForceArgs;
+use super::policy_args::PolicyArgs;
+use crate::cli::output::print_answer;
+use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, settings};
+use crate::cli::{ConnectionArgs, Failure, RenameArgs};
+
+/// The arguments of `multiraft group set`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "Settings that are not given stay as they are. All settings but --port need a directory, and hold on \
+    every replica.\n\n\
+    Examples:\n  \
+    multiraft group set orders --quota 8GiB --rate 500 --retention 5m\n  \
+    multiraft group set orders --quota default --label team=shop\n  \
+    multiraft group set orders --port 2379\n  \
+    multiraft group set orders --port none"
+)]
+pub(crate) struct SetArgs {
+    /// The name or id of the group.
+    #[arg(value_name = "GROUP", value_parser = parse_group)]
+    group: GroupRef,
+    /// A port on the group's nodes that serves this group alone, or `none`.
+    #[arg(long, value_name = "PORT", value_parser = parse_port)]
+    port: Option<u16>,
+    #[command(flatten)]
+    policy: PolicyArgs,
+    /// How to reach the nodes.
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+fn parse_port(text: &str) -> Result<u16, &'static str> {
+    if text.eq_ignore_ascii_case("none") {
+        return Ok(0);
+    }
+    text.parse()
+        .map_err(|_| "write a port from 1 to 65535, or none")
+}
+
+pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
+    let SetArgs {
+        group,
+        port,
+        policy,
+        connection,
+    } = args;
+    if port.is_none() && policy.is_empty() {
+        return Err(Failure::Usage {
+            message:
+                "nothing to set: give --quota, --rate, --retention, --port, --voters or --label"
+                    .to_owned(),
+        });
+    }
+    let Some(directory) = policy.directory("set", &connection).await? else {
+        let text = give_port(&group, port.unwrap_or_default(), &connection).await?;
+        return print_answer("set", connection.json, &SetGroupPortResponse {}, &text);
+    };
+    let changed = directory.update_group(policy.update(&group, port)).await?;
+    print_warnings(&changed.warnings);
+    let mut text = Vec::new();
+    if !policy.is_empty() {
+        text.push(lines(&changed.groups, has_settings));
+    }
+    if let Some(port) = port {
+        text.push(await_port(&group, port, &connection).await?);
+    }
+    print_answer("set", connection.json, &changed, &text.join("\n"))
+}
+
+fn has_settings(group: &GroupRecord) -> String {
+    let all = [vec![format!("voters {}", group.voters)], settings(group)];
+    format!("{}: {}", group_title(group), all.concat().join(", "))
+}
+
+/// Sets the port of a group without a directory. Returns the line that says where it is served.
+pub(super) async fn give_port(
+    group: &GroupRef,
+    port: u16,
+    connection: &ConnectionArgs,
+) -> Result<String, Failure> {
+    served_at(
+        group,
+        port,
+        &groups::set_port(group, port, &connection.options()).await?,
+    )
+}
+
+/// The same line for a port that the directory has set.
+pub(super) async fn await_port(
+    group: &GroupRef,
+    port: u16,
+    connection: &ConnectionArgs,
+) -> Result<String, Failure> {
+    let options = connection.options();
+    let (client, group_id) = Client::connect_to_replica(&options, group).await?;
+    served_at(
+        group,
+        port,
+        &groups::port_addresses(&client, group_id, port, &options).await?,
+    )
+}
+
+/// A port that no node serves is a failure, although the group keeps it.
+fn served_at(group: &GroupRef, port: u16, addresses: &[String]) -> Result<String, Failure> {
+    if port == 0 {
+        return Ok(format!("group {group} has no port of its own"));
+    }
+    if addresses.is_empty() {
+        let left = format!(
+            "group {group} has port {port}, but no node serves it: free the port, or choose another with `multiraft group set`"
+        );
+        return Err(Failure::Incomplete { what: "set", left });
+    }
+    Ok(format!(
+        "group {group} has its own port at {}",
+        addresses.join(",")
+    ))
+}
+
+pub(super) async fn rename(args: RenameArgs, fence: ForceArgs) -> Result<(), Failure> {
+    let (options, json) = (args.connection.options(), args.connection.json);
+    let is_called = |group_id: u32| format!("group {group_id} is called {}", args.name);
+    let Some(directory) = Directory::find("rename", &options).await? else {
+        let group_id = groups::rename(&args.group, &args.name, &options).await?;
+        return print_answer("rename", json, &NameGroupResponse {}, &is_called(group_id));
+    };
+    let request = UpdateGroupRequest {
+        group: args.group.to_string(),
+        name: Some(args.name.clone()),
+        is_forced: fence.force,
+        ..UpdateGroupRequest::default()
+    };
+    let changed = directory.update_group(request).await?;
+    let text = lines(&changed.groups, |group| is_called(group.group_id));
+    print_changed("rename", json, &changed, &text)
+}

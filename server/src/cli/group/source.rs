@@ -1,0 +1,402 @@
+//! A live etcd that a group takes over from, through its own API.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use multiraft_proto::admin::ImportRequest;
+use multiraft_proto::admin::import_request::Part;
+use multiraft_proto::etcdserverpb::auth_client::AuthClient;
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
+use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
+use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
+use multiraft_proto::etcdserverpb::{
+    AuthStatusRequest, AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, RangeRequest, ResponseHeader, SnapshotRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse,
+};
+use multiraft_server_client::dial;
+use multiraft_server_client::tls::ClientTls;
+use tokio_stream::StreamExt;
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Status, Streaming};
+
+use super::backup_verbs::Parts;
+use crate::cli::Failure;
+use crate::cli::parsers::parse_user;
+
+/// How long a member may take to answer what it answers at once.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// An etcd takes pings no more often than each 5 s.
+const PING_PERIOD: Duration = Duration::from_secs(10);
+/// All keys, as first and last key of a range.
+const ALL: &[u8] = b"\0";
+
+/// How to reach a live etcd.
+#[derive(Debug, Clone, Args)]
+pub struct SourceArgs {
+    /// The client URLs of a live etcd to import instead of a file, separated by commas.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    pub from: Vec<String>,
+    /// The CA that verifies the etcd's certificate (PEM).
+    ///
+    /// It replaces the CAs that this host trusts.
+    #[arg(long, value_name = "FILE", requires = "from")]
+    pub from_cacert: Option<PathBuf>,
+    /// The client certificate to present to the etcd (PEM).
+    #[arg(long, value_name = "FILE", requires = "from_key")]
+    pub from_cert: Option<PathBuf>,
+    /// The private key for --from-cert (PEM).
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    pub from_key: Option<PathBuf>,
+    /// The user and password, if the etcd has authentication enabled.
+    ///
+    /// The user must be `root`, or have permission to read all keys.
+    #[arg(
+        long,
+        value_name = "NAME:PASSWORD",
+        requires = "from",
+        env = "MULTIRAFT_FROM_USER",
+        hide_env_values = true,
+        value_parser = parse_user
+    )]
+    pub from_user: Option<(String, String)>,
+}
+
+/// Whose turn among the members it is. A member that accepts connections may still answer nothing: after each failure it is
+/// the next one's.
+#[derive(Clone, Default)]
+struct Turn(Arc<AtomicUsize>);
+
+impl Turn {
+    fn now(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// The member whose turn it was has failed.
+    fn end(&self, turn: usize) {
+        let next = turn.wrapping_add(1);
+        let order = Ordering::Relaxed;
+        // An error: another connection has failed there too, and has said so.
+        self.0.compare_exchange(turn, next, order, order).ok();
+    }
+}
+
+/// A live etcd.
+#[derive(Clone)]
+pub(super) struct Source {
+    /// Its members, and how they are called.
+    members: Vec<(Endpoint, String)>,
+    turn: Turn,
+    user: Option<(String, String)>,
+}
+
+impl Source {
+    /// The etcd of these arguments; nothing is asked of it yet.
+    pub(super) fn new(args: &SourceArgs) -> Result<Self, Failure> {
+        let usage = |message: String| Failure::Usage { message };
+        let identity = args.from_cert.as_deref().zip(args.from_key.as_deref());
+        let tls = ClientTls::open(args.from_cacert.as_deref(), identity);
+        let tls = tls.map_err(|error| usage(format!("for --from: {error}")))?;
+        let tls = tls.or_native_roots();
+        let mut members = Vec::new();
+        for name in &args.from {
+            let url = if name.contains("://") {
+                name.clone()
+            } else {
+                format!("http://{name}")
+            };
+            let member = Endpoint::from_shared(url.clone());
+            let mut member = member.map_err(|error| usage(format!("--from {name}: {error}")))?;
+            if url.starts_with("https:") {
+                let secured = tls.secure(member);
+                member = secured.map_err(|error| usage(format!("--from {name}: {error}")))?;
+            }
+            let member = member
+                .connect_timeout(PATIENCE)
+                .http2_keep_alive_interval(PING_PERIOD)
+                .keep_alive_timeout(PATIENCE)
+                .keep_alive_while_idle(true);
+            members.push((member, name.clone()));
+        }
+        Ok(Self {
+            members,
+            turn: Turn::default(),
+            user: args.from_user.clone(),
+        })
+    }
+
+    /// Who we are there, by name and password.
+    pub(super) fn user(&self) -> Option<(String, String)> {
+        self.user.clone()
+    }
+
+    /// Connects to a member that can be reached.
+    pub(super) async fn connect(&self) -> Result<Link, Failure> {
+        let mut last = refused("--from is empty".to_owned());
+        for _ in &self.members {
+            match self.connect_next().await {
+                Ok(link) => return Ok(link),
+                Err(failure) => last = failure,
+            }
+        }
+        Err(last)
+    }
+
+    /// Connects to a member that has all that was acknowledged before. One that is behind, or cut off from the others, gives
+    /// an old snapshot and old leases without a word.
+    pub(super) async fn connect_current(&self) -> Result<Link, Failure> {
+        let mut last = refused("--from is empty".to_owned());
+        for _ in &self.members {
+            let link = self.connect().await?;
+            match link.revision().await {
+                Ok(_) => return Ok(link),
+                Err(failure) => last = failure,
+            }
+        }
+        Err(last)
+    }
+
+    async fn connect_next(&self) -> Result<Link, Failure> {
+        let turn = self.turn.now();
+        let (member, name) = &self.members[turn % self.members.len()];
+        match dial(member).await {
+            Ok(channel) => {
+                let link = Link {
+                    channel,
+                    member: name.clone(),
+                    turn: (self.turn.clone(), turn),
+                    token: None,
+                };
+                link.log_in(self.user.as_ref()).await
+            }
+            Err(source) => {
+                self.turn.end(turn);
+                let endpoint = name.clone();
+                Err(refused(Failure::Connect { endpoint, source }.to_string()))
+            }
+        }
+    }
+
+    /// Sends a snapshot of it on.
+    pub(super) async fn send_snapshot(&self, to: Parts) -> Result<(), Failure> {
+        let link = self.connect_current().await?;
+        let mut maintenance =
+            MaintenanceClient::new(link.channel.clone()).max_decoding_message_size(usize::MAX);
+        let request = link.request(SnapshotRequest {});
+        let parts = maintenance.snapshot(request).await;
+        let mut parts = parts.map_err(|status| link.failure(&status))?.into_inner();
+        while let Some(part) = parts.next().await {
+            let part = part.map_err(|status| link.failure(&status))?;
+            let part = Some(Part::Data(part.blob.to_vec()));
+            if to
+                .send(ImportRequest {
+                    part,
+                    options: None,
+                })
+                .await
+                .is_err()
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn refused(message: String) -> Failure {
+    let what = "import";
+    Failure::Refused { what, message }
+}
+
+/// A connection to one of its members.
+pub(super) struct Link {
+    channel: Channel,
+    member: String,
+    /// Whose turn it was.
+    turn: (Turn, usize),
+    token: Option<MetadataValue<Ascii>>,
+}
+
+impl Link {
+    async fn log_in(mut self, user: Option<&(String, String)>) -> Result<Self, Failure> {
+        if let Some((name, password)) = user {
+            let request = self.quick(AuthenticateRequest {
+                name: name.clone(),
+                password: password.clone(),
+            });
+            let mut auth = AuthClient::new(self.channel.clone());
+            let answer = auth.authenticate(request).await;
+            let answer = answer.map_err(|status| self.failure(&status))?;
+            self.token = answer.into_inner().token.parse().ok();
+        }
+        Ok(self)
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+
+    pub(super) fn failure(&self, status: &Status) -> Failure {
+        self.refusal(status.message())
+    }
+
+    /// What the member said, if not by a status. The next connection is to another member.
+    pub(super) fn refusal(&self, why: &str) -> Failure {
+        let (all, turn) = &self.turn;
+        all.end(*turn);
+        refused(format!("the etcd at {}: {why}", self.member))
+    }
+
+    fn quick<T>(&self, message: T) -> Request<T> {
+        let mut request = self.request(message);
+        request.set_timeout(PATIENCE);
+        request
+    }
+
+    /// Its newest revision, with all that was acknowledged before.
+    pub(super) async fn revision(&self) -> Result<i64, Failure> {
+        let header = self.look_at(0).await;
+        let header = header.map_err(|status| self.failure(&status))?;
+        Ok(header.map_or(0, |header| header.revision))
+    }
+
+    /// Asks for no key at this revision; 0 is the newest.
+    async fn look_at(&self, revision: i64) -> Result<Option<ResponseHeader>, Status> {
+        let request = self.quick(RangeRequest {
+            key: Bytes::from_static(ALL),
+            revision,
+            count_only: true,
+            ..RangeRequest::default()
+        });
+        let answer = KvClient::new(self.channel.clone()).range(request).await?;
+        Ok(answer.into_inner().header)
+    }
+
+    /// Rises with each change of users and roles.
+    pub(super) async fn auth_revision(&self) -> Result<u64, Failure> {
+        let request = self.quick(AuthStatusRequest {});
+        let mut auth = AuthClient::new(self.channel.clone());
+        let answer = auth.auth_status(request).await;
+        let answer = answer.map_err(|status| self.failure(&status))?;
+        Ok(answer.into_inner().auth_revision)
+    }
+
+    /// The ids of all leases that this member knows: ask [`Source::connect_current`] for it.
+    pub(super) async fn leases(&self) -> Result<Vec<i64>, Failure> {
+        let request = self.quick(LeaseLeasesRequest {});
+        let mut lease = LeaseClient::new(self.channel.clone());
+        let answer = lease.lease_leases(request).await;
+        let answer = answer.map_err(|status| self.failure(&status))?;
+        let leases = answer.into_inner().leases;
+        Ok(leases.into_iter().map(|lease| lease.id).collect())
+    }
+
+    /// For how many seconds a lease is granted; `None`: there is no such one any more.
+    pub(super) async fn lease_seconds(&self, id: i64) -> Result<Option<i64>, Failure> {
+        let request = self.quick(LeaseTimeToLiveRequest { id, keys: false });
+        let mut lease = LeaseClient::new(self.channel.clone());
+        let answer = lease.lease_time_to_live(request).await;
+        let answer = answer.map_err(|status| self.failure(&status))?;
+        Ok(granted_seconds(&answer.into_inner()))
+    }
+
+    /// All changes from a revision on.
+    pub(super) async fn watch(&self, start_revision: i64) -> Result<Watched, Failure> {
+        let create = WatchCreateRequest {
+            key: Bytes::from_static(ALL),
+            range_end: Bytes::from_static(ALL),
+            start_revision,
+            ..WatchCreateRequest::default()
+        };
+        let create = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        let requests = tokio_stream::iter([create]).chain(tokio_stream::pending());
+        let mut request = self.request(requests);
+        // A member that is cut off from the others would tell nothing, and not say so.
+        let metadata = request.metadata_mut();
+        metadata.insert("hasleader", MetadataValue::from_static("true"));
+        let mut client =
+            WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        let responses = client.watch(request).await;
+        let responses = responses.map_err(|status| self.failure(&status))?;
+        Ok(Watched(responses.into_inner()))
+    }
+
+    /// The revision at which its history begins, if that is after `known`.
+    ///
+    /// A watch from 1 on tells it. Of an etcd that has forgotten nothing such a watch would ask for the whole history, and
+    /// the etcd takes no write while it reads that: so it is asked first whether it has forgotten anything new.
+    pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Failure> {
+        match self.look_at(known.max(1)).await {
+            Ok(_) => return Ok(None),
+            Err(status) if is_compacted(&status) => {}
+            Err(status) => return Err(self.failure(&status)),
+        }
+        let mut watched = self.watch(1).await?;
+        let asked = tokio::time::timeout(PATIENCE, async {
+            loop {
+                match watched.next().await {
+                    Ok(response) if response.created && !response.canceled => {}
+                    Ok(response) => return Ok(Some(response.compact_revision)),
+                    Err(status) => return Err(self.failure(&status)),
+                }
+            }
+        });
+        asked.await.unwrap_or(Ok(None))
+    }
+}
+
+fn is_compacted(status: &Status) -> bool {
+    status.code() == Code::OutOfRange && status.message().contains("compacted")
+}
+
+/// For how many seconds a lease was granted; `None`: there is no such one. The time that is left tells less: it is 0 for the
+/// last second, and negative where the etcd is late in ending it.
+fn granted_seconds(lease: &LeaseTimeToLiveResponse) -> Option<i64> {
+    (lease.granted_ttl > 0).then_some(lease.granted_ttl)
+}
+
+/// What a watch says.
+pub(super) struct Watched(Streaming<WatchResponse>);
+
+impl Watched {
+    /// The next response; it has all changes of each of its revisions.
+    pub(super) async fn next(&mut self) -> Result<WatchResponse, Status> {
+        let next = self.0.message().await?;
+        next.ok_or_else(|| Status::unavailable("it has ended the watch"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_is_there_until_the_etcd_has_ended_it() {
+        for (ttl, granted_ttl, want) in [
+            (3, 5, Some(5)),
+            (0, 5, Some(5)),  // in its last second
+            (-2, 5, Some(5)), // after it
+            (-1, 0, None),
+        ] {
+            let lease = LeaseTimeToLiveResponse {
+                ttl,
+                granted_ttl,
+                ..LeaseTimeToLiveResponse::default()
+            };
+            assert_eq!(granted_seconds(&lease), want, "{ttl} of {granted_ttl}");
+        }
+    }
+}

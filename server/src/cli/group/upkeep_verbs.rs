@@ -1,0 +1,70 @@
+//! The verbs that care for groups without changing who belongs to them.
+
+use multiraft_proto::admin::{CompactLogRequest, MakeSnapshotRequest, TransferLeadershipRequest};
+use multiraft_server_client::Client;
+
+use crate::cli::output::{print_answer, print_note};
+use crate::cli::{Failure, ReplicaArgs, TransferArgs};
+
+pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
+    let (client, group_id) =
+        Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let mut admin = client.admin();
+    let request = client.request(TransferLeadershipRequest {
+        group_id,
+        node_id: args.to,
+    });
+    let answer = admin.transfer_leadership(request);
+    let answer = client.answer("transfer", answer).await?;
+    let text = format!(
+        "node {} leads group {} in term {}",
+        args.to, args.group, answer.term
+    );
+    print_answer("transfer", args.connection.json, &answer, &text)
+}
+
+/// The chosen node. Without --node, an enrolled endpoint that lacks the group leads to a node that has it.
+async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32), Failure> {
+    let client = args.node.connect(what).await?;
+    if args.node.id.is_none()
+        && let Ok((replica, group_id)) = client.find_replica(&args.group).await
+    {
+        if let Some(node) = replica.routed_to() {
+            print_note(&format!(
+                "note: the endpoint has no replica of group {}, so node {node} is used",
+                args.group
+            ));
+        }
+        return Ok((replica, group_id));
+    }
+    let group_id = client.group_id(&args.group).await?;
+    Ok((client, group_id))
+}
+
+pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
+    let (client, group_id) = replica("snapshot", &args).await?;
+    let mut admin = client.admin();
+    let request = client.request(MakeSnapshotRequest { group_id });
+    let answer = client
+        .answer("snapshot", admin.make_snapshot(request))
+        .await?;
+    let text = format!(
+        "the snapshot of group {} covers entry {}",
+        args.group, answer.index
+    );
+    print_answer("snapshot", args.node.connection.json, &answer, &text)
+}
+
+pub(in crate::cli) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
+    let (client, group_id) = replica("compact-log", &args).await?;
+    let mut admin = client.admin();
+    let request = client.request(CompactLogRequest { group_id });
+    let answer = client
+        .answer("compact-log", admin.compact_log(request))
+        .await?;
+    let text = format!(
+        "the log of group {} begins with entry {}",
+        args.group, answer.first_index
+    );
+    print_answer("compact-log", args.node.connection.json, &answer, &text)
+}

@@ -1,0 +1,232 @@
+//! The connection of a `kv` command: group selection, authentication and failover.
+//!
+//! Invariants:
+//! - Without `--group` no metadata is sent. The node then chooses by certificate, host name or default, as for any client.
+//! - A write goes to a second endpoint only if the first one has stated that it did not accept it.
+//! - Without `--group` a write does not fail over between a dotted host name, which may select a group, and any other host.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use multiraft_engine::types::GroupId;
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
+use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use multiraft_server_client::{Channel, Client, Error, Failover, GroupRef};
+use multiraft_server_service::config::{DEFAULT_GROUP, GROUP_DOMAIN};
+use multiraft_server_service::error::{BackendError, ELSEWHERE};
+use multiraft_server_service::groups::route::Routes;
+use tonic::transport::Uri;
+use tonic::{Code, Request, Response, Status};
+
+use crate::cli::KeyArgs;
+
+/// A connection to one group, through one endpoint at a time.
+pub(super) struct KeyClient<'a> {
+    /// The current endpoint.
+    pub client: Client,
+    failover: Failover,
+    group: GroupRef,
+    user: Option<&'a (String, String)>,
+}
+
+impl<'a> KeyClient<'a> {
+    /// Connects and authenticates.
+    pub async fn connect(args: &'a KeyArgs) -> Result<Self, Error> {
+        if args.group.is_unspecified() {
+            check_one_group(&args.connection.endpoint)?;
+        }
+        let mut failover = Failover::new(&args.connection.options());
+        let mut keys = Self {
+            client: failover.connect().await?,
+            failover,
+            group: args.group.clone(),
+            user: args.user.as_ref(),
+        };
+        if let Err(failure) = keys.log_in().await {
+            keys.fail_over(failure).await?;
+        }
+        Ok(keys)
+    }
+
+    /// A request to the group.
+    pub fn request<T>(&self, message: T) -> Request<T> {
+        self.client.group_request(&self.group, message)
+    }
+
+    /// Reads a range from the first endpoint that serves it.
+    pub async fn read(
+        &mut self,
+        what: &'static str,
+        range: RangeRequest,
+    ) -> Result<RangeResponse, Error> {
+        loop {
+            match self.read_here(what, range.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => self.fail_over(failure).await?,
+            }
+        }
+    }
+
+    /// Sends a write with `call`. The write takes effect at most once.
+    pub async fn write<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &mut self,
+        what: &'static str,
+        message: M,
+        call: impl Fn(KvClient<Channel>, Request<M>) -> F,
+    ) -> Result<T, Error> {
+        loop {
+            self.find_serving(what).await?;
+            self.check_same_group()?;
+            let sent = call(self.client.kv(), self.request(message.clone()));
+            match self.client.answer(what, sent).await {
+                Err(failure) if was_not_accepted(&failure) => self.fail_over(failure).await?,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Refuses the current endpoint if it may select another group than the first one. Only the nodes know the group domains.
+    fn check_same_group(&self) -> Result<(), Error> {
+        match self.failover.tried() {
+            [first, .., current]
+                if self.group.is_unspecified()
+                    && may_name_group(first) != may_name_group(current) =>
+            {
+                Err(Error::Usage {
+                    message: format!(
+                        "{first} is unavailable, and {current} may select another group: nothing was written; give --group"
+                    ),
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Moves to the first endpoint that serves a linearizable read, or else to the last one.
+    ///
+    /// A write that times out cannot be repeated, so a read has to find the nodes that hang or lack a quorum.
+    pub async fn find_serving(&mut self, what: &'static str) -> Result<(), Error> {
+        while self.failover.has_more() {
+            match self.read_here(what, revision_request()).await {
+                Err(failure) if failure.is_node_specific() => self.fail_over(failure).await?,
+                // A user may be allowed to write a key and not to read this one.
+                Ok(_) | Err(_) => break,
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_here(
+        &self,
+        what: &'static str,
+        range: RangeRequest,
+    ) -> Result<RangeResponse, Error> {
+        let (mut kv, request) = (self.client.kv(), self.request(range));
+        self.client.answer(what, kv.range(request)).await
+    }
+
+    async fn log_in(&mut self) -> Result<(), Error> {
+        match self.user {
+            Some(user) => self.client.log_in(&self.group, user.clone()).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn fail_over(&mut self, mut failure: Error) -> Result<(), Error> {
+        loop {
+            // The next endpoint may be an address, which would select the default group.
+            if self.group.is_unspecified()
+                && let Some(group) = missing_group_of_host(&failure)
+            {
+                self.group = group;
+            }
+            self.failover.skip(failure)?;
+            self.client = self.failover.connect().await?;
+            match self.log_in().await {
+                Ok(()) => return Ok(()),
+                Err(next) => failure = next,
+            }
+        }
+    }
+}
+
+/// The cheapest linearizable read. Its response header has the group's revision.
+pub(super) fn revision_request() -> RangeRequest {
+    RangeRequest {
+        key: Bytes::from_static(b"\0"),
+        count_only: true,
+        ..RangeRequest::default()
+    }
+}
+
+/// Whether a response guarantees that the write is in no log.
+fn was_not_accepted(failure: &Error) -> bool {
+    let Error::Status { status, .. } = failure else {
+        return false;
+    };
+    let refusals = [
+        BackendError::Busy,
+        BackendError::DiskFull,
+        BackendError::NoLeader,
+    ];
+    let is_refusal = |refusal: &BackendError| refusal.to_string() == status.message();
+    refusals.iter().any(is_refusal) || status.metadata().contains_key(ELSEWHERE)
+}
+
+/// Refuses endpoints that are known to select different groups.
+fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
+    let mut known = endpoints.iter().filter_map(|endpoint| {
+        if !may_name_group(endpoint) {
+            return Some((endpoint, None));
+        }
+        let group = group_below(&host(endpoint)?, GROUP_DOMAIN)?;
+        Some((endpoint, Some(group)))
+    });
+    let Some((first, group)) = known.next() else {
+        return Ok(());
+    };
+    match known.find(|(_, other)| *other != group) {
+        Some((other, _)) => Err(Error::Usage {
+            message: format!(
+                "the endpoints {first} and {other} select different groups: use one group's host names, or give --group"
+            ),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Whether an endpoint has a host name that can be below a group domain.
+pub(in crate::cli) fn may_name_group(endpoint: &str) -> bool {
+    host(endpoint).is_some_and(|host| {
+        host.contains('.') && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
+    })
+}
+
+/// The group in the endpoint's host name, if the node has responded that it lacks that group.
+fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
+    let Error::Status {
+        endpoint, status, ..
+    } = failure
+    else {
+        return None;
+    };
+    let host = host(endpoint)?;
+    let group = group_below(&host, host.split_once('.')?.1)?;
+    let is_named = status.message().contains(&format!("group {group} "));
+    (status.code() == Code::NotFound && is_named).then_some(group)
+}
+
+/// The group that a host name selects on a node with this group domain.
+fn group_below(host: &str, domain: &str) -> Option<GroupRef> {
+    let routes = Routes {
+        default: GroupId(DEFAULT_GROUP),
+        domains: vec![domain.to_owned()],
+        own: String::new(),
+    };
+    routes.in_host(host).ok().flatten()
+}
+
+fn host(endpoint: &str) -> Option<String> {
+    let uri: Uri = endpoint.trim().parse().ok()?;
+    Some(uri.host()?.trim_end_matches('.').to_owned())
+}

@@ -1,0 +1,311 @@
+//! The verbs about keys, but for transactions.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal, Read};
+
+use bytes::Bytes;
+use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
+use multiraft_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
+    WatchCreateRequest, WatchRequest,
+};
+use multiraft_proto::mvccpb::KeyValue;
+use multiraft_proto::mvccpb::event::EventType;
+use tokio_stream::StreamExt;
+
+use super::key_client::{KeyClient, revision_request};
+use crate::cli::output::{print_answer, print_value};
+use crate::cli::{
+    DelArgs, Failure, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, escape, json_line,
+    print_line,
+};
+
+/// The longest value read from standard input: more than any node takes, so that the node says what its
+/// limit is.
+const INPUT_BYTES: u64 = 64 << 20;
+/// In etcd's API the key of "all keys", and the end of a range without an end.
+const NO_LIMIT: &[u8] = b"\0";
+
+pub(in crate::cli) fn bytes_of(text: OsString) -> Bytes {
+    Bytes::from(text.into_encoded_bytes())
+}
+
+/// The end of the range of all keys that start with the prefix: the prefix plus one in its last
+/// byte that is not 0xff.
+fn prefix_end(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
+        return Bytes::from_static(NO_LIMIT);
+    };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
+}
+
+/// The prefix as a range; the empty prefix is all keys.
+fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
+    let end = prefix_end(&prefix);
+    (
+        if prefix.is_empty() {
+            Bytes::from_static(NO_LIMIT)
+        } else {
+            prefix
+        },
+        end,
+    )
+}
+
+/// All of standard input.
+fn read_value() -> Result<Bytes, Failure> {
+    let usage = |message: &str| Failure::Usage {
+        message: message.to_owned(),
+    };
+    let input = io::stdin().lock();
+    if input.is_terminal() {
+        let message = "put: there is no value: write it behind the key, or pipe it in";
+        return Err(usage(message));
+    }
+    let mut value = Vec::new();
+    let read = input.take(INPUT_BYTES + 1).read_to_end(&mut value);
+    read.map_err(|source| Failure::File {
+        path: "standard input".into(),
+        source,
+    })?;
+    if value.len() as u64 > INPUT_BYTES {
+        return Err(usage("put: the value is longer than 64 MiB"));
+    }
+    // A script whose input is closed has most likely forgotten the value.
+    if value.is_empty() {
+        let message = "put: standard input is empty: write \"\" behind the key for an empty value";
+        return Err(usage(message));
+    }
+    Ok(value.into())
+}
+
+pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
+    let key = bytes_of(args.key);
+    let value = match args.value {
+        Some(value) => bytes_of(value),
+        None => read_value()?,
+    };
+    let mut keys = KeyClient::connect(&args.keys).await?;
+    let request = PutRequest {
+        key,
+        value,
+        ..PutRequest::default()
+    };
+    let answer = keys.write("put", request, |mut kv, request| async move {
+        kv.put(request).await
+    });
+    let answer = answer.await?;
+    if args.keys.connection.json {
+        return print_line(&json_line("put", &answer)?);
+    }
+    print_line(&format!(
+        "OK, revision {}",
+        answer.header.map_or(0, |header| header.revision)
+    ))
+}
+
+pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
+    let request = range_request(&args);
+    let (key, is_one) = (request.key.clone(), request.range_end.is_empty());
+    let answer = read("get", &args.keys, request).await?;
+    if !is_one || args.keys.connection.json || args.count_only || args.keys_only {
+        print_range(&args, &answer)?;
+    } else if let Some(kv) = answer.kvs.first() {
+        print_value(&kv.value)?;
+    }
+    let is_counted = args.count_only && !args.keys.connection.json;
+    if is_one && answer.count == 0 && !is_counted {
+        return Err(Failure::NoSuchKey {
+            key: escape(&key),
+            group: args.keys.group,
+        });
+    }
+    Ok(())
+}
+
+pub(in crate::cli) fn range_request(args: &GetArgs) -> RangeRequest {
+    let (key, range_end) = range_of(args.key.clone(), args.end.clone(), args.prefix);
+    RangeRequest {
+        key,
+        range_end,
+        limit: args.limit,
+        revision: args.rev,
+        serializable: args.serializable,
+        keys_only: args.keys_only,
+        count_only: args.count_only,
+        ..RangeRequest::default()
+    }
+}
+
+pub(in crate::cli) fn print_range(args: &GetArgs, answer: &RangeResponse) -> Result<(), Failure> {
+    if args.keys.connection.json {
+        print_line(&json_line("get", answer)?)
+    } else if args.count_only {
+        print_line(&answer.count.to_string())
+    } else if args.keys_only {
+        print_lines(answer.kvs.iter().map(|kv| escape(&kv.key)))
+    } else {
+        print_lines(answer.kvs.iter().map(key_and_value))
+    }
+}
+
+pub(in crate::cli) async fn read(
+    what: &'static str,
+    keys: &KeyArgs,
+    request: RangeRequest,
+) -> Result<RangeResponse, Failure> {
+    Ok(KeyClient::connect(keys).await?.read(what, request).await?)
+}
+
+pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
+    let (key, range_end) = del_range(bytes_of(args.key), args.end.map(bytes_of), args.prefix);
+    let mut keys = KeyClient::connect(&args.keys).await?;
+    let request = DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv: false,
+    };
+    let answer = keys.write("del", request, |mut kv, request| async move {
+        kv.delete_range(request).await
+    });
+    let answer = answer.await?;
+    if args.keys.connection.json {
+        return print_line(&json_line("del", &answer)?);
+    }
+    print_line(&format!("deleted {}", answer.deleted))
+}
+
+/// What a watcher or reader means; without a key: all.
+fn range_of(key: Option<OsString>, end: Option<OsString>, prefix: bool) -> (Bytes, Bytes) {
+    match key {
+        Some(key) if !key.is_empty() || prefix => {
+            del_range(bytes_of(key), end.map(bytes_of), prefix)
+        }
+        Some(_) | None => {
+            let all = Bytes::from_static(NO_LIMIT);
+            (all.clone(), end.map_or(all, bytes_of))
+        }
+    }
+}
+
+fn del_range(key: Bytes, end: Option<Bytes>, prefix: bool) -> (Bytes, Bytes) {
+    if prefix {
+        prefix_range(key)
+    } else {
+        (key, end.unwrap_or_default())
+    }
+}
+
+pub(super) fn key_and_value(kv: &KeyValue) -> String {
+    format!("{}\t{}", escape(&kv.key), escape(&kv.value))
+}
+
+fn print_lines(lines: impl Iterator<Item = String>) -> Result<(), Failure> {
+    let lines: Vec<String> = lines.collect();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    print_line(&lines.join("\n"))
+}
+
+/// Prints changes until the node ends the stream, or the history that is asked for is gone.
+pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
+    let (key, range_end) = range_of(args.key, args.end, args.prefix);
+    let mut keys = KeyClient::connect(&args.keys).await?;
+    let create = WatchCreateRequest {
+        key,
+        range_end,
+        start_revision: args.rev,
+        ..WatchCreateRequest::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+    // The node ends a watch when its client has nothing more to say.
+    let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+    keys.find_serving("watch").await?;
+    let (client, mut request) = (&keys.client, keys.request(requests));
+    request.metadata_mut().remove("grpc-timeout"); // it lasts
+    let mut watch = client.watch();
+    let mut changes = client.answer("watch", watch.watch(request)).await?;
+    while let Some(answer) =
+        (changes.message().await).map_err(|status| client.failure("watch", status))?
+    {
+        if args.keys.connection.json {
+            print_line(&json_line("watch", &answer)?)?;
+        } else {
+            let events = answer.events.iter().filter_map(|event| {
+                let kv = event.kv.as_ref()?;
+                Some(match event.r#type() {
+                    EventType::Put => format!("{} put {}", kv.mod_revision, key_and_value(kv)),
+                    EventType::Delete => format!("{} del {}", kv.mod_revision, escape(&kv.key)),
+                })
+            });
+            print_lines(events)?;
+        }
+        if answer.canceled {
+            return Err(Failure::Refused {
+                what: "watch",
+                message: match answer.compact_revision {
+                    first if first == 0 || !answer.cancel_reason.is_empty() => answer.cancel_reason,
+                    first => format!(
+                        "the history before revision {first} is gone: watch from there with --rev {first}"
+                    ),
+                },
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Forgets history; without a revision, all that is no longer so.
+pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
+    let mut keys = KeyClient::connect(&args.keys).await?;
+    let revision = if let Some(revision) = args.revision {
+        revision
+    } else {
+        let answer = keys.read("compact", revision_request()).await?;
+        answer.header.map_or(0, |header| header.revision)
+    };
+    let request = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    let answer = keys.write("compact", request, |mut kv, request| async move {
+        kv.compact(request).await
+    });
+    let answer = answer.await?;
+    let text = format!("the history begins with revision {revision}");
+    print_answer("compact", args.keys.connection.json, &answer, &text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_is_the_range_up_to_its_successor() {
+        for (prefix, want) in [
+            (&b"user/"[..], (&b"user/"[..], &b"user0"[..])),
+            (b"a\xff\xff", (b"a\xff\xff", b"b")),
+            (b"\xff", (b"\xff", b"\0")), // nothing sorts after all 0xff
+            (b"", (b"\0", b"\0")),       // all keys
+        ] {
+            let (key, end) = prefix_range(Bytes::from_static(prefix));
+            assert_eq!((&key[..], &end[..]), want, "{prefix:?}");
+        }
+    }
+
+    #[test]
+    fn del_without_an_end_is_one_key() {
+        let key = Bytes::from_static(b"a");
+        assert_eq!(
+            del_range(key.clone(), None, false),
+            (key.clone(), Bytes::new())
+        );
+        let end = Bytes::from_static(b"b");
+        assert_eq!(del_range(key.clone(), Some(end.clone()), false), (key, end));
+    }
+}

@@ -1,0 +1,75 @@
+//! `multiraft node`.
+
+pub(super) mod event_line;
+pub(crate) mod node_args;
+pub(super) mod node_verbs;
+pub(crate) mod watch_verb;
+
+use clap::Subcommand;
+use multiraft_proto::cluster::node_record::Wish;
+
+use self::node_args::{Decommission, MaintainArgs, NodeArgument, NodeList, WishArgs};
+use self::node_verbs::wish;
+use self::watch_verb::Watch;
+use super::{ConnectionArgs, DrainArgs, Failure, NodeStatusArgs, status_verbs};
+
+/// In task order: inspect, maintain and remove.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeVerb {
+    /// List the nodes of the directory with their zones, health and load.
+    #[command(
+        after_long_help = "A node is silent after 10 seconds without a report, and dead after the cluster's --dead-after.\n\n\
+        Example:\n  multiraft node list --endpoint a:8080"
+    )]
+    List(ConnectionArgs),
+    /// Show the state, contents and peer connections of nodes.
+    Status {
+        #[command(flatten)]
+        nodes: NodeList,
+        #[command(flatten)]
+        args: NodeStatusArgs,
+    },
+    /// Print a node's events, one per line.
+    Watch(Watch),
+    /// Transfer the leadership of all groups away from a node, for maintenance.
+    Drain {
+        #[command(flatten)]
+        argument: NodeArgument,
+        #[command(flatten)]
+        args: DrainArgs,
+    },
+    /// Keep a node's replicas in place while it is down for maintenance.
+    Maintain(MaintainArgs),
+    /// End the maintenance or the decommissioning of a node.
+    #[command(after_long_help = "Example:\n  multiraft node activate 3")]
+    Activate(WishArgs),
+    /// Remove a node from all its groups.
+    Decommission(Decommission),
+    /// Give up a node that is down, and replace its replicas at once.
+    #[command(
+        after_long_help = "A retired node cannot return, and its id is never used again. A running node leaves with `node \
+        decommission`.\n\n\
+        Example:\n  multiraft node retire 3"
+    )]
+    Retire(WishArgs),
+}
+
+impl NodeVerb {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::List(connection) => node_verbs::list(&connection).await,
+            Self::Status { nodes, args } => status_verbs::nodes(args, &nodes.ids()).await,
+            Self::Watch(args) => watch_verb::watch(args).await,
+            Self::Drain { argument, mut args } => {
+                args.node.id = argument.or(args.node.id);
+                node_verbs::drain(args).await
+            }
+            Self::Maintain(args) => {
+                wish("node maintain", &args.node, Wish::Maintenance, args.millis).await
+            }
+            Self::Activate(args) => wish("node activate", &args, Wish::Active, 0).await,
+            Self::Decommission(args) => node_verbs::decommission(args).await,
+            Self::Retire(args) => wish("node retire", &args, Wish::Retired, 0).await,
+        }
+    }
+}

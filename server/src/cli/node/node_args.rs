@@ -1,0 +1,129 @@
+//! The arguments of `multiraft node`. Each verb takes its node as an argument or as `--node`.
+
+use clap::{Args, value_parser};
+
+use crate::cli::progress::WaitArgs;
+use crate::cli::record_text::parse_millis;
+use crate::cli::{ConnectionArgs, NodeArgs};
+
+/// The argument beside a flag `--node`, whose field is `id`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct NodeArgument {
+    /// The id of the node, instead of --node.
+    #[arg(value_name = "NODE", conflicts_with = "id", value_parser = value_parser!(u32).range(1..))]
+    node: Option<u32>,
+}
+
+impl NodeArgument {
+    pub(super) fn or(&self, flag: Option<u32>) -> Option<u32> {
+        self.node.or(flag)
+    }
+}
+
+/// The arguments of the verbs that change the wish for a node. The endpoint is never the default.
+#[derive(Debug, Args)]
+pub(crate) struct WishArgs {
+    #[command(flatten)]
+    argument: NodeArgument,
+    /// The id of the node.
+    #[arg(long = "node", value_name = "NODE", required_unless_present = "node", value_parser = value_parser!(u32).range(1..))]
+    id: Option<u32>,
+    #[command(flatten)]
+    pub connection: ConnectionArgs,
+}
+
+impl WishArgs {
+    pub(crate) fn new(node: u32, connection: ConnectionArgs) -> Self {
+        Self {
+            argument: NodeArgument::default(),
+            id: Some(node),
+            connection,
+        }
+    }
+
+    pub(super) fn node(&self) -> u32 {
+        self.argument.or(self.id).expect("clap requires one form")
+    }
+}
+
+/// The nodes of `multiraft node status`.
+#[derive(Debug, Default, Args)]
+pub(crate) struct NodeList {
+    /// The ids of the nodes to show, instead of --node.
+    #[arg(value_name = "NODE", value_delimiter = ',', value_parser = value_parser!(u32).range(1..))]
+    nodes: Vec<u32>,
+    /// The ids of the nodes to show instead of the endpoints, separated by commas.
+    ///
+    /// An enrolled endpoint reaches every node of its cluster.
+    #[arg(long = "node", value_name = "NODE", value_delimiter = ',', value_parser = value_parser!(u32).range(1..))]
+    ids: Vec<u32>,
+}
+
+impl NodeList {
+    pub(super) fn ids(self) -> Vec<u32> {
+        [self.nodes, self.ids].concat()
+    }
+}
+
+/// The arguments of `multiraft node status`.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "Example:\n  multiraft node status --endpoint a:8080,b:8080,c:8080")]
+pub struct NodeStatusArgs {
+    /// How to reach the nodes.
+    #[command(flatten)]
+    pub connection: ConnectionArgs,
+}
+
+/// The arguments of `multiraft node drain`.
+#[derive(Debug, Clone, Args)]
+#[command(
+    after_long_help = "A drained node keeps serving, and can be elected again when another leader fails. For a rolling \
+    restart, drain a node, restart it, and wait until it has caught up. Then continue with the next \
+    node. A few seconds after its restart, a node takes back the leadership of the groups that it \
+    should lead.\n\n\
+    Example:\n  multiraft node drain 3 --endpoint a:8080"
+)]
+pub struct DrainArgs {
+    /// The node to drain.
+    #[command(flatten)]
+    pub node: NodeArgs,
+}
+
+/// The arguments of `multiraft node maintain`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The node gets no new replicas, and its replicas are not replaced while it is down. The maintenance \
+    ends after its time, or with `node activate`.\n\n\
+    Example:\n  multiraft node maintain 3 --for 2h"
+)]
+pub(crate) struct MaintainArgs {
+    /// The length of the maintenance.
+    #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = parse_millis)]
+    pub millis: u64,
+    #[command(flatten)]
+    pub node: WishArgs,
+}
+
+/// The arguments of `multiraft node decommission`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "In a cluster with a directory, the planner replaces each replica of the node before it removes that \
+    replica. The subcommand waits until the node is retired. It fails if the remaining groups cannot move, for \
+    example because they are pinned. The node stays leaving then, until `node activate`.\n\n\
+    Without a directory, the node is removed from its groups and not replaced. It need not be running. The \
+    subcommand queries the endpoints, their peers, and the peers of \
+    those.\n\n\
+    A group that would lose data is left unchanged and reported, and the exit code is 1. Add other \
+    members to such groups, then repeat the subcommand.\n\n\
+    The exit code is also 1 if an endpoint or a peer does not respond, because groups may have been \
+    missed. If the node itself is down, omit it from --endpoint. A --token is sent only to the \
+    endpoints, so list all running nodes when you use one.\n\n\
+    Example:\n  \
+    multiraft node decommission 3 --endpoint a:8080,b:8080,c:8080"
+)]
+pub(crate) struct Decommission {
+    #[command(flatten)]
+    pub node: WishArgs,
+    #[command(flatten)]
+    pub wait: WaitArgs,
+}

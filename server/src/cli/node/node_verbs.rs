@@ -1,0 +1,196 @@
+//! The verbs that list nodes, and take them out of service.
+
+use indicatif::HumanBytes;
+use multiraft_proto::admin::{DrainRequest, RemoveMemberResponse};
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::node_state::Health;
+use multiraft_proto::cluster::{Changed, NodeState, SurveyResponse, UpdateNodeRequest};
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::groups;
+use multiraft_server_client::text::{groups, ids_text};
+
+use super::node_args::{Decommission, WishArgs};
+use crate::cli::group::member_verbs::members_are;
+use crate::cli::output::{print_answer, print_line, print_note};
+use crate::cli::progress::show_progress;
+use crate::cli::record_text::{print_changed, print_warnings, time_text, wish_text};
+use crate::cli::status_table::table;
+use crate::cli::{ConnectionArgs, DrainArgs, Failure, escape};
+
+pub(super) async fn wish(
+    what: &'static str,
+    args: &WishArgs,
+    wish: Wish,
+    maintenance_millis: u64,
+) -> Result<(), Failure> {
+    let directory = Directory::connect(what, &args.connection.options()).await?;
+    let request = UpdateNodeRequest {
+        node_id: args.node(),
+        wish: wish.into(),
+        maintenance_millis,
+    };
+    let changed = directory.update_node(request).await?;
+    print_changed(what, args.connection.json, &changed, &wishes(&changed))
+}
+
+fn wishes(changed: &Changed) -> String {
+    let lines = changed
+        .nodes
+        .iter()
+        .map(|node| format!("node {} is {}", node.node_id, wish_text(node)));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+pub(in crate::cli) async fn decommission(
+    Decommission { node: args, wait }: Decommission,
+) -> Result<(), Failure> {
+    let (what, options) = ("node decommission", args.connection.options());
+    let mut directory = if wait.no_wait {
+        Directory::connect(what, &options).await?
+    } else if let Some(directory) = Directory::find(what, &options).await? {
+        directory
+    } else {
+        return remove_from_groups(args.node(), &args.connection).await;
+    };
+    let records = directory
+        .survey
+        .nodes
+        .iter()
+        .filter_map(|node| node.record.clone());
+    let retired =
+        records.filter(|node| node.node_id == args.node() && node.wish() == Wish::Retired);
+    let mut changed = Changed {
+        nodes: retired.collect(),
+        ..Changed::default()
+    };
+    if changed.nodes.is_empty() {
+        let request = UpdateNodeRequest {
+            node_id: args.node(),
+            wish: Wish::Leaving.into(),
+            maintenance_millis: 0,
+        };
+        changed = directory.update_node(request).await?;
+        print_warnings(&changed.warnings);
+        if !wait.no_wait {
+            let progress = show_progress(format!("node {}", args.node()));
+            changed.nodes = vec![directory.wait_until_retired(args.node(), progress).await?];
+        }
+    }
+    print_answer(what, args.connection.json, &changed, &wishes(&changed))
+}
+
+/// `node decommission` without a directory.
+async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<(), Failure> {
+    let mut unprinted = None; // a closed pipe does not stop the removals
+    let on_removed = |group_id: u32, response: RemoveMemberResponse| {
+        let text = members_are(&group_id.into(), &response.members);
+        let printed = print_answer("decommission", connection.json, &response, &text);
+        unprinted = unprinted.take().or(printed.err());
+    };
+    let outcome = groups::decommission(node, &connection.options(), on_removed).await?;
+    if !connection.json {
+        let text = format!("node {node} was taken out of {}", groups(outcome.removed));
+        unprinted = unprinted.or(print_line(&text).err());
+    }
+    outcome.check_complete()?;
+    unprinted.map_or(Ok(()), Err)
+}
+
+/// Fails if the node still leads something: a script that goes on to stop it should not.
+pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
+    let client = args.node.connect("drain").await?;
+    let mut admin = client.admin();
+    let answer = admin.drain(client.request(DrainRequest {}));
+    let answer = client.answer("drain", answer).await?;
+    let kept = answer.kept.iter();
+    let kept = kept.map(|k| format!("\nstill leads group {}: {}", k.group_id, k.reason));
+    let kept: String = kept.collect();
+    let text = format!("handed over {}{kept}", groups(answer.moved as usize));
+    print_answer("drain", args.node.connection.json, &answer, &text)?;
+    match answer.kept.len() {
+        0 => Ok(()),
+        count => Err(Failure::Incomplete {
+            what: "drain",
+            left: format!("the node still leads {}", groups(count)),
+        }),
+    }
+}
+
+pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
+    let survey = Directory::connect("node list", &connection.options())
+        .await?
+        .survey;
+    let mut rows = table(&[
+        "node", "zone", "health", "wish", "replicas", "leaders", "disk", "API", "Raft",
+    ]);
+    for node in &survey.nodes {
+        rows.add_row(row(node));
+    }
+    if survey.leader == 0 {
+        print_note(
+            "warning: the directory has no leader. The list is this node's copy, without health or load. Groups keep serving, but \
+             nothing is created or moved",
+        );
+    }
+    print_warnings(&survey.conflicts);
+    print_answer(
+        "node list",
+        connection.json,
+        &survey,
+        &format!("{rows}\n{}", summary(&survey)),
+    )
+}
+
+fn row(node: &NodeState) -> [String; 9] {
+    let record = node.record.clone().unwrap_or_default();
+    let silence = time_text(node.silence_millis / 1000 * 1000);
+    let health = match node.health() {
+        _ if record.wish() == Wish::Retired => String::new(),
+        Health::Unknown => "unknown".to_owned(),
+        Health::Up => "up".to_owned(),
+        Health::Silent => format!("silent for {silence}"),
+        Health::Dead => format!("dead, silent for {silence}"),
+    };
+    let disk = match node.capacity_bytes {
+        0 => String::new(),
+        capacity => format!(
+            "{} of {}",
+            HumanBytes(node.used_bytes),
+            HumanBytes(capacity)
+        ),
+    };
+    [
+        record.node_id.to_string(),
+        escape(record.zone.as_bytes()),
+        health,
+        wish_text(&record),
+        node.replicas.to_string(),
+        node.leaders.to_string(),
+        disk,
+        escape(record.api_address.as_bytes()),
+        escape(record.raft_address.as_bytes()),
+    ]
+}
+
+fn summary(survey: &SurveyResponse) -> String {
+    let voters = survey
+        .directory
+        .as_ref()
+        .map(|group| ids_text(&group.nodes))
+        .unwrap_or_default();
+    let count = groups(survey.group_count as usize);
+    if survey.leader == 0 {
+        return format!("{count}. The directory is on the nodes {voters}, and has no leader.");
+    }
+    let planner = if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
+        "\nThe planner is paused: `multiraft cluster resume` starts it."
+    } else if !survey.guarded_cells.is_empty() {
+        "\nA mass failure has stopped the planner: start the silent nodes, or run `multiraft cluster confirm`."
+    } else {
+        ""
+    };
+    format!(
+        "{count}, {} moving, {} blocked. The directory is on the nodes {voters}, and node {} leads it.{planner}",
+        survey.move_count, survey.blocked_count, survey.leader
+    )
+}

@@ -1,0 +1,191 @@
+//! The verb `node watch`: a node's events, or those that are asked for.
+
+use std::time::SystemTime;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use multiraft_proto::node::{Event, WatchRequest};
+use multiraft_server_client::event::{KINDS, describe};
+use multiraft_server_client::{Client, GroupRef};
+use multiraft_server_service::config::values::{parse_duration, parse_group};
+use prost_types::Timestamp;
+use tonic::Request;
+
+use super::event_line::coloured_line;
+use super::node_args::NodeArgument;
+use crate::cli::Failure;
+use crate::cli::client_args::ConnectionArgs;
+use crate::cli::output::{json_line, print_line};
+
+/// The arguments of `multiraft node watch`.
+#[derive(Debug, Args)]
+#[command(
+    after_long_help = "The output starts with the current state of groups and connections, each with the time of its last \
+    change. New events follow. Connection events belong to no group, so --group omits them unless \
+    --kind selects them.\n\n\
+    Examples:\n  multiraft node watch\n  multiraft node watch 2 --group orders --kind LeaderUpdated,MembershipChanged\n  \
+    multiraft node watch --since 10m\n  multiraft node watch --json | jq .leaderUpdated"
+)]
+pub(crate) struct Watch {
+    #[command(flatten)]
+    pub argument: NodeArgument,
+    /// The id of the node to watch.
+    ///
+    /// The default is the first endpoint that responds. An enrolled endpoint reaches every node of its cluster.
+    #[arg(long = "node", value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
+    pub id: Option<u32>,
+    /// The names or ids of the groups whose events are shown, separated by commas.
+    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', value_parser = parse_group)]
+    pub groups: Vec<GroupRef>,
+    /// The kinds of events to show, separated by commas.
+    #[arg(long = "kind", value_name = "KIND", value_delimiter = ',', ignore_case = true,
+        value_parser = PossibleValuesParser::new(KINDS))]
+    pub kinds: Vec<String>,
+    /// The time of the earliest event to show.
+    ///
+    /// The value is a timestamp, such as 2026-01-31T08:00:00Z, or a duration before now, such as 10m. The node
+    /// keeps no event history. It reports a past event only if that event describes the current state.
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    pub since: Option<Timestamp>,
+    /// How to reach the node.
+    #[command(flatten)]
+    pub connection: ConnectionArgs,
+}
+
+impl Watch {
+    fn wants(&self, event: &Event) -> bool {
+        let text = describe(event);
+        let is_kind = |kind: &String| kind.eq_ignore_ascii_case(text.kind);
+        let is_named = self.kinds.iter().any(is_kind);
+        let is_in_group = match text.group() {
+            Some(of) => self.groups.iter().any(|group| group.to_string() == of),
+            None => is_named,
+        };
+        let is_recent = |since: &Timestamp| {
+            let at = event.timestamp.unwrap_or_default();
+            (at.seconds, at.nanos) >= (since.seconds, since.nanos)
+        };
+        (self.kinds.is_empty() || is_named)
+            && (self.groups.is_empty() || is_in_group)
+            && self.since.as_ref().is_none_or(is_recent)
+    }
+}
+
+/// A time, or a span before now.
+pub(crate) fn parse_since(text: &str) -> Result<Timestamp, String> {
+    if let Ok(time) = text.parse() {
+        return Ok(time);
+    }
+    let wrong = "write a time as in 2026-01-31T08:00:00Z, or a span as in 10m";
+    let span = parse_duration(text).map_err(|_| wrong.to_owned())?;
+    let time = SystemTime::now().checked_sub(span).ok_or(wrong)?;
+    Ok(time.into())
+}
+
+/// Prints events until the node ends the stream; the timeout is only for its beginning.
+pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
+    let options = args.connection.options();
+    let client = match args.argument.or(args.id) {
+        None => Client::connect_any(&options).await?,
+        node => Client::connect_to("watch", node, &options).await?,
+    };
+    // Events have only ids.
+    for group in &mut args.groups {
+        *group = client.group_id(group).await?.into();
+    }
+    let mut node = client.node();
+    let mut events = client
+        .answer("watch", node.watch(Request::new(WatchRequest {})))
+        .await?;
+    while let Some(event) = events
+        .message()
+        .await
+        .map_err(|status| client.failure("watch", status))?
+    {
+        if !args.wants(&event) {
+            continue;
+        }
+        if args.connection.json {
+            print_line(&json_line("watch", &event)?)?;
+        } else {
+            print_line(&coloured_line(&event, None))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use multiraft_proto::node::event::Event as Kind;
+    use multiraft_proto::node::{ConnectionFailedEvent, LeaderUpdatedEvent, LogCompactedEvent};
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        watch: Watch,
+    }
+
+    fn watch(line: &str) -> Result<Watch, clap::Error> {
+        let words = std::iter::once("watch").chain(line.split_whitespace());
+        Line::try_parse_from(words).map(|line| line.watch)
+    }
+
+    fn event(seconds: i64, kind: Kind) -> Event {
+        Event {
+            timestamp: Some(Timestamp { seconds, nanos: 5 }),
+            event: Some(kind),
+        }
+    }
+
+    #[test]
+    fn only_what_is_asked_for_is_wanted() {
+        let leader = |group_id| {
+            Kind::LeaderUpdated(LeaderUpdatedEvent {
+                group_id,
+                ..LeaderUpdatedEvent::default()
+            })
+        };
+        let events = [
+            event(10, leader(1)),
+            event(20, leader(7)),
+            event(
+                30,
+                Kind::LogCompacted(LogCompactedEvent {
+                    group_id: 7,
+                    index: 3,
+                }),
+            ),
+            event(40, Kind::ConnectionFailed(ConnectionFailedEvent::default())),
+        ];
+        for (line, expected) in [
+            ("", &[0, 1, 2, 3][..]),
+            ("--group 7", &[1, 2]),
+            ("--group 1,7 --kind leaderupdated", &[0, 1]),
+            ("--group 1 --kind ConnectionFailed,LogCompacted", &[3]),
+            ("--since 1970-01-01T00:00:30.000000005Z", &[2, 3]),
+            ("--since 1970-01-01T00:00:30.000000006Z", &[3]),
+            ("--since 10m", &[]),
+        ] {
+            let args = watch(line).expect("it is well-formed");
+            let wanted = (0..4).filter(|&at| args.wants(&events[at]));
+            assert_eq!(wanted.collect::<Vec<_>>(), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_asked_for_is_named() {
+        for (line, needle) in [
+            ("--kind Leader", "LogDBCompacted"),
+            ("--group 0", "ids go from 1"),
+            ("--since yesterday", "2026-01-31T08:00:00Z"),
+        ] {
+            let Err(error) = watch(line) else {
+                panic!("{line}")
+            };
+            assert!(error.to_string().contains(needle), "{line}: {error}");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The program's command line. Each noun declares and runs its verbs in its own module.
+
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use multiraft_server_service::config::Given;
+use multiraft_server_service::config::spelling::with_usual_spellings;
+use tracing::level_filters::LevelFilter;
+
+use super::aliases::Alias;
+use super::cluster::{ClusterVerb, top_verb};
+use super::documentation::Documentation;
+use super::group::GroupVerb;
+use super::node::NodeVerb;
+use super::store::StoreCommand;
+use super::{CertsVerb, DevArgs, Failure, KvCommand, LogArgs, TopArgs, print_line, start_logging};
+use crate::bench::BenchVerb;
+use crate::drop_in::EtcdArgs;
+use crate::{VERSION, dev, log_tool, serve};
+
+// The variants are in task order: run, use, operate, repair and measure.
+/// A storage node for thousands of Raft groups over one shared log.
+#[derive(Debug, Parser)]
+#[command(
+    name = "multiraft",
+    version = VERSION,
+    mut_subcommands = with_usual_spellings,
+    long_about = "A storage node for thousands of Raft groups over one shared log. Each group is a \
+        replicated key-value store that every etcd v3 client can use.",
+    after_help = "Examples:\n  \
+        multiraft dev                        runs a local cluster of three nodes\n  \
+        multiraft group create orders        creates a group, which acts as a separate etcd\n  \
+        multiraft kv put --group orders a 1  stores a value in the group\n  \
+        multiraft kv get --group orders a    reads the value\n  \
+        multiraft cluster status             shows the cluster's health\n\n\
+        With `dev`, set MULTIRAFT_ENDPOINT=127.0.0.1:7401 for the other commands."
+)]
+pub(super) enum Tree {
+    /// Run a local cluster in one process, for development.
+    Dev(Box<DevArgs>),
+    /// Run one storage node until it receives SIGTERM or SIGINT.
+    Serve(Given),
+    /// Run a node in place of one etcd member, with etcd's flags.
+    Etcd(EtcdArgs),
+    /// Show the settings of `serve`.
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Read, write and watch the keys of a group.
+    #[command(subcommand)]
+    Kv(KvCommand),
+    /// Create, configure, back up and move groups.
+    #[command(subcommand)]
+    Group(GroupVerb),
+    /// List, show, drain and decommission nodes.
+    #[command(subcommand)]
+    Node(NodeVerb),
+    /// Found the cluster's directory, show its status, and steer its planner.
+    #[command(subcommand)]
+    Cluster(ClusterVerb),
+    /// Show the cluster's health until Ctrl-C.
+    ///
+    /// The screen is the console's overview. It shows where the problems are.
+    Top(TopArgs),
+    /// Issue and revoke certificates for nodes and clients.
+    ///
+    /// These subcommands are a minimal CA to get started. An existing CA can sign the certificates instead. A
+    /// node's peer certificate needs the URI `multiraft://CLUSTER/node/NODE` as a subject alternative name. It must
+    /// be valid for both server and client authentication.
+    #[command(subcommand)]
+    Certs(CertsVerb),
+    /// Inspect, verify and repair the log of a stopped node.
+    Log(LogArgs),
+    /// Work on the key-value store of a stopped node.
+    #[command(subcommand)]
+    Store(StoreCommand),
+    /// Measure fsync batching, any etcd endpoint, the engine or the log.
+    #[command(subcommand)]
+    Bench(BenchVerb),
+    #[command(flatten)]
+    Documentation(Documentation),
+}
+
+/// The subcommands of `multiraft config`.
+#[derive(Debug, Subcommand)]
+pub enum ConfigCommand {
+    /// Validate and print the effective settings of `serve`.
+    ///
+    /// The output is a configuration file with the settings that `serve` would use with the same flags. A comment
+    /// gives the source of each setting.
+    Print(Given),
+}
+
+impl Tree {
+    async fn run(self) -> Result<(), Failure> {
+        match self {
+            Self::Dev(args) => {
+                start_logging(&args.logging, LevelFilter::OFF)?;
+                dev::run(*args).await
+            }
+            Self::Serve(given) => serve::run(&given).await,
+            Self::Etcd(args) => args.run().await,
+            Self::Config(ConfigCommand::Print(given)) => print_line(&given.load()?.to_string()),
+            Self::Kv(verb) => verb.run().await,
+            Self::Group(verb) => verb.run().await,
+            Self::Node(verb) => verb.run().await,
+            Self::Cluster(verb) => verb.run().await,
+            Self::Top(args) => top_verb::top(&args).await,
+            Self::Certs(verb) => verb.run(),
+            Self::Log(args) => log_tool::run(args),
+            Self::Store(verb) => verb.run(),
+            Self::Bench(verb) => verb.run().await,
+            Self::Documentation(verb) => verb.run(Self::command()),
+        }
+    }
+}
+
+/// All that the program accepts. The aliases are outside [`Tree`], because completion scripts offer hidden subcommands.
+pub(crate) fn with_aliases() -> clap::Command {
+    let aliases = with_usual_spellings(Alias::augment_subcommands(clap::Command::new("aliases")));
+    let aliases = aliases.get_subcommands().cloned();
+    Tree::command().subcommands(aliases.map(|alias| alias.hide(true).after_long_help(None)))
+}
+
+/// Runs a command line that [`with_aliases`] has accepted.
+pub(crate) async fn run(matches: &ArgMatches) -> Result<(), Failure> {
+    if matches.subcommand_name().is_some_and(Alias::has_subcommand) {
+        typed::<Alias>(matches).run().await
+    } else {
+        typed::<Tree>(matches).run().await
+    }
+}
+
+fn typed<T: FromArgMatches>(matches: &ArgMatches) -> T {
+    T::from_arg_matches(matches).unwrap_or_else(|error| error.exit())
+}
