@@ -5,6 +5,7 @@
 //! - Results go to standard output, errors and advice to standard error.
 //! - A closed pipe ends the output quietly; nothing from a node is printed unescaped.
 
+mod advice;
 mod aliases;
 mod certs_args;
 mod client_args;

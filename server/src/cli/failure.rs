@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use multiraft_server_client::{Error as ClientError, GroupRef, Warning, text};
 use multiraft_server_service::config::ConfigError;
-use multiraft_server_service::error::BackendError;
-use tonic::{Code, Status};
+use tonic::Status;
+
+use super::advice;
 
 /// Why a verb did not do what it was told.
 #[derive(Debug, thiserror::Error)]
@@ -156,32 +157,9 @@ impl Failure {
 
     fn advice(&self) -> Option<&'static str> {
         match self {
-            Self::Connect { .. } => Some(
-                "check that the node runs and that --endpoint is its API address (the nodes of \
-                 `multiraft dev` begin at 127.0.0.1:7401)",
-            ),
-            Self::Timeout { .. } => Some(advice_for(Code::DeadlineExceeded)),
-            Self::Status { status, .. }
-                if *status.message() == BackendError::Timeout.to_string() =>
-            {
-                Some("a write may have taken effect, or may do so later: read before you repeat it")
-            }
-            // These calls concern the directory, and no group.
-            Self::Status { what, status, .. }
-                if what.starts_with("cluster ") || what.starts_with("node ") =>
-            {
-                matches!(status.code(), Code::Unavailable | Code::NotFound)
-                    .then_some("look at `multiraft node list`")
-            }
-            // The node's message has the advice already.
-            Self::Status { status, .. }
-                if status.code() == Code::NotFound && status.message().contains("`multiraft ") =>
-            {
-                None
-            }
-            Self::Status { status, .. } => {
-                Some(advice_for(status.code())).filter(|advice| !advice.is_empty())
-            }
+            Self::Connect { source, .. } => Some(advice::for_connection(&chain(source))),
+            Self::Timeout { what, .. } => Some(advice::for_timeout(what)),
+            Self::Status { what, status, .. } => advice::for_status(what, status),
             Self::Usage { .. } => Some("see the verb's --help"),
             Self::NoSuchKey { .. } => Some("list the keys with `multiraft kv get --keys-only`"),
             Self::LogDamaged { .. } => Some(
@@ -205,44 +183,6 @@ fn group_text(group: &GroupRef) -> String {
         "the group".to_owned()
     } else {
         format!("group {group}")
-    }
-}
-
-/// What to try after an answer with this code; empty if there is nothing to say.
-fn advice_for(code: Code) -> &'static str {
-    match code {
-        Code::Unavailable => {
-            "look at `multiraft group status`: are most members of the group running and connected?"
-        }
-        Code::DeadlineExceeded => {
-            "try again, or raise --timeout; `multiraft group status` shows whether the group has a leader"
-        }
-        Code::NotFound => {
-            "list the groups of this node with `multiraft group list`; start one with `multiraft group create`"
-        }
-        // Nodes do not answer so: the other end is none, or speaks Raft there.
-        Code::Unknown => {
-            "check that --endpoint is the address of the node's API, not that for Raft"
-        }
-        Code::AlreadyExists => {
-            "compare with `multiraft group status`; members are added with `multiraft group add`"
-        }
-        Code::InvalidArgument => "see the verb's --help",
-        Code::ResourceExhausted => {
-            "the node is busy or its disk is full: wait or make room, then try again"
-        }
-        Code::Unimplemented => {
-            "compare the versions: `multiraft node status`, `multiraft --version`"
-        }
-        Code::Ok
-        | Code::Cancelled
-        | Code::PermissionDenied
-        | Code::FailedPrecondition
-        | Code::Aborted
-        | Code::OutOfRange
-        | Code::Internal
-        | Code::DataLoss
-        | Code::Unauthenticated => "",
     }
 }
 
