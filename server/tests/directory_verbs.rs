@@ -4,11 +4,13 @@ mod credentials;
 mod recovery;
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
 use crate::support::cli::until;
+use crate::support::lines::Lines;
+use crate::support::running::Running;
 use crate::support::{Cluster, Process};
 
 /// A shell with a working directory and the variables of a connection.
@@ -26,11 +28,16 @@ impl<'a> Shell<'a> {
         Self { dir, variables }
     }
 
-    /// The exit code, standard output and standard error of a command line.
-    fn run(&self, line: &str) -> (Option<i32>, String, String) {
+    fn command(&self, line: &str) -> Command {
         let mut program = Command::new(env!("CARGO_BIN_EXE_multiraft"));
         program.current_dir(self.dir).envs(self.variables.clone());
-        let output = program.args(line.split_whitespace()).output().unwrap();
+        program.args(line.split_whitespace());
+        program
+    }
+
+    /// The exit code, standard output and standard error of a command line.
+    fn run(&self, line: &str) -> (Option<i32>, String, String) {
+        let output = self.command(line).output().unwrap();
         let [out, error] =
             [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
         (output.status.code(), out, error)
@@ -86,6 +93,10 @@ fn wrong_input_is_refused_before_any_call() {
         ("cluster adopt host", "port is missing"),
         ("cluster set", "nothing to set"),
         ("node maintain 1 --for soon", "a unit"),
+        ("node retire", "--node"),
+        ("node retire 1 --node 2", "cannot be used with"),
+        ("node drain 1 --node 2", "cannot be used with"),
+        ("group set a --retention 1.5rev", "1000rev"),
         ("group create a B", "lowercase"),
         ("group create a b --port 2379", "cannot be used with"),
         ("group create a --nodes 1 --voters 1", "the planner places"),
@@ -182,6 +193,16 @@ fn change_settings(shell: &Shell) {
     shell.says("group create orders", 0, "exists already");
     shell.says("group create orders --quota 2MiB", 1, "is taken");
     shell.says("group create wide --voters 5", 1, "needs 5");
+    for (value, kept, warns) in [
+        ("8", "8 revisions", true),
+        ("9rev", "9 revisions", false),
+        ("0", "all history", false),
+    ] {
+        let (_, out, error) = shell.run(&format!("group set orders --retention {value}"));
+        assert!(out.contains(kept), "{out}{error}");
+        assert_eq!(error.contains("h for hours"), warns, "{error}");
+    }
+    shell.says("group create orders --retention 8", 1, "8h for hours");
     shell.done("group set orders --quota default --rate 500 --retention 5m");
     let orders = shell.group("orders");
     assert_eq!(
@@ -199,7 +220,7 @@ fn change_settings(shell: &Shell) {
     shell.says("cluster plan --without-zone z", 1, "no zone z");
     shell.says("cluster recover --lost 3", 1, "nothing is to be recovered");
     shell.says("node maintain 2 --for 2h", 0, "node 2 is in maintenance");
-    shell.says("node activate 2", 0, "node 2 is active");
+    shell.says("node activate --node 2", 0, "node 2 is active");
     shell.says("node retire 2", 1, "decommission");
 }
 
@@ -235,7 +256,16 @@ fn reach_other_nodes(shell: &Shell, nodes: &[Process]) {
             .contains(r#"{"nodeId":1,"clusterId""#)
     );
     assert_eq!(shell.json("node status --node 3")["nodeId"], 3);
-    shell.says("node status --node 9", 1, "node 9 does not answer");
+    assert_eq!(shell.json("node status 2")["nodeId"], 2);
+    for verb in ["status --node", "drain", "watch"] {
+        shell.says(&format!("node {verb} 9"), 1, "node 9 does not answer");
+    }
+    assert!(shell.json("cluster status")["nodes"].is_array());
+    let mut watch = shell.command("node watch 3 --group far");
+    let mut watch = Running::spawn(watch.stdout(Stdio::piped()));
+    let event = Lines::of(watch.0.stdout.take().unwrap()).next().unwrap();
+    let id = shell.group("far")["groupId"].to_string();
+    assert!(event.contains(&id), "{event}");
 }
 
 fn delete_and_undelete(shell: &Shell) {

@@ -16,7 +16,7 @@ pub fn parse_member(text: &str) -> Result<MemberConfig, String> {
     let (address, role) = split_role(without_scheme(rest)?)?;
     let (host, port) = address.rsplit_once(':').ok_or("the port is missing")?;
     let port: u16 = port.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
-        format!("`{port}` is neither a port from 1 to 65535, nor one of member, observer, witness")
+        format!("`{port}` is neither a port from 1 to 65535, nor one of voter (member), learner (observer), witness")
     })?;
     Ok(MemberConfig {
         node_id,
@@ -81,8 +81,8 @@ fn checked_host(host: &str) -> Result<String, String> {
 fn split_role(text: &str) -> Result<(&str, Role), String> {
     let (address, last) = text.rsplit_once(':').ok_or("the port is missing")?;
     Ok(match &*last.to_ascii_lowercase() {
-        "member" => (address, Role::Member),
-        "observer" => (address, Role::Observer),
+        "voter" | "member" => (address, Role::Member),
+        "learner" | "observer" => (address, Role::Observer),
         "witness" => (address, Role::Witness),
         _ => (text, Role::Member),
     })

@@ -6,6 +6,7 @@ use clap::{CommandFactory, Parser};
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
 use multiraft_server_client::GroupRef;
+use multiraft_server_client::address::parse_member;
 
 use super::*;
 
@@ -68,6 +69,47 @@ fn members_are_read_with_and_without_a_role() {
             member(2, "::1", 5001, Role::Witness),
             member(3, "h", 65_535, Role::Observer),
         ]
+    );
+}
+
+#[test]
+fn roles_have_the_names_of_the_manual_and_of_the_api() {
+    for (word, want) in [
+        ("voter", Role::Member),
+        ("member", Role::Member),
+        ("Learner", Role::Observer),
+        ("observer", Role::Observer),
+    ] {
+        let line = format!("multiraft group add 1 --new h:1 --role {word}");
+        let ClientCommand::Group(GroupCommand::Add(args)) = parse_client(&line) else {
+            panic!("not add")
+        };
+        let member = parse_member(&format!("1=h:1:{word}")).unwrap();
+        assert_eq!((args.role.into(), member.role()), (want, want), "{word}");
+    }
+}
+
+#[test]
+fn each_node_verb_takes_its_node_in_both_forms() {
+    let program = tree::with_aliases();
+    let verbs = program.find_subcommand("node").unwrap().get_subcommands();
+    for verb in verbs.filter(|verb| verb.get_name() != "list") {
+        for words in [&["verb", "2"][..], &["verb", "--node", "2"]] {
+            let parsed = verb.clone().try_get_matches_from(words);
+            assert!(parsed.is_ok(), "{verb}: {parsed:?}");
+        }
+    }
+}
+
+/// Packaging scripts take the second word as the release.
+#[test]
+fn the_version_has_the_release_and_at_most_a_commit() {
+    let line = tree::with_aliases().render_version();
+    let release = concat!("multiraft ", env!("CARGO_PKG_VERSION"));
+    let commit = line.trim_end().strip_prefix(release).unwrap();
+    assert!(
+        commit.is_empty() || (commit.starts_with(" (") && commit.ends_with(')')),
+        "{line}"
     );
 }
 

@@ -47,6 +47,7 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
             message: "--voters and --zones are for groups that the planner places: give names, without --nodes or --member".to_owned(),
         });
     }
+    flags.policy.warn_of_missing_unit();
     let options = args.connection.options();
     let directory = match flags.zones {
         Some(_) => Some(Directory::connect("create", &options).await?),

@@ -35,7 +35,7 @@ pub struct CreateArgs {
     pub nodes: Vec<u32>,
     /// An initial member: its node id, Raft address and role.
     ///
-    /// The role is member (a voter, the default), observer (a learner) or witness. Repeat the flag for each member.
+    /// The role is voter (or member, the default), learner (or observer) or witness. Repeat the flag for each member.
     /// --endpoint must list all members.
     #[arg(long = "member", value_name = "ID=HOST:PORT[:ROLE]", value_parser = parse_member)]
     pub members: Vec<MemberConfig>,
@@ -131,7 +131,7 @@ pub struct JoinArgs {
     pub group: u32,
     /// A member: its node id, Raft address and role.
     ///
-    /// The role is member (a voter, the default), observer (a learner) or witness. Repeat the flag for each member.
+    /// The role is voter (or member, the default), learner (or observer) or witness. Repeat the flag for each member.
     #[arg(
         long = "member",
         value_name = "ID=HOST:PORT[:ROLE]",

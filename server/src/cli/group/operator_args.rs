@@ -67,8 +67,10 @@ pub struct MemberArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleName {
     /// A voter, which stores data and votes.
+    #[value(alias = "voter")]
     Member,
     /// A learner, which stores data and does not vote.
+    #[value(alias = "learner")]
     Observer,
     /// A witness, which votes and stores no data.
     Witness,
@@ -100,6 +102,8 @@ pub struct AddArgs {
     #[arg(long, value_name = "HOST:PORT")]
     pub new: String,
     /// The role of the new member.
+    ///
+    /// The words voter and learner are accepted too.
     #[arg(long, value_enum, default_value_t = RoleName::Member)]
     pub role: RoleName,
     /// The Raft address that the other members use to reach the new node.

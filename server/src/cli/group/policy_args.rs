@@ -10,13 +10,33 @@ use multiraft_server_client::cluster::Directory;
 
 use crate::cli::parsers::parse_voters;
 use crate::cli::record_text::parse_millis;
-use crate::cli::{ConnectionArgs, Failure};
+use crate::cli::{ConnectionArgs, Failure, print_note};
 
 /// A value of one group, or the word `default`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Choice<T> {
     Own(T),
     Default,
+}
+
+/// The value of `--retention`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum History {
+    Millis(u64),
+    Revisions(u64),
+    /// Revisions too, although etcd and `serve` read such a number as hours.
+    WithoutUnit(u64),
+}
+
+impl History {
+    fn retention(self) -> Retention {
+        match self {
+            Self::Millis(millis) => Retention::RetentionMillis(millis),
+            Self::Revisions(count) | Self::WithoutUnit(count) => {
+                Retention::RetentionRevisions(count)
+            }
+        }
+    }
 }
 
 /// The settings that need a directory.
@@ -35,11 +55,12 @@ pub(crate) struct PolicyArgs {
     /// 0 means no limit. With `default`, the nodes' --group-rate applies.
     #[arg(long, value_name = "UNITS", value_parser = |text: &str| choice(text, parse_rate))]
     rate: Option<Choice<u32>>,
-    /// The amount of history to keep: a duration, as in 5m, or a number of revisions.
+    /// The amount of history to keep: a duration, as in 5m, or a number of revisions, as in 1000rev.
     ///
+    /// A number without a unit counts revisions, and gets a warning.
     /// 0 keeps all history. With `default`, the nodes' --auto-compaction-retention applies.
     #[arg(long, value_name = "TIME|REVISIONS", value_parser = |text: &str| choice(text, parse_retention))]
-    retention: Option<Choice<Retention>>,
+    retention: Option<Choice<History>>,
     /// A label for operators and their tools.
     ///
     /// Repeat the flag for each label. An empty value removes a label.
@@ -50,6 +71,14 @@ pub(crate) struct PolicyArgs {
 impl PolicyArgs {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    pub(super) fn warn_of_missing_unit(&self) {
+        if let Some(Choice::Own(History::WithoutUnit(count @ 1..))) = self.retention {
+            print_note(&format!(
+                "warning: --retention {count} counts revisions, not hours: write {count}rev for revisions, or {count}h for hours"
+            ));
+        }
     }
 
     /// The cluster's directory. It may be missing only if no flag needs it.
@@ -78,7 +107,7 @@ impl PolicyArgs {
         let policy = Policy {
             quota_bytes: own(self.quota, Setting::Quota, &mut unset),
             rate: own(self.rate, Setting::Rate, &mut unset),
-            retention: own(self.retention, Setting::Retention, &mut unset),
+            retention: own(self.retention, Setting::Retention, &mut unset).map(History::retention),
             port: own(port, Setting::Port, &mut unset)
                 .unwrap_or_default()
                 .into(),
@@ -127,11 +156,17 @@ fn parse_rate(text: &str) -> Result<u32, String> {
         .map_err(|_| "write a whole number, as in 500, or default")?)
 }
 
-fn parse_retention(text: &str) -> Result<Retention, String> {
-    match text.parse() {
-        Ok(count) => Ok(Retention::RetentionRevisions(count)),
-        Err(_) => parse_millis(text).map(Retention::RetentionMillis),
-    }
+fn parse_retention(text: &str) -> Result<History, String> {
+    let history = if let Some(count) = text.to_ascii_lowercase().strip_suffix("rev") {
+        count.trim_end().parse().ok().map(History::Revisions)
+    } else if let Ok(count) = text.parse() {
+        Some(History::WithoutUnit(count))
+    } else {
+        parse_millis(text).ok().map(History::Millis)
+    };
+    Ok(history.ok_or(
+        "write a duration, as in 8h, revisions, as in 1000rev, 0 for all history, or default",
+    )?)
 }
 
 fn parse_label(text: &str) -> Result<(String, String), &'static str> {

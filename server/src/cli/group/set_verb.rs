@@ -60,6 +60,7 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
                     .to_owned(),
         });
     }
+    policy.warn_of_missing_unit();
     let Some(directory) = policy.directory("set", &connection).await? else {
         let text = give_port(&group, port.unwrap_or_default(), &connection).await?;
         return print_answer("set", connection.json, &SetGroupPortResponse {}, &text);
