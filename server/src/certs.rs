@@ -8,6 +8,7 @@
 //! Two authorities, so that nobody who signs for clients can let a node in. Each certificate has its key beside it. No key or
 //! certificate is ever written over, and only its owner can read it.
 
+pub(crate) mod ignore;
 mod revoke;
 pub(crate) mod tenant;
 
@@ -308,6 +309,7 @@ fn save(dir: &Path, signed: &[Signed]) -> Result<(), Failure> {
         )));
     }
     for (at, (path, text)) in files.iter().enumerate() {
+        ignore::ignore_if_secret(path);
         if let Err(source) = write_new(path, text) {
             for (path, _) in &files[..at] {
                 std::fs::remove_file(path).ok(); // the failure below says what is wrong there

@@ -196,7 +196,11 @@ fn certificates_are_their_owners_and_never_written_over() {
         files
     };
     let before = files();
-    assert_eq!(before.len(), 8);
+    assert_eq!(before.len(), 9);
+    assert_eq!(
+        before[0],
+        (Path::new(&certs).join(".gitignore"), b"*.key\n".into())
+    );
     for (file, _) in &before {
         let mode = std::fs::metadata(file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{}", file.display());

@@ -10,6 +10,7 @@ use tempfile::{NamedTempFile, TempPath};
 
 use super::formats::{Rendered, yaml};
 use super::refused;
+use crate::certs::ignore::{SECRETS_FILE, ignore_if_secret};
 use crate::cli::{Failure, print_line};
 
 /// What to do with a file that exists.
@@ -58,7 +59,7 @@ impl Staged {
     /// Files that only their owner can read.
     pub fn files(rendered: Rendered, dir: &Path, existing: Existing) -> Result<Self, Failure> {
         let secrets =
-            (!rendered.secrets.is_empty()).then(|| ("secrets.yaml", yaml(&rendered.secrets)));
+            (!rendered.secrets.is_empty()).then(|| (SECRETS_FILE, yaml(&rendered.secrets)));
         let settings = rendered
             .settings
             .map(|(name, settings)| (name, yaml(&[settings])));
@@ -102,6 +103,7 @@ impl Staged {
         }
         let mut paths = Vec::new();
         for (staged, path) in self.files {
+            ignore_if_secret(&path);
             staged
                 .persist(&path)
                 .map_err(|error| at(&path)(error.error))?;
