@@ -17,6 +17,7 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{Event, GroupConfig, MemberConfig, WatchRequest};
 use multiraft_server_client::{Options, cluster};
+use multiraft_server_service::api::console::merge::is_directory;
 use multiraft_server_service::config::{Config, Tuning};
 use multiraft_server_service::node::{Node, NodeError};
 use tokio::sync::mpsc;
@@ -295,17 +296,17 @@ fn refuse_data(args: &DevArgs, what: &str) -> Result<(), Failure> {
 }
 
 /// Data of an earlier run is served by the same nodes at the same ports, or not at all.
+///
+/// The directory tells those ports, or without one the first group. A user's own group may have any addresses.
 fn check_known(
     args: &DevArgs,
     nodes: &[StatusResponse],
     wished: &[MemberConfig],
 ) -> Result<(), Failure> {
-    let known = nodes.iter().flat_map(|node| &node.groups);
-    let known: Vec<&MemberConfig> = known.flat_map(|group| &group.members).collect();
-    if known.is_empty() {
-        return Ok(());
-    }
-    let has_moved = |member: &&&MemberConfig| {
+    let groups = nodes.iter().flat_map(|node| &node.groups);
+    let own = groups.min_by_key(|group| (!is_directory(group.group_id), group.group_id));
+    let known = own.map_or(&[][..], |group| &group.members);
+    let has_moved = |member: &&MemberConfig| {
         let now = wished.iter().find(|node| node.node_id == member.node_id);
         now.is_some_and(|now| now.port != member.port)
     };

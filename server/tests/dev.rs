@@ -115,6 +115,16 @@ fn what_it_prints_works_as_printed_and_the_data_is_found_again() {
     }
     let first = first_line(watch);
     assert!(first.contains("MemberReady"), "{first}");
+    // A group with a wrong address for node 2 does not look like another --base-port at the next start.
+    let members = format!(
+        "--member 1=127.0.0.1:{} --member 2=127.0.0.1:{}",
+        base + 101,
+        base + 2
+    );
+    out(&shell(&list.replace(
+        "group list",
+        &format!("bootstrap --group 99 {members}"),
+    )));
     let rest = dev.interrupt();
     assert!(rest.ends_with("stopped; the same command finds all data again\n"));
 
