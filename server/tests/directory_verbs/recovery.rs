@@ -105,6 +105,26 @@ async fn restore(shell: &Shell<'_>) {
         1,
         "is unchanged",
     );
+    // The missing file shows that the nodes are counted before the upload.
+    for (obstacle, file, cause, remedy) in [
+        (
+            "node maintain 3",
+            "none.db",
+            "needs 3 active nodes",
+            "node activate 3",
+        ),
+        ("cluster pause", "good.db", "cannot move:", "cluster resume"),
+    ] {
+        shell.done(obstacle);
+        let (_, _, error) = shell.run(&format!(
+            "group import orders {file} --replace --confirm orders"
+        ));
+        assert!(
+            error.contains(cause) && error.contains("the import is undone"),
+            "{error}"
+        );
+        shell.done(remedy);
+    }
     assert!(!shell.done("group list").contains("restoring"));
     assert_eq!(shell.done("kv get --group orders k"), "damaged");
 

@@ -21,6 +21,8 @@ const IDLE_PATIENCE: Duration = Duration::from_secs(60);
 const REPORT_PATIENCE: Duration = Duration::from_secs(10);
 /// The blocked groups that an error names for each obstacle.
 const NAMED_GROUPS: usize = 20;
+/// The note of a failed wait for a request that its caller does not take back.
+const STAYS: &str = ", and the request stays in force";
 
 /// The work that remains.
 #[derive(Debug)]
@@ -69,7 +71,7 @@ impl Directory {
                 )),
             }
         };
-        self.wait(look, on_progress).await
+        self.wait(look, on_progress, STAYS).await
     }
 
     /// Waits until a group has the voters that were requested for it.
@@ -97,10 +99,10 @@ impl Directory {
                 )),
             }
         };
-        self.wait(look, on_progress).await
+        self.wait(look, on_progress, STAYS).await
     }
 
-    /// Waits until an imported group runs with all its voters.
+    /// Waits until an imported group runs with all its voters. The caller deletes the group after a failure.
     #[doc(hidden)]
     pub async fn wait_for_voters(
         &mut self,
@@ -120,7 +122,7 @@ impl Directory {
                         .incomplete(format!("another command has deleted group {group_id}"))),
                 }
             };
-        self.wait(look, on_progress).await
+        self.wait(look, on_progress, "").await
     }
 
     /// Waits until a group that was started by hand has a record. Returns whether it has one.
@@ -152,6 +154,7 @@ impl Directory {
         &mut self,
         look: impl AsyncFn(&Self) -> Result<Look<T>, Error>,
         mut on_progress: impl FnMut(&Progress),
+        note: &str,
     ) -> Result<T, Error> {
         let (mut active_at, mut left) = (Instant::now(), None);
         loop {
@@ -172,7 +175,7 @@ impl Directory {
                     {
                         active_at = Instant::now();
                     }
-                    self.check_alive(&progress, active_at.elapsed())?;
+                    self.check_alive(&progress, active_at.elapsed(), note)?;
                 }
                 Err(failure) if is_transient(&failure) && active_at.elapsed() < IDLE_PATIENCE => {}
                 Err(failure) => return Err(failure),
@@ -199,12 +202,10 @@ impl Directory {
         Ok(())
     }
 
-    fn check_alive(&self, progress: &Progress, idle: Duration) -> Result<(), Error> {
+    fn check_alive(&self, progress: &Progress, idle: Duration, note: &str) -> Result<(), Error> {
         if !progress.blocked.is_empty() && idle > BLOCKED_PATIENCE {
             let (count, obstacles) = (groups(progress.blocked.len()), obstacles(&progress.blocked));
-            return Err(self.incomplete(format!(
-                "{count} cannot move, and the request stays in force:{obstacles}"
-            )));
+            return Err(self.incomplete(format!("{count} cannot move{note}:{obstacles}")));
         }
         if idle < IDLE_PATIENCE {
             return Ok(());
@@ -215,7 +216,7 @@ impl Directory {
             "see `multiraft cluster plan` and `multiraft group list`"
         };
         Err(self.incomplete(format!(
-            "nothing has moved for {IDLE_PATIENCE:?}, and the request stays in force; {cause}"
+            "nothing has moved for {IDLE_PATIENCE:?}{note}; {cause}"
         )))
     }
 

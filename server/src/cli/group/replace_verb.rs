@@ -2,6 +2,8 @@
 
 use clap::Args;
 use multiraft_proto::admin::ImportOptions;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{DeleteGroupRequest, GroupRecord, ReplaceGroupRequest};
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::cluster::Directory;
@@ -74,6 +76,7 @@ pub(super) async fn replace(
     let new = prepared.groups.pop().unwrap_or_default();
     let successor = new.group_id;
     let filling = async {
+        check_nodes(&directory, &old, new.voters)?;
         let response = upload(&client, successor, options, &args, &source).await?;
         directory
             .wait_for_voters(successor, show_progress(group_title(&new)))
@@ -88,8 +91,11 @@ pub(super) async fn replace(
                 is_immediate: true,
                 is_forced: true,
             };
-            drop(directory.delete_group(leftover).await); // the next attempt deletes it otherwise
-            print_warnings(&[format!("{} is unchanged", group_title(&old))]);
+            let import = match directory.delete_group(leftover).await {
+                Ok(_) => "the import is undone".to_owned(),
+                Err(error) => format!("the next attempt deletes {}: {error}", group_title(&new)),
+            };
+            print_warnings(&[format!("{} is unchanged, and {import}", group_title(&old))]);
             return Err(failure);
         }
     };
@@ -106,6 +112,34 @@ pub(super) async fn replace(
         old.group_id
     );
     print_changed("import", args.connection.json, &changed, &text)
+}
+
+/// An upload can take long, and is in vain if the planner then finds no nodes for the voters.
+fn check_nodes(directory: &Directory, old: &GroupRecord, voters: u32) -> Result<(), Failure> {
+    let usable = directory.survey.nodes.iter().filter(|node| {
+        // A new leader of the directory has not heard from all nodes yet.
+        matches!(node.health(), Health::Up | Health::Unknown)
+            && node
+                .record
+                .as_ref()
+                .is_some_and(|record| record.wish() == Wish::Active)
+    });
+    let usable = usable.count();
+    if usable >= voters as usize {
+        return Ok(());
+    }
+    let fewer = if old.is_pinned {
+        ""
+    } else {
+        ", or ask for fewer voters with `multiraft group set --voters`"
+    };
+    Err(Failure::Refused {
+        what: "import",
+        message: format!(
+            "the new group needs {voters} active nodes that are up, and `multiraft node list` shows {usable}: start, \
+             activate or add nodes{fewer}"
+        ),
+    })
 }
 
 /// The highest revision that a replica has, or with which the group began.
