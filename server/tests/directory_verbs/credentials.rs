@@ -92,6 +92,8 @@ fn kubeadm(shell: &Shell) {
         .permissions()
         .mode();
     assert_eq!(mode & 0o777, 0o600);
+    let rules = shell.dir.join(&key).with_file_name(".gitignore");
+    assert_eq!(fs::read_to_string(rules).unwrap(), "*.key\n");
     let url = external["endpoints"][0].as_str().unwrap();
     let get = format!("kv get key --endpoint {url} --cacert {ca} --cert {certificate} --key {key}");
     assert_eq!(shell.done(&get), "of-orders");
@@ -125,6 +127,8 @@ fn cluster_api(shell: &Shell) {
 
 fn vcluster(shell: &Shell) {
     shell.done("group credentials orders --format vcluster --address etcd.example:2379 --out v");
+    let rules = fs::read_to_string(shell.dir.join("v/.gitignore"));
+    assert_eq!(rules.unwrap(), "secrets.yaml\n");
     let (secret, values) = (
         &shell.yaml("v/secrets.yaml")[0],
         &shell.yaml("v/vcluster.yaml")[0]["controlPlane"],

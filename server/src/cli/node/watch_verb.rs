@@ -35,7 +35,7 @@ pub(crate) struct Watch {
     #[arg(long = "node", value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub id: Option<u32>,
     /// The names or ids of the groups whose events are shown, separated by commas.
-    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', value_parser = parse_group)]
+    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', value_parser = |text: &str| parse_group(text.trim()))]
     pub groups: Vec<GroupRef>,
     /// The kinds of events to show, separated by commas.
     #[arg(long = "kind", value_name = "KIND", value_delimiter = ',', ignore_case = true,
