@@ -141,6 +141,26 @@ impl World {
         }
     }
 
+    /// A wipe can destroy the only copy of a recovered directory. The newest remaining copy then counts.
+    pub fn forget_wiped_generation(&mut self) {
+        let newest = self.judge.newest.cluster().unwrap().generation;
+        let mut copies = self
+            .machines
+            .values()
+            .filter_map(|machine| machine.saved.cluster);
+        if copies.all(|copy| copy.generation != newest) {
+            self.judge_generations();
+            self.judge.newest = Catalog::default();
+            let enrolled = self
+                .nodes
+                .iter()
+                .filter(|(_, node)| node.catalog.cluster().is_some());
+            for id in enrolled.map(|(id, _)| *id).collect::<Vec<_>>() {
+                self.judge_copy(id);
+            }
+        }
+    }
+
     /// Notes whether two generations of the directory are about.
     pub fn judge_generations(&mut self) {
         let newest = self.judge.newest.cluster().unwrap().generation;

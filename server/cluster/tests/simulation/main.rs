@@ -75,6 +75,12 @@ fn the_control_plane_survives_faults_and_operators() {
 }
 
 #[test]
+fn the_old_directory_goes_on_when_the_only_copy_of_a_recovered_one_is_wiped() {
+    let counts = run(2971);
+    assert!(counts.contains_key("directory recovery") && counts.contains_key("wipe"));
+}
+
+#[test]
 fn a_seed_replays() {
     assert_eq!(run(1), run(1));
 }

@@ -27,6 +27,7 @@ impl World {
     pub fn settle(&mut self) {
         self.trace(format_args!("the faults have ended"));
         self.pass(10 * SECOND);
+        self.forget_wiped_generation();
         self.come_to_rest();
         self.check_service(None);
         if self.rng.random_ratio(1, 4) {
