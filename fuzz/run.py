@@ -21,6 +21,7 @@ FUZZ = Path(__file__).resolve().parent
 LEDGER = FUZZ / "ledger.tsv"
 COLUMNS = ["date", "target", "code", "cpu_seconds", "inputs", "edges", "peak_mib", "finding"]
 SAVE_SECONDS = 10
+RELEASE_SECONDS = 3600
 
 ENGINE, LOG = "engine/src", "logdb/src"
 WIRE = [ENGINE, "transport/src/codec", "transport/src/frame"]
@@ -135,6 +136,8 @@ def build(targets):
     out = FUZZ / "target"
     for target in targets:
         command = ["cargo", "fuzz", "build", "--sanitizer", "none", "--fuzz-dir", FUZZ, "--target-dir", out, target]
+        if any(module.startswith("server/") for module in REACH[target]):
+            command += ["--features", "server"]
         if subprocess.run(command, env=environment, cwd=FUZZ.parent).returncode != 0:
             sys.exit(f"{target} was not built; if cargo-fuzz is missing: cargo install cargo-fuzz")
     return {target: next(out.glob(f"*/release/{target}")) for target in targets}
@@ -164,7 +167,7 @@ def fuzz(rows, lacking, jobs):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"default: all of {', '.join(REACH)}")
-    parser.add_argument("--seconds", type=int, default=3600, help="processor time that each target is to have had (default: 3600)")
+    parser.add_argument("--seconds", type=int, help="fuzz each target for this processor time, whatever the ledger has (default: until it has had an hour)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="targets at a time (default: one for each core)")
     parser.add_argument("--status", action="store_true", help="only show how far each target is")
     arguments = parser.parse_args()
@@ -174,17 +177,22 @@ def main():
         parser.error(f"no target is called {', '.join(unknown)}; there are {', '.join(REACH)}")
     if arguments.jobs < 1:
         parser.error("--jobs has to be at least 1")
+    if arguments.seconds is not None and arguments.seconds < 1:
+        parser.error("--seconds has to be at least 1")
     rows, targets = load(), arguments.targets or list(REACH)
+    goals = dict.fromkeys(targets, arguments.seconds or RELEASE_SECONDS)
+    if arguments.seconds and not arguments.status:
+        goals = {target: standing(rows, target)[0] + arguments.seconds for target in targets}
 
     def lacking():
         had = {target: standing(rows, target) for target in targets}
-        return {target: arguments.seconds - seconds for target, (seconds, finding) in had.items() if seconds < arguments.seconds or finding != "-"}
+        return {target: goals[target] - seconds for target, (seconds, finding) in had.items() if seconds < goals[target] or finding != "-"}
 
     if not arguments.status:
         fuzz(rows, lacking(), arguments.jobs)
     for target in targets:
         seconds, finding = standing(rows, target)
-        print(f"{target:16} {seconds:5} of {arguments.seconds} s on the present code" + (f"; open finding: {finding}" if finding != "-" else ""))
+        print(f"{target:16} {seconds:5} of {goals[target]} s on the present code" + (f"; open finding: {finding}" if finding != "-" else ""))
     return 1 if lacking() and not arguments.status else 0
 
 

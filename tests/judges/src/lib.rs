@@ -5,6 +5,7 @@
 pub mod caught;
 pub mod corruptions;
 pub mod crash_states;
+pub mod fuzz;
 mod handshake;
 pub mod linearize;
 pub mod log_model;

@@ -5,6 +5,7 @@
     reason = "a test may stop where it stands"
 )]
 
+mod fuzzing;
 mod log_damage;
 mod scenarios;
 mod simulation;
