@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use multiraft_server_bench::CommandError;
-use multiraft_server_bench::tenants::{self, TenantsArgs};
+use multiraft_server_bench::internal::{self, Error};
 pub use multiraft_server_bench::{
     AppendReport, BenchError, CompactReport, Figure, Latency, LoadFields, MAX_PAYLOAD_BYTES,
     RawAppend, RawRecovery, ReadReport, RecoverReport, Stop,
@@ -17,26 +16,14 @@ use crate::cli::{BenchArgs, BenchCommand, ConnectionArgs, Failure};
 /// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
     let issuer = |dir: &Path, node| certificates(dir, node).map_err(|error| error.to_string());
-    multiraft_server_bench::run(args, issuer)
-        .await
-        .map_err(failure)
+    internal::run_local(args, issuer).await.map_err(failure)
 }
 
 /// The subcommands of `multiraft bench`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BenchVerb {
-    /// Play many Kubernetes control planes against any etcd v3 endpoint.
-    ///
-    /// The benchmark writes keys below /multiraft-bench/, and leaves them there.
-    #[command(after_long_help = "Examples:\n  \
-        multiraft bench tenants --tenants 3\n  \
-        multiraft bench tenants --isolation prefix --endpoint 127.0.0.1:2379 --html etcd.html")]
-    Tenants {
-        #[command(flatten)]
-        args: TenantsArgs,
-        #[command(flatten)]
-        connection: ConnectionArgs,
-    },
+    #[command(flatten)]
+    Workload(internal::Command<ConnectionArgs>),
     #[command(flatten)]
     Offline(BenchCommand),
 }
@@ -45,23 +32,19 @@ impl BenchVerb {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Offline(command) => run(BenchArgs { command }).await,
-            Self::Tenants { args, connection } => {
-                tenants::run(args, connection.options(), connection.json)
-                    .await
-                    .map_err(failure)
+            Self::Workload(command) => {
+                let running = command.run(|connection| (connection.options(), connection.json));
+                running.await.map_err(failure)
             }
         }
     }
 }
 
-fn failure(error: CommandError) -> Failure {
+fn failure(error: Error) -> Failure {
     match error {
-        CommandError::Usage { message } => Failure::Usage { message },
-        CommandError::Refused { what, message } => Failure::Refused { what, message },
-        CommandError::Json { what, source } => Failure::Json { what, source },
-        CommandError::File { path, source } => Failure::File { path, source },
-        CommandError::Output(error) => Failure::Output(error),
-        CommandError::Node { what, source } => Failure::Node { what, source },
+        Error::Bench(error) => Failure::node("bench", error),
+        Error::Client(error) => error.into(),
+        Error::Output(error) => error.into(),
     }
 }
 

@@ -74,6 +74,10 @@ fn groups_are_measured_and_nothing_is_left() {
     for (workload, rate) in [("replicate", "proposals_per_s"), ("read", "reads_per_s")] {
         let report = run(workload, &load);
         assert!(number(&report, rate) > 0.0);
+        assert_eq!(
+            report.get("appends_per_fsync").is_some(),
+            workload == "replicate"
+        );
         assert!(number(&report["latency_us"], "p50") > 1.0, "{report}");
     }
     run(
@@ -145,6 +149,42 @@ fn groups_are_measured_in_a_table() {
     let table = String::from_utf8(output.stdout).unwrap();
     let begins = |line: &&str| line.trim_start().starts_with(|c: char| c.is_ascii_digit());
     assert_eq!(table.lines().filter(begins).count(), 4, "{table}");
+    assert!(table.contains("appends/fsync"), "{table}");
+}
+
+#[test]
+fn the_fsync_command_of_the_readme_prints_a_table_and_writes_a_plot() {
+    let _shared = MACHINE.blocking_read();
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(PROGRAM);
+    command.args(["bench", "fsync", "--plot", "fsync.svg", "--allow-tmpfs"]);
+    command.args(["--groups", "16,1"]).args(SHORT);
+    let output = command.current_dir(dir.path()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let table = String::from_utf8(output.stdout).unwrap();
+    let groups = |line: &str| line.split_whitespace().next()?.parse().ok();
+    let groups: Vec<u32> = table.lines().filter_map(groups).collect();
+    assert_eq!(groups, [1, 16], "{table}");
+    assert!(
+        table.contains("PER FSYNC") && table.contains("UNBATCHED"),
+        "{table}"
+    );
+    assert_eq!(names(dir.path()), ["fsync.svg"]);
+    let plot = std::fs::read_to_string(dir.path().join("fsync.svg")).unwrap();
+    assert_eq!(plot.matches("one fsync each").count(), 3, "{plot}");
+    assert!(plot.trim_end().ends_with("</svg>"), "{plot}");
+    assert_eq!(
+        command.output().unwrap().status.code(),
+        Some(2),
+        "the plot exists"
+    );
+
+    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md"));
+    assert!(
+        readme
+            .unwrap()
+            .contains("cargo run --release -- bench fsync")
+    );
 }
 
 #[test]
@@ -379,6 +419,7 @@ fn ctrl_c_leaves_nothing_behind() {
     const FIRST: &str = "0000000000000001.seg";
     let _shared = MACHINE.blocking_read();
     interrupt(&["log", "append", "--seconds", "600"], FIRST);
+    interrupt(&["fsync", "--allow-tmpfs", "--seconds", "600"], FIRST);
     let groups = ["replicate", "--allow-tmpfs", "--seconds", "600", "--groups"];
     interrupt(&[&groups[..], &["4"]].concat(), FIRST);
     interrupt(&[&groups[..], &["4,5"]].concat(), FIRST);

@@ -67,6 +67,54 @@ async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmarks_leave_no_keys_and_no_scratch_groups() {
+    let cluster = Cluster::start(1);
+    let node = &[&cluster.nodes[0]];
+    cluster.bootstrap_on(&[1], 1..=1).await;
+    let run = |line: &str| done(node, &line.split_whitespace().collect::<Vec<_>>());
+    run("kv put /multiraft-bench/mine precious");
+
+    let kv = "bench kv --keys 5 --warmup 0.01 --seconds 0.05";
+    let rows = run(&format!(
+        "{kv} --inflight 3 --json --pids {}",
+        std::process::id()
+    ));
+    assert_eq!(rows.lines().count(), 2, "{rows}");
+    for (row, call) in rows.lines().zip(["put", "get"]) {
+        let row: serde_json::Value = serde_json::from_str(row).unwrap();
+        assert_eq!(row["call"], call);
+        assert!(row["count"].as_u64() >= Some(3), "{row}");
+        assert!(row["servers"]["pss_mib"].as_u64() > Some(0), "{row}");
+    }
+    let table = run(&format!("{kv} --calls get --group 1"));
+    assert!(table.contains("get") && !table.contains("put"), "{table}");
+    for flags in [
+        ["bench", "kv", "--group=2"],
+        ["bench", "tenants", "--first-group=1"],
+    ] {
+        let missing = refused(node, &flags);
+        assert!(missing.contains("group 2"), "{missing}");
+    }
+
+    for has_directory in [false, true] {
+        if has_directory {
+            run("cluster init --voters 1");
+        }
+        let report = bench(node, "--keys 5");
+        assert!(report.contains(&format!("Tenants: {GROUPS}.")), "{report}");
+        until("the scratch groups are gone", || {
+            let groups = run("group list");
+            (!groups.contains("bench-"), groups)
+        })
+        .await;
+    }
+    assert_eq!(
+        run("kv get --prefix / --keys-only").trim(),
+        "/multiraft-bench/mine"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_nothing() {
     // A comparison of the replicas loads a group that has changed, at a time of its own.
     const NO_COMPARISON: &str = "--corrupt-check-time=off";

@@ -10,7 +10,7 @@ use multiraft_logdb::Writes;
 use crate::MAX_PAYLOAD_BYTES;
 
 /// The most threads that append.
-const MAX_WRITERS: i64 = 4096;
+pub(crate) const MAX_WRITERS: i64 = 4096;
 
 /// The arguments of `multiraft bench`.
 #[derive(Debug, Clone, Args)]
@@ -412,7 +412,7 @@ pub struct CompactBenchArgs {
 }
 
 /// Seconds, with decimals, from a thousandth to a day.
-fn seconds(text: &str) -> Result<Duration, String> {
+pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
     let number: f64 = text.parse().map_err(|_| format!("`{text}` is no number"))?;
     if !(0.001..=86_400.0).contains(&number) {
         return Err("from 0.001 to 86400 seconds are allowed".to_owned());

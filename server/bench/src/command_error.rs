@@ -1,10 +1,14 @@
-//! Why a `bench` command has failed.
+//! The error type of the released entry points. The benchmarks themselves do not use it.
 
 use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 
-/// The program turns each variant into its failure of the same name, which has the advice and the exit code.
+use multiraft_server_client::Error as ClientError;
+
+use crate::internal::{self, Running};
+
+/// Why a `bench` command has failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "see `multiraft_server::cli::Failure`")]
 pub enum CommandError {
@@ -28,14 +32,14 @@ pub enum CommandError {
     },
 }
 
-impl CommandError {
-    pub(crate) fn failed(
-        what: &'static str,
-        source: impl Into<Box<dyn Error + Send + Sync>>,
-    ) -> Self {
-        Self::Node {
-            what,
-            source: source.into(),
-        }
-    }
+pub(crate) async fn adapt(what: &'static str, running: Running) -> Result<(), CommandError> {
+    use internal::Error::{Bench, Client, Output};
+    let failed = |source| CommandError::Node { what, source };
+    running.await.map_err(|error| match error {
+        Client(ClientError::Usage { message }) => CommandError::Usage { message },
+        Client(ClientError::Refused { what, message }) => CommandError::Refused { what, message },
+        Client(error) => failed(error.into()),
+        Bench(error) => failed(error.into()),
+        Output(error) => CommandError::Output(error),
+    })
 }

@@ -1,7 +1,10 @@
-//! `multiraft bench`: tenants against any etcd endpoint (`tenants`), groups on three nodes in this process (`groups/`), and the log alone, beside what the disk itself can do.
+//! `multiraft bench`: loads for any etcd endpoint (`kv`, `tenants`), groups on three nodes in this process (`groups/`), and the log alone, beside what the disk itself can do.
+//!
+//! **This crate is internal to the `multiraft` program.** Its released items keep working, but it gains no new public ones.
 //!
 //! ```text
 //! append            threads ─▶ store.rs ─▶ log_store.rs (the log) or raw.rs (a bare file, the ceiling)
+//! fsync             append for several numbers of groups, beside a file for each group (fsync.rs)
 //! --shards          the same through shards.rs: asynchronous appends, as in a node
 //! recover, read,    a child process loads ─▶ stored.rs measures
 //! compact
@@ -19,7 +22,11 @@ mod append;
 pub mod args;
 mod command_error;
 mod error;
+mod fsync;
 mod groups;
+#[doc(hidden)]
+pub mod internal;
+mod kv;
 mod log_store;
 mod measure;
 mod page;
@@ -34,6 +41,7 @@ mod stored;
 mod sweep;
 mod sync_counter;
 pub mod tenants;
+mod usage;
 mod work_dir;
 
 use std::fs::File;
@@ -46,10 +54,12 @@ use append::{Compaction, Plan};
 pub use command_error::CommandError;
 pub use error::BenchError;
 use indicatif::{ProgressBar, ProgressStyle};
+use internal::Error;
 use log_store::LogStore;
 pub use measure::{Figure, Latency};
 use measure::{Spent, disk_usage, max_rss_mib};
 use multiraft::Authentication;
+use multiraft_logdb::Writes;
 pub use payload::MAX_PAYLOAD_BYTES;
 use raw::Raw;
 use report::Process;
@@ -59,11 +69,10 @@ pub use report::{
 use serde::Serialize;
 use serde_json::{Value, json};
 use shards::Shards;
+use stop::Signals;
 pub use stop::Stop;
 use store::Store;
 use sync_counter::NEW_LOG_SYNCS;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::spawn_blocking;
 use work_dir::{MARGIN_BYTES, WorkDir};
 
 use crate::args::{
@@ -79,45 +88,36 @@ const LATENCY_CURVE: [u32; 6] = [1, 8, 64, 512, 4096, 32_768];
 pub type Issuer = fn(&Path, u32) -> Result<Authentication, String>;
 
 /// Runs a benchmark until it is done or told to stop: SIGINT or SIGTERM.
-///
-/// The box has the future compiled here. A bare one would be compiled in the caller's crate, at that crate's optimisation level.
-#[inline(never)]
 pub fn run(
     args: BenchArgs,
     issuer: Issuer,
 ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send>> {
-    Box::pin(run_until_stopped(args, issuer))
+    let what = match args.command {
+        BenchCommand::Log(_) => WHAT,
+        BenchCommand::Groups(_) => "bench",
+    };
+    Box::pin(command_error::adapt(
+        what,
+        internal::run_local(args, issuer),
+    ))
 }
 
-async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), CommandError> {
-    let mut terminate = signal(SignalKind::terminate())?;
+async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), Error> {
+    let mut signals = Signals::listen()?;
     let args = match args.command {
         BenchCommand::Log(args) => args,
-        BenchCommand::Groups(command) => return run_groups(command, issuer, terminate).await,
+        BenchCommand::Groups(command) => return run_groups(command, issuer, signals).await,
     };
     check(&args.workload)?;
-    let stop = Stop::default();
-    let mut work = {
-        let stop = stop.clone();
-        spawn_blocking(move || work(&args, &stop))
-    };
-    tokio::select! {
-        done = &mut work => return done.map_err(|error| CommandError::failed(WHAT, error))?,
-        interrupted = tokio::signal::ctrl_c() => interrupted?,
-        _ = terminate.recv() => {}
-    }
-    stop.set();
-    work.await
-        .map_err(|error| CommandError::failed(WHAT, error))?
+    signals.run_blocking(move |stop| work(&args, stop)).await
 }
 
 /// Groups on three nodes: one run in this process, or many, each in its own.
 async fn run_groups(
     command: GroupsCommand,
     issuer: Issuer,
-    terminate: Signal,
-) -> Result<(), CommandError> {
-    let failed = |error: BenchError| CommandError::failed("bench", error);
+    mut signals: Signals,
+) -> Result<(), Error> {
     let (workload, mut args) = command.split();
     let form = match (args.json_pretty, args.json) {
         (true, _) => Form::PrettyJson,
@@ -126,16 +126,15 @@ async fn run_groups(
     };
     if args.latency_curve {
         if !matches!(workload, GroupsWorkload::Replicate | GroupsWorkload::Read) {
-            let message = "use --latency-curve with `replicate` or `read`".to_owned();
-            return Err(CommandError::Usage { message });
+            let message = "use --latency-curve with `replicate` or `read`";
+            return Err(Error::usage(message));
         }
         args.inflight = LATENCY_CURVE.into();
     }
     let is_one = args.groups.len() * args.inflight.len() == 1;
     if is_one && args.html.is_some() {
         let message = "--html needs several --groups or --inflight (1,10,100), or --latency-curve";
-        let message = message.to_owned();
-        return Err(CommandError::Usage { message });
+        return Err(Error::usage(message));
     }
     if let Some(path) = &args.html {
         check_new(path)?;
@@ -145,7 +144,7 @@ async fn run_groups(
         let done = tokio::select! {
             done = groups::run(workload, &args, issuer) => done,
             () = tokio::time::sleep(limit) => Err(BenchError::Limit),
-            () = told_to_stop(terminate) => Err(BenchError::Stopped),
+            () = signals.next() => Err(BenchError::Stopped),
         };
         if let Err(error) = &done
             && form != Form::Text
@@ -153,13 +152,11 @@ async fn run_groups(
             let report = json!({ "workload": workload.name(), "error": error.to_string() });
             print(form, &report, "")?;
         }
-        let (fields, line) = done.map_err(failed)?;
+        let (fields, line) = done?;
         return print(form, &fields, &line);
     }
     let html = args.html.clone();
-    let stop = Stop::default();
-    let seen = stop.clone();
-    let mut work = spawn_blocking(move || {
+    let work = signals.run_blocking(move |stop| {
         let tell = |run: &Value| {
             if form != Form::Text
                 && let Err(error) = print(form, run, "")
@@ -167,50 +164,32 @@ async fn run_groups(
                 eprintln!("{error}");
             }
         };
-        groups::sweep(workload, &args, &seen, &tell)
+        groups::sweep(workload, &args, stop, &tell)
     });
-    let cells = tokio::select! {
-        cells = &mut work => cells,
-        () = told_to_stop(terminate) => {
-            stop.set();
-            work.await
-        }
-    };
-    let (cells, done) = cells.map_err(|error| CommandError::failed("bench", error))?;
+    let (cells, done) = work.await;
     if form == Form::Text && !cells.runs.is_empty() {
         print_line(&cells.table())?;
     }
-    done.map_err(failed)?;
+    done?;
     match html {
-        Some(path) => write_page(&path, &cells.page().map_err(failed)?),
+        Some(path) => write_page(&path, &cells.page()?),
         None => Ok(()),
     }
 }
 
-/// By Ctrl-C, or by a service manager.
-async fn told_to_stop(mut terminate: Signal) {
-    tokio::select! {
-        _ = tokio::signal::ctrl_c() => {}
-        _ = terminate.recv() => {}
-    }
-}
-
 /// Refuses a page that is there already, before anything is measured.
-fn check_new(path: &Path) -> Result<(), CommandError> {
+fn check_new(path: &Path) -> Result<(), Error> {
     if path.exists() {
         let path = path.display();
         let message = format!("{path} is there already: remove it or name another");
-        return Err(CommandError::Usage { message });
+        return Err(Error::usage(message));
     }
     Ok(())
 }
 
 /// What clap cannot see.
-fn check(workload: &LogWorkload) -> Result<(), CommandError> {
-    let refused = |message: &str| {
-        let message = message.to_owned();
-        Err(CommandError::Usage { message })
-    };
+fn check(workload: &LogWorkload) -> Result<(), Error> {
+    let refused = |message: &str| Err(Error::usage(message));
     let load = match workload {
         LogWorkload::Append(args) if args.sweep => {
             if sweep::cells(args).is_empty() {
@@ -250,56 +229,61 @@ enum Form {
     PrettyJson,
 }
 
-fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), CommandError> {
-    let failed = |error: BenchError| CommandError::failed(WHAT, error);
-    let form = if args.json { Form::Json } else { Form::Text };
+impl Form {
+    fn of_json_flag(is_json: bool) -> Self {
+        if is_json { Self::Json } else { Self::Text }
+    }
+}
+
+fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Error> {
+    let form = Form::of_json_flag(args.json);
     match &args.workload {
         LogWorkload::Append(args) if args.sweep => append_sweep(args, form, stop),
         LogWorkload::Append(args) => {
-            let report = append_once(args, stop).map_err(failed)?;
+            let report = append_once(args, stop)?;
             print(form, &report, &report.summary())
         }
-        LogWorkload::Load(args) => stored::load(args, stop).map_err(failed),
+        LogWorkload::Load(args) => Ok(stored::load(args, stop)?),
         LogWorkload::Recover(args) => {
-            let report = stored::recover(args, stop).map_err(failed)?;
+            let report = stored::recover(args, stop)?;
             print(form, &report, &report.summary())?;
             check_held(report.ok)
         }
         LogWorkload::Read(args) => {
-            let report = stored::read(args, stop).map_err(failed)?;
+            let report = stored::read(args, stop)?;
             print(form, &report, &report.summary())?;
             check_held(report.ok)
         }
         LogWorkload::Compact(args) => {
-            let report = stored::compact(args, stop).map_err(failed)?;
+            let report = stored::compact(args, stop)?;
             print(form, &report, &report.summary())?;
             check_held(report.ok)
         }
     }
 }
 
-fn print(form: Form, report: &impl Serialize, summary: &str) -> Result<(), CommandError> {
+fn print(form: Form, report: &impl Serialize, summary: &str) -> Result<(), Error> {
     let json = match form {
         Form::Text => return print_line(summary),
         Form::Json => serde_json::to_string(report),
         Form::PrettyJson => serde_json::to_string_pretty(report),
     };
-    print_line(&json.map_err(|source| CommandError::Json { what: WHAT, source })?)
+    print_line(&json.map_err(|error| Error::Output(error.into()))?)
 }
 
-fn print_line(text: &str) -> Result<(), CommandError> {
-    Ok(writeln!(std::io::stdout(), "{text}")?)
+fn print_line(text: &str) -> Result<(), Error> {
+    writeln!(std::io::stdout(), "{text}").map_err(Error::Output)
 }
 
 /// Fails if what was read is not what was written.
-fn check_held(is_held: bool) -> Result<(), CommandError> {
+fn check_held(is_held: bool) -> Result<(), Error> {
     if is_held {
         return Ok(());
     }
-    Err(CommandError::Refused {
-        what: WHAT,
-        message: "the log does not hold what was written".to_owned(),
-    })
+    Err(Error::refused(
+        WHAT,
+        "the log does not hold what was written",
+    ))
 }
 
 fn plan(args: &AppendBenchArgs, warmup: Duration, seconds: Duration) -> Plan {
@@ -324,7 +308,8 @@ fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, Benc
     let raw_bytes = args.raw_file_mib << 20;
     let work = WorkDir::create(&args.place.dir, raw_bytes + MARGIN_BYTES, args.place.keep)?;
     let bar = spinner(&format!("{} writers, {} groups", plan.writers, plan.groups));
-    let (mut report, mut syncs) = append_to_log(args, &plan, &work, stop, &bar)?;
+    let (mut report, mut syncs) =
+        append_to_log(args.writes.into(), args.payload, &plan, &work, stop, &bar)?;
     if !args.no_raw {
         let path = work.path().join("raw.log");
         let raw = Raw::create(&path, raw_bytes, args.payload, stop)?;
@@ -340,10 +325,9 @@ fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, Benc
 }
 
 /// Many cells: a table and curves, or an object for each cell, and a page if one is asked for.
-fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), CommandError> {
-    let failed = |error: BenchError| CommandError::failed(WHAT, error);
+fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), Error> {
     let plan = plan(args, Duration::from_millis(200), Duration::from_secs(1));
-    let sweep = sweep::run(args, &plan, stop).map_err(failed)?;
+    let sweep = sweep::run(args, &plan, stop)?;
     match form {
         Form::Text => print_line(&plot::text(&sweep))?,
         Form::Json | Form::PrettyJson => {
@@ -353,33 +337,26 @@ fn append_sweep(args: &AppendBenchArgs, form: Form, stop: &Stop) -> Result<(), C
         }
     }
     if let Some(path) = &args.html {
-        write_page(path, &page::page(&sweep).map_err(failed)?)?;
+        write_page(path, &page::page(&sweep)?)?;
     }
     Ok(())
 }
 
-fn write_page(path: &Path, page: &str) -> Result<(), CommandError> {
+fn write_page(path: &Path, page: &str) -> Result<(), Error> {
     let file = File::create_new(path).and_then(|mut file| file.write_all(page.as_bytes()));
-    file.map_err(|source| CommandError::File {
-        path: path.to_owned(),
-        source,
-    })
+    Ok(file.map_err(BenchError::file("writing", path))?)
 }
 
 /// The report, and the sync calls of the log's whole life.
 fn append_to_log(
-    args: &AppendBenchArgs,
+    writes: Writes,
+    payload: u32,
     plan: &Plan,
     work: &WorkDir,
     stop: &Stop,
     bar: &ProgressBar,
 ) -> Result<(AppendReport, u64), BenchError> {
-    let store = LogStore::open(
-        &work.path().join("log"),
-        args.writes.into(),
-        args.payload,
-        stop,
-    )?;
+    let store = LogStore::open(&work.path().join("log"), writes, payload, stop)?;
     let log_bytes = std::cell::Cell::new((0, 0));
     let spent = || {
         let (_, last) = log_bytes.get();
@@ -407,7 +384,7 @@ fn append_to_log(
         log_bytes: log_bytes.get().1 - log_bytes.get().0,
     };
     store.close();
-    let report = AppendReport::new(plan, args.payload, &seen, &process);
+    let report = AppendReport::new(plan, payload, &seen, &process);
     Ok((report, store.syncs() + NEW_LOG_SYNCS))
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use plotters::coord::Shift;
 use plotters::prelude::*;
 use serde::Serialize;
 
@@ -11,6 +12,7 @@ use super::report::AppendReport;
 use super::sweep::Sweep;
 
 const CHART_PIXELS: (u32, u32) = (720, 400);
+const PANEL_PIXELS: (u32, u32) = (400, 340);
 const LABEL_PIXELS: u32 = 14;
 /// A colour for each number of groups; they begin anew if there are more.
 const COLOURS: [RGBColor; 6] = [
@@ -155,12 +157,26 @@ fn svg(
     curves: &[Curve],
 ) -> Result<String, String> {
     let mut svg = String::new();
-    draw(&mut svg, title, axis, legend, curves).map_err(|error| error.to_string())?;
+    let area = SVGBackend::with_string(&mut svg, CHART_PIXELS).into_drawing_area();
+    draw(&area, title, axis, legend, curves).map_err(|error| error.to_string())?;
+    drop(area); // ends the document
+    Ok(svg)
+}
+
+/// An SVG image of three charts side by side.
+pub(super) fn panels(axis: Axis, charts: &[(&str, [Curve; 2]); 3]) -> Result<String, BenchError> {
+    let (mut svg, (width, height)) = (String::new(), PANEL_PIXELS);
+    let area = SVGBackend::with_string(&mut svg, (3 * width, height)).into_drawing_area();
+    for (panel, (title, curves)) in area.split_evenly((1, 3)).iter().zip(charts) {
+        let drawn = draw(panel, title, axis, SeriesLabelPosition::UpperLeft, curves);
+        drawn.map_err(|error| BenchError::Drawing(error.to_string()))?;
+    }
+    drop(area); // ends the document
     Ok(svg)
 }
 
 fn draw(
-    svg: &mut String,
+    area: &DrawingArea<SVGBackend<'_>, Shift>,
     title: &str,
     Axis(axis): Axis,
     legend: SeriesLabelPosition,
@@ -169,9 +185,8 @@ fn draw(
     let points = || curves.iter().flat_map(|curve| &curve.points);
     let (lowest, highest) = range(points().map(|point| point.1));
     let (fewest, most) = range(points().map(|point| point.0));
-    let area = SVGBackend::with_string(svg, CHART_PIXELS).into_drawing_area();
     area.fill(&WHITE)?;
-    let mut chart = ChartBuilder::on(&area)
+    let mut chart = ChartBuilder::on(area)
         .caption(title, ("sans-serif", 20))
         .margin(10)
         .margin_right(25)
@@ -205,7 +220,6 @@ fn draw(
         .border_style(BLACK.mix(0.3))
         .label_font(font)
         .draw()?;
-    area.present()?;
     Ok(())
 }
 

@@ -40,10 +40,19 @@ fn order(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     }
 }
 
-fn table(sweep: &Sweep) -> Table {
+/// An empty table with right-aligned columns.
+pub(super) fn figure_table<'a>(header: impl IntoIterator<Item = &'a str>) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY);
-    table.set_header([
+    table.set_header(header);
+    for column in table.column_iter_mut() {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    table
+}
+
+fn table(sweep: &Sweep) -> Table {
+    let mut table = figure_table([
         "WRITERS",
         "GROUPS",
         "APPENDS/S",
@@ -68,9 +77,6 @@ fn table(sweep: &Sweep) -> Table {
             format!("{:.0}", cell.latency_us.p99.0),
             format!("{:.0}", cell.log_bytes_per_append.0),
         ]);
-    }
-    for column in table.column_iter_mut() {
-        column.set_cell_alignment(CellAlignment::Right);
     }
     table
 }

@@ -220,14 +220,14 @@ fn change(word: &AtomicU32) {
     wake_all(word);
 }
 
-fn create(path: &Path) -> Result<File, BenchError> {
+pub(super) fn create(path: &Path) -> Result<File, BenchError> {
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create_new(true).open(path);
     file.map_err(BenchError::file("creating", path))
 }
 
 /// One record: checksum, length, the append's numbers, its payloads.
-fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
+pub(super) fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
     let start = out.len();
     out.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
     let group = u64::from(append.group);

@@ -87,7 +87,7 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
         let cell = WorkDir::create(work.path(), MARGIN_BYTES, args.place.keep)?;
         sweep
             .cells
-            .push(append_to_log(args, &plan, &cell, stop, &bar)?.0);
+            .push(append_to_log(args.writes.into(), args.payload, &plan, &cell, stop, &bar)?.0);
         bar.inc(1);
     }
     if !args.no_raw {
@@ -113,7 +113,7 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
     Ok(sweep)
 }
 
-fn progress_bar(cells: usize) -> ProgressBar {
+pub(super) fn progress_bar(cells: usize) -> ProgressBar {
     let bar = ProgressBar::new(cells as u64);
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {pos}/{len} {msg} {eta}") {
         bar.set_style(style);

@@ -7,21 +7,26 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use args::Isolation;
 pub use args::TenantsArgs;
+use groups::Scratch;
 use indicatif::{ProgressBar, ProgressStyle};
 use multiraft_server_client::Options;
 use report::{Report, Tally};
 use tenant::{Call, Tenant};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
-use usage::Usage;
 
-use crate::{CommandError, Form, print};
+use crate::internal::{Error, Running};
+use crate::measure::count_f64;
+use crate::stop::Signals;
+use crate::usage::Usage;
+use crate::{BenchError, CommandError, Form, command_error, print};
 
 mod args;
+mod groups;
 mod report;
 mod tenant;
-mod usage;
 mod watch;
 
 const WHAT: &str = "bench tenants";
@@ -30,33 +35,56 @@ const AT_ONCE: usize = 8;
 /// How long the last events may take.
 const EVENT_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Runs the benchmark, and prints its report. The box has the future compiled in this crate.
-#[inline(never)]
+/// Runs the benchmark, and prints its report.
 pub fn run(
     args: TenantsArgs,
     options: Options,
     is_json: bool,
 ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send>> {
+    let running = start(args, options, Form::of_json_flag(is_json));
+    Box::pin(command_error::adapt(WHAT, running))
+}
+
+#[inline(never)]
+pub(crate) fn start(args: TenantsArgs, options: Options, form: Form) -> Running {
     Box::pin(async move {
         args.check(&options)?;
+        Usage::of(&args.pids)?;
         let args = Arc::new(args);
-        let report = measure(&args, options).await?;
-        if let Some(path) = args.html.clone() {
-            let page = report
-                .page()
-                .map_err(|error| CommandError::failed(WHAT, error))?;
-            std::fs::write(&path, page).map_err(|source| CommandError::File { path, source })?;
+        let existing = match args.isolation {
+            Isolation::Group => groups::existing(&args, &options).await?,
+            Isolation::Prefix | Isolation::Cluster => Some(Vec::new()),
+        };
+        if let Some(groups) = existing {
+            return publish(&measure(&args, &groups, &options).await?, &args, form);
         }
-        print(
-            if is_json { Form::Json } else { Form::Text },
-            &report,
-            &report.text(),
-        )
+        let mut scratch = Scratch::connect(&options).await?;
+        let mut signals = Signals::listen()?;
+        let done = async {
+            // A cancelled creation could take effect after the deletion, so a signal waits for it.
+            let groups = scratch.create(args.tenants).await?;
+            let report = signals.run(measure(&args, &groups, &options)).await?;
+            publish(&report, &args, form)
+        };
+        let done = done.await;
+        let left = format!("the groups {}*", scratch.prefix);
+        signals.clean_up(done, &left, scratch.delete()).await
     })
 }
 
-async fn measure(args: &Arc<TenantsArgs>, options: Options) -> Result<Report, CommandError> {
-    Usage::of(&args.pids)?;
+fn publish(report: &Report, args: &TenantsArgs, form: Form) -> Result<(), Error> {
+    if let Some(path) = &args.html {
+        std::fs::write(path, report.page()?).map_err(BenchError::file("writing", path))?;
+    }
+    print(form, report, &report.text())
+}
+
+/// `groups` has the group of each tenant, or is empty if groups do not separate them.
+async fn measure(
+    args: &Arc<TenantsArgs>,
+    groups: &[u32],
+    options: &Options,
+) -> Result<Report, Error> {
     let tally = Arc::new(Tally::default());
     let (mut tenants, mut watches) = (Vec::new(), JoinSet::new());
     let bar = progress("setting up tenants", args.tenants.into());
@@ -66,6 +94,7 @@ async fn measure(args: &Arc<TenantsArgs>, options: Options) -> Result<Report, Co
         for number in numbers.by_ref().take(AT_ONCE - starting.len()) {
             starting.spawn(Tenant::start(
                 number,
+                groups.get(number as usize).copied(),
                 Arc::clone(args),
                 options.clone(),
                 Arc::clone(&tally),
@@ -74,7 +103,7 @@ async fn measure(args: &Arc<TenantsArgs>, options: Options) -> Result<Report, Co
         let Some(started) = starting.join_next().await else {
             break;
         };
-        let tenant = started.map_err(|error| CommandError::failed(WHAT, error))??;
+        let tenant = started.expect("a tenant does not panic")?;
         watch::start(&tenant, &mut watches).await?;
         tenants.push(tenant);
         bar.inc(1);
@@ -107,7 +136,7 @@ async fn measure(args: &Arc<TenantsArgs>, options: Options) -> Result<Report, Co
         sleep(Duration::from_millis(50)).await;
     }
     bar.finish_and_clear();
-    let servers = (!args.pids.is_empty()).then(|| after.since(before, args.seconds));
+    let servers = (!args.pids.is_empty()).then(|| after.since(before, count_f64(args.seconds)));
     Ok(tally.report(args, missing(), servers))
 }
 

@@ -16,6 +16,9 @@ use super::BenchError;
 /// What a log needs beside its data: segments made ahead of need, and its reserve.
 pub(super) const MARGIN_BYTES: u64 = 768 << 20;
 
+/// The magic number of a file system in memory.
+const TMPFS: i64 = 0x0102_1994;
+
 /// Attempts to remove a directory in which somebody still writes, and the pause between two.
 const REMOVALS: u32 = 50;
 const REMOVAL_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
@@ -72,6 +75,15 @@ impl Drop for WorkDir {
         }
         eprintln!("could not remove {}: it is in use", self.path.display());
     }
+}
+
+/// Refuses a file system in memory.
+pub(super) fn check_disk(dir: &Path) -> Result<(), BenchError> {
+    let found = rustix::fs::statfs(dir).map_err(io::Error::from);
+    if found.map_err(BenchError::file("looking at", dir))?.f_type == TMPFS {
+        return Err(BenchError::InMemory { dir: dir.into() });
+    }
+    Ok(())
 }
 
 /// Refuses when the file system of `dir` has less than this left.

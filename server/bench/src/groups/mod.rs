@@ -17,7 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::fs::statfs;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
@@ -28,12 +27,10 @@ use self::load::{Kind, Load};
 use self::window::{Sample, resident_kib};
 use super::BenchError;
 use super::measure::{Figure, Latency, MIB, count_f64, for_each_file};
-use super::work_dir::{MARGIN_BYTES, WorkDir};
+use super::work_dir::{MARGIN_BYTES, WorkDir, check_disk};
 use crate::Issuer;
 use crate::args::{GroupsBenchArgs, GroupsWorkload};
 
-/// The magic number of a file system in memory.
-const TMPFS: i64 = 0x0102_1994;
 /// How long is measured where nobody says.
 const LOAD_SECONDS: Duration = Duration::from_secs(10);
 const IDLE_SECONDS: Duration = Duration::from_secs(30);
@@ -105,7 +102,9 @@ pub(super) async fn run(
     };
     let needed_bytes = 3 * (MARGIN_BYTES + written_bytes);
     let work = WorkDir::create(&args.dir, needed_bytes, args.keep)?;
-    check_disk(args)?;
+    if !args.allow_tmpfs {
+        check_disk(&args.dir)?;
+    }
     let line = match workload {
         GroupsWorkload::Replicate => load(Kind::Propose, &plan, &work, &mut fields).await,
         GroupsWorkload::Read => load(Kind::Read, &plan, &work, &mut fields).await,
@@ -127,16 +126,6 @@ pub(super) async fn run(
         line = format!("{line}; failed attempts: {errors}");
     }
     Ok((Value::Object(fields), line))
-}
-
-fn check_disk(args: &GroupsBenchArgs) -> Result<(), BenchError> {
-    let found = statfs(&args.dir).map_err(std::io::Error::from);
-    let found = found.map_err(BenchError::file("looking at", &args.dir))?;
-    if found.f_type == TMPFS && !args.allow_tmpfs {
-        let dir = args.dir.clone();
-        return Err(BenchError::InMemory { dir });
-    }
-    Ok(())
 }
 
 fn put(fields: &mut Fields, name: &str, value: &impl Serialize) {
@@ -190,13 +179,18 @@ async fn load(
     };
     put(fields, &format!("{what}_per_s"), &Figure(per_s));
     put(fields, what, &seen.latency.len());
+    let window = end.since(&begin, ops);
+    let mut batching = String::new();
     if matches!(kind, Kind::Propose) {
+        // Each replica appends each proposal.
+        let appends = window.ops_per_sync() * count_f64(cluster::NODES as u64);
+        put(fields, "appends_per_fsync", &Figure(appends));
+        batching = format!("; {appends:.1} appends per fsync");
         let bytes = per_s * f64::from(plan.payload);
         put(fields, "payload_mib_per_s", &Figure(bytes / MIB));
     }
     let latency = Latency::of(&seen.latency);
     put(fields, "latency_us", &latency);
-    let window = end.since(&begin, ops);
     window.tell(fields);
     mebibytes(fields, "rss_mib", resident_kib());
     put(fields, "errors", &seen.errors);
@@ -205,7 +199,7 @@ async fn load(
     tell_setup(fields, &setup);
     cluster.shut_down().await;
     Ok(format!(
-        "{per_s:.0} {what}/s; latency p50 {:.0} µs, p99 {:.0} µs; {:.1} µs of processor time each",
+        "{per_s:.0} {what}/s; latency p50 {:.0} µs, p99 {:.0} µs; {:.1} µs of processor time each{batching}",
         latency.p50.0, latency.p99.0, window.cpu_us_each
     ))
 }

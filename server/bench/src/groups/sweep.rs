@@ -4,11 +4,10 @@
 
 use std::process::{Command, Stdio};
 
-use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
-use comfy_table::{CellAlignment, Table};
 use serde_json::Value;
 
 use super::super::page::{Axis, Curve, figures};
+use super::super::plot::figure_table;
 use super::super::work_dir::WorkDir;
 use super::super::{BenchError, Stop, stored};
 use crate::args::{GroupsBenchArgs, GroupsWorkload};
@@ -87,6 +86,7 @@ impl Cells {
         match self.workload {
             GroupsWorkload::Replicate => &[
                 ("proposals/s", "/proposals_per_s", 1.0),
+                ("appends/fsync", "/appends_per_fsync", 1.0),
                 ("p50 ms", "/latency_us/p50", 1e3),
                 ("p99 ms", "/latency_us/p99", 1e3),
                 ("CPU µs each", "/cpu_s_per_million", 1.0),
@@ -125,19 +125,14 @@ impl Cells {
 
     /// For people.
     pub fn table(&self) -> String {
-        let mut table = Table::new();
-        table.load_style(UTF8_HORIZONTAL_ONLY);
         let names = self.columns().iter().map(|(name, ..)| *name);
-        table.set_header(["groups", "in flight"].into_iter().chain(names));
+        let mut table = figure_table(["groups", "in flight"].into_iter().chain(names));
         for run in &self.runs {
             let place = ["/config/groups", "/config/inflight"].map(|at| number(run, at, 1.0));
             let place = place.map(|number| format!("{number:.0}"));
             let figures = self.columns().iter();
             let figures = figures.map(|(_, at, unit)| readable(number(run, at, *unit)));
             table.add_row(place.into_iter().chain(figures));
-        }
-        for column in table.column_iter_mut() {
-            column.set_cell_alignment(CellAlignment::Right);
         }
         table.to_string()
     }

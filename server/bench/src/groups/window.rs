@@ -70,6 +70,10 @@ impl Sample {
 }
 
 impl Window {
+    pub fn ops_per_sync(&self) -> f64 {
+        self.ops / count_f64(self.spent.syncs)
+    }
+
     fn tell_processor(&self, fields: &mut Fields) {
         let [user, system] = self.own_ticks;
         put(fields, "cpu_user_s", &Figure(user / TICKS_PER_S));

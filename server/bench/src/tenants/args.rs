@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum, value_parser};
 use multiraft_server_client::Options;
 
-use crate::CommandError;
+use crate::internal::Error;
 
 /// What keeps tenants apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Isolation {
-    /// Each tenant has a multiraft group, which must exist.
+    /// Each tenant has a multiraft group.
     Group,
     /// All tenants share one etcd, each under its own prefix.
     Prefix,
@@ -28,8 +28,11 @@ pub struct TenantsArgs {
     #[arg(long, value_enum, default_value_t = Isolation::Group)]
     pub(super) isolation: Isolation,
     /// The id of the first tenant's group. The other tenants have the next ids.
-    #[arg(long, value_name = "GROUP", default_value_t = 1, value_parser = value_parser!(u32).range(1..=1 << 31))]
-    pub(super) first_group: u32,
+    ///
+    /// These groups must exist. The default is 1, if all groups from there exist. Otherwise the benchmark creates scratch
+    /// groups, and deletes them afterwards.
+    #[arg(long, value_name = "GROUP", value_parser = value_parser!(u32).range(1..=1 << 31))]
+    pub(super) first_group: Option<u32>,
     /// The objects of each tenant.
     #[arg(long, default_value_t = 500, value_parser = value_parser!(u32).range(1..=1_000_000))]
     pub(super) keys: u32,
@@ -76,7 +79,7 @@ fn parse_rate(text: &str) -> Result<f64, &'static str> {
 }
 
 impl TenantsArgs {
-    pub(super) fn check(&self, options: &Options) -> Result<(), CommandError> {
+    pub(super) fn check(&self, options: &Options) -> Result<(), Error> {
         let (endpoints, tenants) = (options.endpoints.len(), self.tenants as usize);
         let message = match self.isolation {
             Isolation::Cluster if endpoints % tenants != 0 => {
@@ -90,6 +93,6 @@ impl TenantsArgs {
             }
             _ => return Ok(()),
         };
-        Err(CommandError::Usage { message })
+        Err(Error::usage(message))
     }
 }

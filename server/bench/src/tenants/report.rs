@@ -12,9 +12,9 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::args::TenantsArgs;
-use super::usage::Servers;
 use crate::measure::{count_f64, new_histogram};
 use crate::page::{self, Axis, Curve};
+use crate::usage::Servers;
 use crate::{BenchError, Latency, plot};
 
 const AXIS: &str = "one in so many is slower";

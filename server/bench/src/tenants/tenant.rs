@@ -6,13 +6,12 @@ use std::sync::atomic::{AtomicI64, AtomicUsize};
 use std::time::Duration;
 
 use bytes::Bytes;
-use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use multiraft_proto::etcdserverpb::{
     CompactionRequest, Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     request_op, response_op,
 };
-use multiraft_server_client::{Client, GroupRef, Options};
+use multiraft_server_client::{Client, Options};
 use parking_lot::Mutex;
 use rand::RngCore;
 use tokio::task::JoinSet;
@@ -22,7 +21,7 @@ use tonic::{Request, Status};
 use super::WHAT;
 use super::args::{Isolation, TenantsArgs};
 use super::report::Tally;
-use crate::CommandError;
+use crate::internal::Error;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The objects of one transaction of the set-up, and their bytes.
@@ -63,6 +62,7 @@ pub(super) struct Tenant {
     /// Values begin with the nanoseconds from here to the moment when their write was due.
     pub epoch: Instant,
     number: u32,
+    group: Option<u32>,
     options: Options,
     next_endpoint: AtomicUsize,
     /// The revision at the last compaction.
@@ -73,10 +73,11 @@ impl Tenant {
     /// Connects, and writes each object once.
     pub async fn start(
         number: u32,
+        group: Option<u32>,
         args: Arc<TenantsArgs>,
         mut options: Options,
         tally: Arc<Tally>,
-    ) -> Result<Arc<Self>, CommandError> {
+    ) -> Result<Arc<Self>, Error> {
         if args.isolation == Isolation::Cluster {
             let each = options.endpoints.len() / args.tenants as usize;
             options.endpoints = options.endpoints[number as usize * each..][..each].to_vec();
@@ -91,6 +92,7 @@ impl Tenant {
             args,
             tally,
             number,
+            group,
             options,
         };
         for _ in 0..if tenant.args.client_per_kind {
@@ -99,9 +101,7 @@ impl Tenant {
             1
         } {
             let client = tenant.connect().await;
-            tenant.clients.push(Mutex::new(
-                client.map_err(|error| CommandError::failed(WHAT, error))?,
-            ));
+            tenant.clients.push(Mutex::new(client?));
         }
         tenant
             .fill()
@@ -110,12 +110,8 @@ impl Tenant {
         Ok(Arc::new(tenant))
     }
 
-    pub fn refusal(&self, status: &Status) -> CommandError {
-        let message = self.describe(status);
-        CommandError::Refused {
-            what: WHAT,
-            message,
-        }
+    pub fn refusal(&self, status: &Status) -> Error {
+        Error::refused(WHAT, self.describe(status))
     }
 
     pub fn describe(&self, status: &Status) -> String {
@@ -135,12 +131,9 @@ impl Tenant {
     }
 
     pub fn request<T>(&self, client: &Client, message: T) -> Request<T> {
-        match self.args.isolation {
-            Isolation::Group => client.group_request(
-                &GroupRef::Id(GroupId(self.args.first_group + self.number)),
-                message,
-            ),
-            Isolation::Prefix | Isolation::Cluster => client.request(message),
+        match self.group {
+            Some(group) => client.group_request(&group.into(), message),
+            None => client.request(message),
         }
     }
 

@@ -14,7 +14,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 
 use super::tenant::Tenant;
-use crate::CommandError;
+use crate::internal::Error;
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
@@ -27,10 +27,7 @@ struct Watches {
 }
 
 /// Opens all streams of a tenant, and reads them in `tasks`.
-pub(super) async fn start(
-    tenant: &Arc<Tenant>,
-    tasks: &mut JoinSet<()>,
-) -> Result<(), CommandError> {
+pub(super) async fn start(tenant: &Arc<Tenant>, tasks: &mut JoinSet<()>) -> Result<(), Error> {
     let (connections, next) = (tenant.clients.len(), tenant.revision() + 1);
     for connection in 0..connections {
         let kinds = (connection..tenant.args.kinds as usize).step_by(connections);

@@ -5,7 +5,7 @@ use std::fs::read_to_string;
 use serde::Serialize;
 
 use crate::measure::count_f64;
-use crate::{CommandError, Figure};
+use crate::{BenchError, Figure};
 
 /// Linux reports CPU time in hundredths of a second.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -27,12 +27,12 @@ pub(super) struct Servers {
 }
 
 impl Usage {
-    pub fn of(pids: &[u32]) -> Result<Self, CommandError> {
+    pub fn of(pids: &[u32]) -> Result<Self, BenchError> {
         let mut usage = Self::default();
         for pid in pids {
             let read = |name: &str| {
-                let path = format!("/proc/{pid}/{name}").into();
-                read_to_string(&path).map_err(|source| CommandError::File { path, source })
+                let path = format!("/proc/{pid}/{name}");
+                read_to_string(&path).map_err(BenchError::file("reading", path.as_ref()))
             };
             // The process's name may hold spaces.
             let stat = read("stat")?;
@@ -52,8 +52,8 @@ impl Usage {
         Ok(usage)
     }
 
-    pub fn since(self, before: Self, seconds: u64) -> Servers {
-        let rate = |now: u64, then: u64| count_f64(now.saturating_sub(then)) / count_f64(seconds);
+    pub fn since(self, before: Self, seconds: f64) -> Servers {
+        let rate = |now: u64, then: u64| count_f64(now.saturating_sub(then)) / seconds;
         Servers {
             cores: Figure(rate(self.cpu_ticks, before.cpu_ticks) / TICKS_PER_SECOND),
             written_mib_per_s: Figure(

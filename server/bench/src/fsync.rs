@@ -1,0 +1,199 @@
+//! `multiraft bench fsync`: the append workload with a thread for each group, on the shared log and on a file for each group.
+
+mod files;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use indicatif::ProgressBar;
+use multiraft_logdb::Writes;
+use serde::Serialize;
+
+use self::files::Files;
+use crate::append::{self, Compaction, Plan};
+use crate::args::{MAX_WRITERS, seconds};
+use crate::groups::readable;
+use crate::internal::{Error, Running};
+use crate::measure::{Spent, count_f64};
+use crate::page::{self, Axis, Curve};
+use crate::plot::figure_table;
+use crate::stop::Signals;
+use crate::store::Store;
+use crate::sweep::progress_bar;
+use crate::work_dir::{MARGIN_BYTES, WorkDir, check_disk};
+use crate::{
+    BenchError, Figure, Form, Latency, MAX_PAYLOAD_BYTES, Stop, append_to_log, check_new, print,
+    print_line, write_page,
+};
+
+/// The flags of `multiraft bench fsync`.
+#[derive(Debug, Args)]
+pub struct FsyncArgs {
+    /// An existing directory on the disk to measure.
+    ///
+    /// The benchmark works in a new subdirectory, multiraft-bench-…, and removes it.
+    #[arg(long, default_value = ".")]
+    dir: PathBuf,
+    /// Permission to use a directory on an in-memory file system.
+    #[arg(long)]
+    allow_tmpfs: bool,
+    /// The numbers of groups, separated by commas.
+    #[arg(long, value_delimiter = ',', default_value = "1,4,16,64,256,1024", value_parser = value_parser!(u32).range(1..=MAX_WRITERS))]
+    groups: Vec<u32>,
+    /// The size of an entry, in bytes.
+    #[arg(long, default_value_t = 256, value_parser = value_parser!(u32).range(1..=i64::from(MAX_PAYLOAD_BYTES)))]
+    payload: u32,
+    /// The duration of each measurement.
+    #[arg(long, default_value = "1.5", value_parser = seconds)]
+    seconds: Duration,
+    /// The duration of the load before each measurement.
+    #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = seconds)]
+    warmup: Duration,
+    /// A new file for a plot, in SVG.
+    #[arg(long, value_name = "FILE")]
+    plot: Option<PathBuf>,
+    /// Output as JSON, one object for each number of groups.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Serialize)]
+struct Row {
+    groups: u32,
+    batched: Figures,
+    unbatched: Figures,
+}
+
+#[derive(Serialize)]
+struct Figures {
+    appends_per_fsync: Figure,
+    appends_per_s: Figure,
+    latency_us: Latency,
+}
+
+#[inline(never)]
+pub(crate) fn start(args: FsyncArgs) -> Running {
+    Box::pin(async move {
+        let mut signals = Signals::listen()?;
+        signals.run_blocking(move |stop| report(&args, stop)).await
+    })
+}
+
+fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
+    args.plot.as_deref().map_or(Ok(()), check_new)?;
+    let counts: BTreeSet<u32> = args.groups.iter().copied().collect();
+    let (bar, mut rows) = (progress_bar(counts.len()), Vec::new());
+    for groups in counts {
+        bar.set_message(format!("groups: {groups}"));
+        rows.push(measure(args, groups, stop, &bar)?);
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    // A closed pipe does not cost the plot, nor a wrong path the table.
+    let printed = if args.json {
+        rows.iter().try_for_each(|row| print(Form::Json, row, ""))
+    } else {
+        print_line(&table(&rows, args.payload))
+    };
+    if let Some(path) = &args.plot {
+        write_page(path, &plot(&rows)?)?;
+    }
+    printed
+}
+
+fn measure(
+    args: &FsyncArgs,
+    groups: u32,
+    stop: &Stop,
+    bar: &ProgressBar,
+) -> Result<Row, BenchError> {
+    let work = WorkDir::create(&args.dir, MARGIN_BYTES, false)?;
+    if !args.allow_tmpfs {
+        check_disk(&args.dir)?;
+    }
+    let plan = Plan {
+        groups,
+        writers: groups,
+        is_asynchronous: false,
+        batch: 1,
+        depth: 1,
+        warmup: args.warmup,
+        seconds: args.seconds,
+        compaction: Compaction::Steady,
+    };
+    let (log, _) = append_to_log(Writes::Direct, args.payload, &plan, &work, stop, bar)?;
+    let files = Files::create(work.path(), groups, args.payload)?;
+    let spent = || Spent::now(work.path(), files.syncs());
+    let seen = append::run(&files, &plan, stop, bar, spent)?;
+    Ok(Row {
+        groups,
+        batched: Figures {
+            appends_per_fsync: log.appends_per_fsync,
+            appends_per_s: log.appends_per_s,
+            latency_us: log.latency_us,
+        },
+        unbatched: Figures {
+            appends_per_fsync: Figure(1.0),
+            appends_per_s: Figure(count_f64(seen.appends) / args.seconds.as_secs_f64()),
+            latency_us: Latency::of(&seen.latency),
+        },
+    })
+}
+
+fn table(rows: &[Row], payload: u32) -> String {
+    let mut table = figure_table([
+        "\nGROUPS",
+        "APPENDS\nPER FSYNC",
+        "BATCHED\nAPPENDS/S",
+        "\nP50 ms",
+        "\nP99 ms",
+        "UNBATCHED\nAPPENDS/S",
+        "\nP50 ms",
+        "\nP99 ms",
+    ]);
+    for row in rows {
+        let mut cells = vec![
+            row.groups.to_string(),
+            readable(row.batched.appends_per_fsync.0),
+        ];
+        for side in [&row.batched, &row.unbatched] {
+            let Latency { p50, p99, .. } = side.latency_us;
+            cells.extend([side.appends_per_s.0, p50.0 / 1e3, p99.0 / 1e3].map(readable));
+        }
+        table.add_row(cells);
+    }
+    format!(
+        "{table}\nEach group has one append of {payload} bytes in flight. Batched: the groups share the log.\n\
+         Unbatched: each group has its own file, with one fsync for each append."
+    )
+}
+
+fn plot(rows: &[Row]) -> Result<String, BenchError> {
+    let curves = |figure: fn(&Figures) -> f64| {
+        let curve = |name: &str, side: fn(&Row) -> &Figures| {
+            let points = rows
+                .iter()
+                .map(|row| (f64::from(row.groups), figure(side(row))));
+            Curve {
+                name: name.to_owned(),
+                // A logarithmic axis has no place for a measurement without appends.
+                points: points.filter(|point| point.1.is_normal()).collect(),
+            }
+        };
+        [
+            curve("shared log", |row| &row.batched),
+            curve("one fsync each", |row| &row.unbatched),
+        ]
+    };
+    let charts = [
+        ("Appends per fsync", curves(|side| side.appends_per_fsync.0)),
+        ("Appends per second", curves(|side| side.appends_per_s.0)),
+        (
+            "Median latency, ms",
+            curves(|side| side.latency_us.p50.0 / 1e3),
+        ),
+    ];
+    page::panels(Axis("groups"), &charts)
+}

@@ -1,0 +1,98 @@
+//! The entry points of the `multiraft` program. They may change in any release.
+
+use std::pin::Pin;
+
+use clap::{Args, Subcommand};
+use multiraft_server_client::{Error as ClientError, Options};
+
+use crate::args::BenchArgs;
+use crate::{BenchError, Form, Issuer, fsync, kv, tenants};
+
+/// A benchmark that prints its report.
+///
+/// The box has the future compiled here. A bare one would be compiled in the caller's crate, at that crate's optimisation level.
+pub type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
+
+// `Connection` has the program's flags for endpoints and credentials. A doc comment would become the help of `bench`.
+#[derive(Debug, Subcommand)]
+pub enum Command<Connection: Args> {
+    /// Measure how many appends share an fsync as the number of groups grows.
+    ///
+    /// Each group appends one entry at a time, and waits until it is durable. The groups first share the log. Then each has
+    /// its own file, with one fsync for each append. The defaults take about 30 seconds.
+    #[command(after_long_help = "Examples:\n  \
+        multiraft bench fsync\n  \
+        multiraft bench fsync --dir /data --plot fsync.svg")]
+    Fsync(fsync::FsyncArgs),
+    /// Measure puts and gets at any etcd v3 endpoint, in a closed loop.
+    ///
+    /// The benchmark writes keys below a new prefix in /multiraft-bench/, and deletes them afterwards. Their history
+    /// counts against the quota until a compaction. A failed call ends the benchmark.
+    #[command(after_long_help = "Examples:\n  \
+        multiraft bench kv --group orders\n  \
+        multiraft bench kv --endpoint 127.0.0.1:2379 --calls put --inflight 1,64,512")]
+    Kv {
+        #[command(flatten)]
+        args: kv::KvBenchArgs,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Play many Kubernetes control planes against any etcd v3 endpoint.
+    ///
+    /// The benchmark writes keys below /multiraft-bench/. They stay there, unless it has created their groups.
+    #[command(after_long_help = "Examples:\n  \
+        multiraft bench tenants --tenants 3\n  \
+        multiraft bench tenants --isolation prefix --endpoint 127.0.0.1:2379 --html etcd.html")]
+    Tenants {
+        #[command(flatten)]
+        args: tenants::TenantsArgs,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+impl<Connection: Args> Command<Connection> {
+    /// `read` returns the client's options, and whether the output is JSON.
+    pub fn run(self, read: fn(&Connection) -> (Options, bool)) -> Running {
+        match self {
+            Self::Fsync(args) => fsync::start(args),
+            Self::Kv { args, connection } => {
+                let (options, is_json) = read(&connection);
+                kv::start(args, options, Form::of_json_flag(is_json))
+            }
+            Self::Tenants { args, connection } => {
+                let (options, is_json) = read(&connection);
+                tenants::start(args, options, Form::of_json_flag(is_json))
+            }
+        }
+    }
+}
+
+/// A benchmark of the log or the engine, in this process.
+#[inline(never)]
+pub fn run_local(args: BenchArgs, issuer: Issuer) -> Running {
+    Box::pin(crate::run_until_stopped(args, issuer))
+}
+
+/// The part that has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Bench(#[from] BenchError),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("standard output: {0}")]
+    Output(std::io::Error),
+}
+
+impl Error {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        let message = message.into();
+        ClientError::Usage { message }.into()
+    }
+
+    pub(crate) fn refused(what: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        ClientError::Refused { what, message }.into()
+    }
+}

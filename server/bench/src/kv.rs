@@ -1,0 +1,273 @@
+//! `multiraft bench kv`: puts and gets at any etcd v3 endpoint. Each worker starts a call when its last one has ended.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum, value_parser};
+use hdrhistogram::Histogram;
+use multiraft_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use multiraft_server_client::{Client, GroupRef, Options};
+use parking_lot::Mutex;
+use rand::RngCore;
+use serde::Serialize;
+use tokio::task::JoinSet;
+use tonic::{Request, Status};
+
+use crate::args::seconds;
+use crate::groups::readable;
+use crate::internal::{Error, Running};
+use crate::measure::{count_f64, new_histogram};
+use crate::plot::figure_table;
+use crate::stop::{POLL, Signals, Stop};
+use crate::usage::{Servers, Usage};
+use crate::{Figure, Form, Latency, print, print_line, spinner};
+
+const WHAT: &str = "bench kv";
+/// The workers that write each key once, before the measurement.
+const FILL_WORKERS: u32 = 64;
+
+/// The flags of `multiraft bench kv`.
+#[derive(Debug, Args)]
+pub struct KvBenchArgs {
+    /// The name or id of a multiraft group. The default is the group that the endpoint selects.
+    #[arg(long, env = "MULTIRAFT_GROUP", value_parser = |text: &str| text.parse::<GroupRef>().map_err(|error: Status| error.message().to_owned()))]
+    group: Option<GroupRef>,
+    /// The calls to measure, one after the other.
+    #[arg(long, value_delimiter = ',', default_value = "put,get")]
+    calls: Vec<Call>,
+    /// The number of calls in flight. A list, such as 1,64, measures each number.
+    ///
+    /// The calls go to all endpoints in turn, over one connection each.
+    #[arg(long, value_delimiter = ',', default_value = "64", value_parser = value_parser!(u32).range(1..=100_000))]
+    inflight: Vec<u32>,
+    /// The number of keys. Each call takes a random one.
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=1_000_000))]
+    keys: u32,
+    /// The size of a value. Its bytes are random.
+    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = value_parser!(u32).range(..=1 << 20))]
+    value_size: u32,
+    /// The duration of the load before each measurement.
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
+    warmup: Duration,
+    /// The duration of each measurement.
+    #[arg(long, default_value = "5", value_parser = seconds)]
+    seconds: Duration,
+    /// The process ids of servers on this machine, whose CPU time and memory are reported.
+    #[arg(long, value_name = "PID", value_delimiter = ',')]
+    pids: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Call {
+    /// A put of one key.
+    Put,
+    /// A linearizable get of one key.
+    Get,
+}
+
+/// One measurement.
+#[derive(Serialize)]
+struct Row {
+    call: &'static str,
+    inflight: u32,
+    count: u64,
+    per_s: Figure,
+    latency_us: Latency,
+    servers: Option<Servers>,
+}
+
+#[inline(never)]
+pub(crate) fn start(args: KvBenchArgs, options: Options, form: Form) -> Running {
+    Box::pin(async move {
+        Usage::of(&args.pids)?;
+        let mut clients = Vec::new();
+        for endpoint in &options.endpoints {
+            clients.push(Client::connect(endpoint, &options).await?);
+        }
+        let prefix = format!("/multiraft-bench/kv-{:08x}", rand::random::<u32>());
+        let left = format!("the keys below {prefix}/");
+        let load = Arc::new(Load {
+            args,
+            clients,
+            prefix,
+            stop: Stop::default(),
+        });
+        // A wrong group or credential shows before anything is written.
+        for client in &load.clients {
+            load.get(client, 0).await?;
+        }
+        let mut signals = Signals::listen()?;
+        let done = signals.run_to_end(&load.stop, load.report(form)).await;
+        signals.clean_up(done, &left, load.delete_keys()).await
+    })
+}
+
+struct Load {
+    args: KvBenchArgs,
+    clients: Vec<Client>,
+    prefix: String,
+    stop: Stop,
+}
+
+impl Load {
+    async fn report(self: &Arc<Self>, form: Form) -> Result<(), Error> {
+        let bar = spinner("puts and gets");
+        bar.enable_steady_tick(POLL);
+        self.run_workers(FILL_WORKERS, |worker| Arc::clone(self).fill(worker))
+            .await?;
+        let mut rows = Vec::new();
+        for &inflight in &self.args.inflight {
+            for &call in &self.args.calls {
+                rows.push(self.measure(call, inflight).await?);
+            }
+        }
+        bar.finish_and_clear();
+        if form == Form::Text {
+            return print_line(&table(&rows));
+        }
+        rows.iter().try_for_each(|row| print(form, row, ""))
+    }
+
+    /// The first failure stops the other workers. Their calls are awaited, because a cancelled put could follow the deletion.
+    async fn run_workers<F>(&self, count: u32, work: impl Fn(u32) -> F) -> Result<(), Error>
+    where
+        F: Future<Output = Result<(), Error>> + Send + 'static,
+    {
+        let mut workers: JoinSet<_> = (0..count).map(work).collect();
+        let mut outcome = Ok(());
+        while let Some(done) = workers.join_next().await {
+            let done = done.expect("a worker does not panic");
+            outcome = outcome.and(done.inspect_err(|_| self.stop.set()));
+        }
+        outcome
+    }
+
+    async fn fill(self: Arc<Self>, worker: u32) -> Result<(), Error> {
+        for key in (worker..self.args.keys).step_by(FILL_WORKERS as usize) {
+            self.stop.check()?;
+            self.put(&self.clients[0], key).await?;
+        }
+        Ok(())
+    }
+
+    async fn measure(self: &Arc<Self>, call: Call, inflight: u32) -> Result<Row, Error> {
+        let args = &self.args;
+        let latency = Arc::new(Mutex::new(new_histogram()));
+        let work = |worker, end| Arc::clone(self).work(worker, call, end, Arc::clone(&latency));
+        let warm = Instant::now() + args.warmup;
+        self.run_workers(inflight, |worker| work(worker, warm))
+            .await?;
+        latency.lock().reset();
+
+        let (before, began) = (Usage::of(&args.pids)?, Instant::now());
+        self.run_workers(inflight, |worker| work(worker, began + args.seconds))
+            .await?;
+        let (seconds, after) = (began.elapsed().as_secs_f64(), Usage::of(&args.pids)?);
+        let latency = latency.lock();
+        Ok(Row {
+            call: ["put", "get"][call as usize],
+            inflight,
+            count: latency.len(),
+            per_s: Figure(count_f64(latency.len()) / seconds),
+            latency_us: Latency::of(&latency),
+            servers: (!args.pids.is_empty()).then(|| after.since(before, seconds)),
+        })
+    }
+
+    /// The worker rotates through the endpoints, so that its figures do not depend on which node leads.
+    async fn work(
+        self: Arc<Self>,
+        worker: u32,
+        call: Call,
+        end: Instant,
+        latency: Arc<Mutex<Histogram<u64>>>,
+    ) -> Result<(), Error> {
+        let first = worker as usize % self.clients.len();
+        for client in self.clients.iter().cycle().skip(first) {
+            self.stop.check()?;
+            let (key, began) = (rand::random_range(0..self.args.keys), Instant::now());
+            match call {
+                Call::Put => self.put(client, key).await?,
+                Call::Get if self.get(client, key).await? => {}
+                Call::Get => {
+                    let message = format!(
+                        "{} lacks a written key: name endpoints of one cluster",
+                        client.endpoint()
+                    );
+                    return Err(Error::refused(WHAT, message));
+                }
+            }
+            let now = Instant::now();
+            *latency.lock() += u64::try_from((now - began).as_nanos()).unwrap_or(u64::MAX);
+            if now >= end {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn put(&self, client: &Client, key: u32) -> Result<(), Error> {
+        let mut value = vec![0; self.args.value_size as usize];
+        rand::rng().fill_bytes(&mut value);
+        let put = self.request(PutRequest {
+            key: self.key(key),
+            value: value.into(),
+            ..PutRequest::default()
+        });
+        client.answer(WHAT, client.kv().put(put)).await?;
+        Ok(())
+    }
+
+    /// Returns whether the key exists.
+    async fn get(&self, client: &Client, key: u32) -> Result<bool, Error> {
+        let get = self.request(RangeRequest {
+            key: self.key(key),
+            ..RangeRequest::default()
+        });
+        let found = client.answer(WHAT, client.kv().range(get)).await?;
+        Ok(!found.kvs.is_empty())
+    }
+
+    async fn delete_keys(&self) -> Result<(), Error> {
+        let delete = self.request(DeleteRangeRequest {
+            key: format!("{}/", self.prefix).into(),
+            range_end: format!("{}0", self.prefix).into(),
+            ..DeleteRangeRequest::default()
+        });
+        let client = &self.clients[0];
+        client
+            .answer(WHAT, client.kv().delete_range(delete))
+            .await?;
+        Ok(())
+    }
+
+    fn key(&self, number: u32) -> bytes::Bytes {
+        format!("{}/{number:06}", self.prefix).into()
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        match &self.args.group {
+            Some(group) => self.clients[0].group_request(group, message),
+            None => self.clients[0].request(message),
+        }
+    }
+}
+
+fn table(rows: &[Row]) -> String {
+    let mut header = vec!["CALL", "IN FLIGHT", "PER SECOND", "P50 ms", "P99 ms"];
+    if rows.iter().any(|row| row.servers.is_some()) {
+        header.extend(["CPU µs EACH", "MEMORY MiB"]);
+    }
+    let mut table = figure_table(header);
+    for row in rows {
+        let Latency { p50, p99, .. } = row.latency_us;
+        let mut cells = vec![row.call.to_owned(), row.inflight.to_string()];
+        cells.extend([row.per_s.0, p50.0 / 1e3, p99.0 / 1e3].map(readable));
+        if let Some(servers) = row.servers {
+            cells.push(readable(servers.cores.0 / row.per_s.0 * 1e6));
+            cells.push(servers.pss_mib.to_string());
+        }
+        table.add_row(cells);
+    }
+    table.to_string()
+}
