@@ -1,0 +1,122 @@
+#!/usr/bin/env python3
+"""Measures three multiraft nodes beside three etcd members, and prints the table of docs/benchmarks/service.md.
+
+The rounds alternate between the systems. Each benchmark gets a new cluster, on the disk of $TMPDIR.
+"""
+
+import argparse
+import contextlib
+import json
+import shutil
+import statistics
+import sys
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
+
+from json_calls import Endpoint
+from support import PROGRAM, Node, main, run, spawn
+from update import readable, table
+
+COLUMNS = ["Workload", "Requests/s", "p99, ms", "CPU per request, µs", "Memory, MiB"]
+SYSTEMS = "multiraft", "etcd"
+
+
+def start_multiraft(nodes, endpoints):
+    for node in nodes:
+        node.start()
+    run(PROGRAM, "cluster", "init", "--endpoint", endpoints)
+    run(PROGRAM, "group", "create", "kv", "--endpoint", endpoints)
+
+
+def start_etcd(nodes, etcd):
+    peers = {node.id: f"http://127.0.0.1:{node.port + 1}" for node in nodes}
+    members = ",".join(f"{name}={url}" for name, url in peers.items())
+    for node in nodes:
+        flags = [f"--name={node.id}", f"--data-dir={node.data}", f"--initial-cluster={members}"]
+        flags += [f"--{kind}-peer-urls={peers[node.id]}" for kind in ("listen", "initial-advertise")]
+        flags += [f"--{kind}-client-urls=http://{node.api}" for kind in ("listen", "advertise")]
+        node.process = spawn(node.data, etcd, *flags)
+    for node in nodes:
+        Endpoint(node.port).put("ready", "1")
+
+
+@contextlib.contextmanager
+def cluster(system, etcd):
+    """Yields a function that runs `multiraft bench` against a new cluster, and returns its reports."""
+    nodes = [Node(number) for number in (1, 2, 3)]
+    endpoints = ",".join(node.api for node in nodes)
+    if system == "etcd":
+        start_etcd(nodes, etcd)
+    else:
+        start_multiraft(nodes, endpoints)
+    pids = ",".join(str(node.process.pid) for node in nodes)
+    flags = ["--endpoint", endpoints, "--pids", pids, "--timeout=60s", "--json"]
+    yield lambda line: map(json.loads, run(PROGRAM, "bench", *line.split(), *flags, timeout=None).splitlines())
+    for node in nodes:
+        node.kill()
+        shutil.rmtree(node.data)
+
+
+def figures(rate, call, servers):
+    return rate, call["latency_us"]["p99"] / 1e3, servers["cores"] / rate * 1e6, servers["pss_mib"]
+
+
+def one_round(system, options):
+    """Yields each workload's name and figures."""
+    seconds = options.seconds
+    with cluster(system, options.etcd) as bench:
+        # etcd ignores the group.
+        for row in bench(f"kv --group kv --inflight 1,64 --warmup 0.5 --seconds {seconds}"):
+            yield f"{row['call'].title()}, {row['inflight']} in flight", figures(row["per_s"], row, row["servers"])
+    with cluster(system, options.etcd) as bench:
+        load = f"--tenants {options.tenants} --isolation {'prefix' if system == 'etcd' else 'group'}"
+        (report,) = bench(f"tenants {load} --warmup {3 * seconds} --seconds {5 * seconds}")
+        assert not report["errors"] and not report["wrong_events"], f"{system} has failed: {report}"
+        calls = report["calls"]
+        rate = (calls["write"]["count"] + calls["read"]["count"]) / report["seconds"]
+        yield f"{options.tenants:,} tenants", figures(rate, calls["write"], report["servers"])
+
+
+def cell(ours, theirs):
+    return f"{readable(ours)}, {readable(theirs)}: **{ours / theirs:.2f}**"
+
+
+def compare(options):
+    for program in PROGRAM, options.etcd:
+        print(run(program, "--version").splitlines()[0], "in", tempfile.gettempdir(), file=sys.stderr)
+    results = defaultdict(lambda: defaultdict(list))
+    for number in range(1, options.rounds + 1):
+        for system in SYSTEMS:
+            for workload, row in one_round(system, options):
+                print(f"round {number}, {system}, {workload}:", *map(readable, row), file=sys.stderr)
+                results[workload][system].append(row)
+    rows = []
+    for workload, rounds in results.items():
+        medians = [map(statistics.median, zip(*rounds[system])) for system in SYSTEMS]
+        rows.append([workload, *map(cell, *medians)])
+    print(table(COLUMNS, rows))
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", help="a release build of multiraft")
+    parser.add_argument("base_port", help="the nodes listen on loopback, on the 11 ports above it")
+    parser.add_argument("etcd", nargs="?", default="etcd", help="the etcd program (default: from $PATH)")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--tenants", type=int, default=100)
+    parser.add_argument("--seconds", type=int, default=2, help="for each put and get; tenants get five times as long")
+    options = parser.parse_args()
+    if not (etcd := shutil.which(options.etcd)):
+        parser.error(f"{options.etcd!r} is no program: install etcd, or give its path")
+    if min(options.rounds, options.tenants, options.seconds) < 1:
+        parser.error("give rounds, tenants and seconds above zero")
+    options.etcd = Path(etcd).absolute()
+    return options
+
+
+if __name__ == "__main__":
+    OPTIONS = parse_options()
+    main(lambda: compare(OPTIONS))
