@@ -191,8 +191,8 @@ fn plot(rows: &[Row]) -> Result<String, BenchError> {
         ("Appends per fsync", curves(|side| side.appends_per_fsync.0)),
         ("Appends per second", curves(|side| side.appends_per_s.0)),
         (
-            "Median latency, ms",
-            curves(|side| side.latency_us.p50.0 / 1e3),
+            "Latency at p99, ms",
+            curves(|side| side.latency_us.p99.0 / 1e3),
         ),
     ];
     page::panels(Axis("groups"), &charts)

@@ -202,7 +202,7 @@ fn draw(
         .x_desc(axis)
         .label_style(font)
         .x_label_formatter(&|writers| format!("{writers:.0}"))
-        .y_label_formatter(&|figure| readable(*figure))
+        .y_label_formatter(&|figure| tick_label(*figure))
         .light_line_style(WHITE)
         .draw()?;
     for (nth, curve) in curves.iter().enumerate() {
@@ -221,6 +221,15 @@ fn draw(
         .label_font(font)
         .draw()?;
     Ok(())
+}
+
+/// Labels on all ticks of a logarithmic axis would overlap.
+fn tick_label(figure: f64) -> String {
+    if format!("{figure:.0e}").starts_with(['1', '2', '5']) {
+        readable(figure)
+    } else {
+        String::new()
+    }
 }
 
 /// Smallest and largest, not the same.
