@@ -141,11 +141,11 @@ async fn run_groups(
     }
     if is_one {
         let limit = args.limit.unwrap_or(Duration::MAX);
-        let done = tokio::select! {
-            done = groups::run(workload, &args, issuer) => done,
-            () = tokio::time::sleep(limit) => Err(BenchError::Limit),
-            () = signals.next() => Err(BenchError::Stopped),
+        let interruption = async {
+            let signal = tokio::time::timeout(limit, signals.next()).await;
+            signal.map_or(BenchError::Limit, |()| BenchError::Stopped)
         };
+        let done = groups::run(workload, &args, issuer, interruption).await;
         if let Err(error) = &done
             && form != Form::Text
         {

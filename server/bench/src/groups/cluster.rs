@@ -133,6 +133,7 @@ impl Cluster {
         };
         let mut nodes = Vec::new();
         for (at, id) in (1..).take(NODES).enumerate() {
+            let _opening = plan.opening.lock().await;
             let port_file = node_dir(dir, at).join("port"); // the others know it by that one
             let port = std::fs::read_to_string(&port_file).unwrap_or_else(|_| "0".to_owned());
             let authentication = if let Some(issue) = plan.tls {

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use self::cluster::{Cluster, Setup};
@@ -59,6 +60,8 @@ pub(super) struct Plan {
     entries: u64,
     shards: Option<u32>,
     tls: Option<Issuer>,
+    /// Held while a node opens its directory.
+    opening: Arc<Mutex<()>>,
 }
 
 /// Runs one workload; gives its figures, and a line for people.
@@ -66,6 +69,7 @@ pub(super) async fn run(
     workload: GroupsWorkload,
     args: &GroupsBenchArgs,
     issuer: Issuer,
+    interruption: impl Future<Output = BenchError>,
 ) -> Result<(Value, String), BenchError> {
     let first = |numbers: &[u32]| numbers.first().copied().unwrap_or(1);
     let plan = Plan {
@@ -82,6 +86,7 @@ pub(super) async fn run(
         entries: args.entries,
         shards: args.shards,
         tls: args.tls.then_some(issuer),
+        opening: Arc::default(),
     };
     let mut fields = Fields::new();
     put(&mut fields, "workload", &workload.name());
@@ -105,14 +110,21 @@ pub(super) async fn run(
     if !args.allow_tmpfs {
         check_disk(&args.dir)?;
     }
-    let line = match workload {
-        GroupsWorkload::Replicate => load(Kind::Propose, &plan, &work, &mut fields).await,
-        GroupsWorkload::Read => load(Kind::Read, &plan, &work, &mut fields).await,
-        GroupsWorkload::Idle => idle(&plan, &work, &mut fields).await,
-        GroupsWorkload::Failover => failover(&plan, &work, &mut fields).await,
-        GroupsWorkload::Restart => restart(&plan, &work, &mut fields).await,
+    let measured = async {
+        match workload {
+            GroupsWorkload::Replicate => load(Kind::Propose, &plan, &work, &mut fields).await,
+            GroupsWorkload::Read => load(Kind::Read, &plan, &work, &mut fields).await,
+            GroupsWorkload::Idle => idle(&plan, &work, &mut fields).await,
+            GroupsWorkload::Failover => failover(&plan, &work, &mut fields).await,
+            GroupsWorkload::Restart => restart(&plan, &work, &mut fields).await,
+        }
     };
-    let mut line = line?;
+    // A node opens its directory in a thread that cannot be cancelled, and would create it again after the removal.
+    let interrupted = async { (interruption.await, plan.opening.lock().await) };
+    let mut line = tokio::select! {
+        line = measured => line?,
+        (error, _) = interrupted => return Err(error),
+    };
     if workload == GroupsWorkload::Replicate && plan.inflight == 1 {
         // The nodes have stopped, so this blocks no task.
         let floor = Floor::measure(work.path());
