@@ -1,5 +1,8 @@
 //! A running multiraft node. [`node::Node`] starts one.
 //!
+//! **This crate is internal to `multiraft-server`.** Depend on that crate instead. Released items keep working, and new items
+//! are private or hidden.
+//!
 //! The modules are layers. Each imports only those below it, and the test `layers` checks that.
 //!
 //! | Layer | Job |

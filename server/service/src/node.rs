@@ -44,7 +44,7 @@ use crate::api::http::metrics::cluster::ClusterMetrics;
 use crate::api::http::metrics::group::Probes;
 use crate::api::router::{Telemetry, serve};
 use crate::config::memory::MemoryShares;
-use crate::config::{Config, EtcdMember, Listen, PeerIdentity, TlsPolicy, Tuning};
+use crate::config::{Config, EtcdMember, Listen, NodeSettings, PeerIdentity, TlsPolicy, Tuning};
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
@@ -159,6 +159,8 @@ pub struct Node {
 
 impl Node {
     /// Opens the data directory, starts all groups in it and serves.
+    ///
+    /// A [`Config`] lacks some flags of `serve`, such as `--join` and `--zone`. [`Self::start_tuned`] takes them.
     pub async fn start(config: &Config) -> Result<Self, NodeError> {
         Self::start_tuned(config, Tuning::default()).await
     }
@@ -166,12 +168,12 @@ impl Node {
     /// The same with further settings.
     pub async fn start_tuned(config: &Config, tuning: Tuning) -> Result<Self, NodeError> {
         let disk = FsDisk::new(&config.log_dir(), multiraft_logdb::Access::ReadWrite);
-        Self::assemble_here(Arc::new(disk), config, tuning).await
+        Self::assemble_here(Arc::new(disk), NodeSettings::new(config, tuning)).await
     }
 
     /// As [`Self::start`], with the log's segments on another disk.
     pub async fn start_on(disk: Arc<dyn Disk>, config: &Config) -> Result<Self, NodeError> {
-        Self::assemble_here(disk, config, Tuning::default()).await
+        Self::assemble_here(disk, config.into()).await
     }
 
     /// A bare future is compiled in the crate that awaits it, together with all generic code that it reaches: here, the whole
@@ -179,25 +181,22 @@ impl Node {
     #[inline(never)]
     fn assemble_here(
         disk: Arc<dyn Disk>,
-        config: &Config,
-        tuning: Tuning,
-    ) -> BoxFuture<'_, Result<Self, NodeError>> {
-        Box::pin(Self::assemble(disk, config, tuning))
+        settings: NodeSettings,
+    ) -> BoxFuture<'static, Result<Self, NodeError>> {
+        Box::pin(Self::assemble(disk, settings))
     }
 
-    async fn assemble(
-        disk: Arc<dyn Disk>,
-        config: &Config,
-        tuning: Tuning,
-    ) -> Result<Self, NodeError> {
-        let config = &enrolment::take_seat(config, &tuning).await?;
-        let memory = MemoryShares::of(config, &tuning, process::memory_limit());
+    async fn assemble(disk: Arc<dyn Disk>, mut settings: NodeSettings) -> Result<Self, NodeError> {
+        settings.config.node = enrolment::node_id(&settings).await?;
+        let settings = Arc::new(settings);
+        let config = &settings.config;
+        let memory = MemoryShares::of(&settings, process::memory_limit());
         let (log, machine) = open(disk, config, memory.machine).await?;
         let records = enrolment::open_records(config, &log)?;
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = listen(&config.api_host, config.api_port, "the API", "--api-port").await?;
         check_exposure(config, &api)?;
-        let member = tuning.etcd.clone().unwrap_or_default();
+        let member = settings.mode.member().cloned().unwrap_or_default();
         let tls = certificates(config, member.tls.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
         let collector = config
@@ -207,7 +206,7 @@ impl Node {
         let clients = client_address(config, &api);
         let transport = bind_transport(config, &member, &log, &snapshots, clients.clone()).await?;
         records.admit_peers(&transport);
-        transport.find_peers(tuning.join.clone());
+        transport.find_peers(settings.join.clone());
         let about = about(config, &log, &clients, transport.local_addr());
         let events = Arc::new(EventHub::new(config.node));
         events.left_to(left_groups(&log, config.node));
@@ -228,8 +227,8 @@ impl Node {
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.with_transport(transport.clone());
-        let backend = backend.with_records(records).with_tuning(&tuning);
-        let gate = Gate::tuned(Arc::new(backend), &memory.clients, tuning);
+        let backend = backend.with_records(records).with_settings(&settings);
+        let gate = Gate::with_settings(Arc::new(backend), &memory.clients, settings.clone());
         let parts = NodeParts {
             about,
             host,
@@ -387,7 +386,7 @@ fn watch(
     tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.backend().keep_directory().await });
-    let interval = node.gate.tuning().scrub_interval;
+    let interval = node.gate.settings().scrub_interval;
     tasks.spawn(scrub::mend(node.gate.backend().clone(), interval));
     tasks.spawn(Arc::clone(node.gate.backend()).end_replays());
     tasks.spawn(corruption::watch(

@@ -68,7 +68,7 @@ use self::budget::{Budget, Reservation};
 use self::concurrency::ConcurrencyLimit;
 use self::connection::ConnectionBudgets;
 use self::responses::ResponseBudget;
-use crate::config::{ClientLimits, Tuning};
+use crate::config::{ClientLimits, NodeSettings};
 use crate::telemetry::counts::CountsByGroup;
 use crate::telemetry::process;
 
@@ -93,7 +93,7 @@ pub(crate) const MOST_BACKUPS: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Admission {
     pub limits: ClientLimits,
-    pub tuning: Tuning,
+    pub settings: Arc<NodeSettings>,
     pub connections: Arc<ConnectionBudgets>,
     /// What the calls of each group have taken.
     pub counts: CountsByGroup,
@@ -115,10 +115,10 @@ pub(crate) struct NestedLimit {
 }
 
 impl Admission {
-    pub fn new(limits: &ClientLimits, tuning: Tuning) -> Arc<Self> {
+    pub fn new(limits: &ClientLimits, settings: Arc<NodeSettings>) -> Arc<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
-        let streams = tuning.max_streams.unwrap_or_else(|| {
-            let memory = tuning.memory.or_else(process::memory_limit);
+        let streams = settings.max_streams.unwrap_or_else(|| {
+            let memory = settings.memory.or_else(process::memory_limit);
             let by_memory = memory.unwrap_or(0) / MEMORY_PER_STREAM;
             limits
                 .calls
@@ -131,9 +131,9 @@ impl Admission {
                 limits.calls,
                 streams,
                 limits.request_bytes,
-                tuning.message_bytes(),
+                settings.message_bytes(),
             ),
-            tuning,
+            settings,
             counts: CountsByGroup::default(),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
             audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),

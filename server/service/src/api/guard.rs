@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use tracing::Level;
 
 use crate::access::{audit_refusal, caller};
-use crate::config::{EtcdMember, Role};
+use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::local::HostBackend;
 use crate::groups::route::PortGroup;
@@ -34,7 +34,7 @@ async fn admit(
     head: &tonic::Request<()>,
     method: Method,
 ) -> Result<(), Status> {
-    if method.kind == Kind::Membership && gate.tuning().etcd.is_some() {
+    if method.kind == Kind::Membership && gate.mode().is_root_operator() {
         return gate.admit(head, Need::Root).await.map(drop); // as in etcd
     }
     if let (Some(PortGroup(group)), false) = (head.extensions().get(), method.is_etcds()) {
@@ -44,15 +44,19 @@ async fn admit(
     }
     if let Some(role) = method.role() {
         // A member without a quorum can still be looked at, recovered, and exported by root.
-        let is_exempt = role == Role::Read
-            || (method.is_export() && gate.is_certified_root(head))
-            || (method.is_recovery() && !gate.backend().has_leader(EtcdMember::GROUP));
-        if gate.tuning().etcd.is_some() && !is_exempt {
+        let is_exempt = |group| {
+            role == Role::Read
+                || (method.is_export() && gate.is_certified_root(head))
+                || (method.is_recovery() && !gate.backend().has_leader(group))
+        };
+        if let Some(group) = gate.mode().guarding_group()
+            && !is_exempt(group)
+        {
             gate.check_role(head.extensions(), role)?;
             if gate.is_opening() {
                 gate.opened().await;
             }
-            gate.backend().catch_up(EtcdMember::GROUP).await?; // the role follows from the group's access rules
+            gate.backend().catch_up(group).await?; // the role follows from the group's access rules
         }
         return gate.check_role(head.extensions(), role);
     }
@@ -86,7 +90,7 @@ pub(crate) async fn guard(
     let extensions = head.extensions();
     if let Err(refusal) = admit(&gate, &head, method).await {
         audit_refusal(uri.path(), extensions);
-        let advice = if method.kind == Kind::Membership && gate.tuning().etcd.is_none() {
+        let advice = if method.kind == Kind::Membership && !gate.mode().is_root_operator() {
             "; only operators change members: ask one"
         } else {
             ""

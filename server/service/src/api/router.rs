@@ -66,7 +66,7 @@ pub(crate) fn serve(
     let failed = node.host.metrics().fenced.clone();
     let pages = health::router(node.gate.clone(), figures.metrics);
     let keys = KvServer::new(KvService::new(node.gate.clone()))
-        .max_decoding_message_size(node.gate.tuning().message_bytes());
+        .max_decoding_message_size(node.gate.settings().message_bytes());
     let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
     let routes = services(admin, health_service)?
         .add_service(ConsoleServer::from_arc(figures.console))

@@ -1,7 +1,6 @@
 //! For tests: services on a loopback port, behind the dispatcher of a node.
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
-use crate::config::Tuning;
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
         keys: None::<KvServer<KvService<GroupOfOne>>>,
         others: services.into_axum_router(),
         requests: Arc::default(),
-        admission: Admission::new(&ClientLimits::default(), Tuning::default()),
+        admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,
         routes: None,
         forwarder: None,

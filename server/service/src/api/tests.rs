@@ -1,7 +1,6 @@
 //! Clients of a node that has failed, or that has lost their group.
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
-use crate::config::Tuning;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,7 +72,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
         keys: None,
         others: Router::new(),
         requests: Arc::default(),
-        admission: Admission::new(&ClientLimits::default(), Tuning::default()),
+        admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,
         routes: None,
         forwarder: None,
@@ -103,7 +102,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
         keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
         others: Router::new(),
         requests: Arc::default(),
-        admission: Admission::new(&ClientLimits::default(), Tuning::default()),
+        admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,
         routes: None,
         forwarder: None,

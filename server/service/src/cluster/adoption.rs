@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::{Agent, specific};
-use crate::config::DefaultGroup;
+use crate::config::NO_GROUP;
 
 /// How long a node stays claimed by an adoption that has not enrolled it.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
@@ -47,7 +47,7 @@ impl Agent {
         let log = Arc::clone(&self.node.log);
         let nothing = GroupWrite {
             remove: true,
-            ..GroupWrite::new(DefaultGroup::ID)
+            ..GroupWrite::new(NO_GROUP)
         };
         let written = tokio::task::spawn_blocking(move || {
             if log.groups().is_empty() {
@@ -100,7 +100,7 @@ impl Agent {
             node: Some(self.own_record()),
             ..Description::default()
         };
-        if self.node.gate.tuning().etcd.is_some() {
+        if self.node.gate.mode().member().is_some() {
             return Err(refused(
                 "a node that stands in for an etcd member cannot be enrolled",
             ));
@@ -240,7 +240,7 @@ impl Agent {
             return Ok(outcome.adoption.unwrap_or_default());
         }
         // A node that was told to join must not found a second directory beside that of these nodes.
-        let join = self.node.gate.tuning().join.iter();
+        let join = self.node.gate.settings().join.iter();
         adopt.raft_addresses.extend(join.map(ToString::to_string));
         let own = (self.node.about.node, self.own_address(&request.host)?);
         let found = self

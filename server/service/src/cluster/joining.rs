@@ -99,12 +99,15 @@ fn own_host(peer: &PeerAddress) -> Option<String> {
 impl Agent {
     /// Whether the node is to be enrolled before it takes groups.
     pub fn is_joining(&self) -> bool {
-        !self.node.gate.tuning().join.is_empty() && !self.is_enrolled()
+        !self.node.gate.settings().join.is_empty() && !self.is_enrolled()
     }
 
     /// One attempt. A node with groups has to be adopted, together with the other members of these.
     pub async fn try_to_join(&self) -> Result<(), Status> {
-        let (own, addresses) = (self.node.transport.config(), &self.node.gate.tuning().join);
+        let (own, addresses) = (
+            self.node.transport.config(),
+            &self.node.gate.settings().join,
+        );
         let peers = addresses.clone();
         let host = tokio::task::spawn_blocking(move || peers.iter().find_map(own_host)).await;
         let address = self.own_address(&host.ok().flatten().unwrap_or_default())?;

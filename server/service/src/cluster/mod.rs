@@ -150,7 +150,7 @@ impl Agent {
             incarnation: about.incarnation,
             raft_address: specific(&about.raft_address),
             api_address: about.api_address.clone(),
-            zone: self.node.gate.tuning().zone.clone(),
+            zone: self.node.gate.settings().zone.clone(),
             records_version: RECORDS_VERSION,
             ..NodeRecord::default()
         }

@@ -1,6 +1,6 @@
 //! How `--memory` is divided.
 
-use super::{ClientLimits, Config, Tuning};
+use super::{ClientLimits, NodeSettings};
 
 /// The least value of `--memory`.
 pub(super) const LEAST_BYTES: u64 = 128 << 20;
@@ -22,12 +22,13 @@ pub(crate) struct MemoryShares {
 }
 
 impl MemoryShares {
-    pub fn of(config: &Config, tuning: &Tuning, machine_bytes: Option<u64>) -> Self {
+    pub fn of(settings: &NodeSettings, machine_bytes: Option<u64>) -> Self {
+        let config = &settings.config;
         let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
-        let total = tuning.memory.unwrap_or_else(of_machine).max(LEAST_BYTES);
+        let total = settings.memory.unwrap_or_else(of_machine).max(LEAST_BYTES);
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         // A smaller buffer refuses requests, so only an explicit limit shrinks one.
-        let buffer = |bytes: u64, parts: u64| match tuning.memory {
+        let buffer = |bytes: u64, parts: u64| match settings.memory {
             Some(_) if bytes == DEFAULT_BUFFER_BYTES => {
                 size((total / parts).clamp(LEAST_BUFFER_BYTES, bytes))
             }
@@ -53,16 +54,16 @@ mod tests {
     use multiraft_engine::types::NodeId;
 
     use super::*;
+    use crate::config::Config;
 
     #[test]
     fn the_shares_fit_the_limit_and_flags_of_their_own_win() {
         let mut config = Config::new(NodeId::new(1).expect("not zero"));
         let shares = |config: &Config, memory| {
             MemoryShares::of(
-                config,
-                &Tuning {
+                &NodeSettings {
                     memory,
-                    ..Tuning::default()
+                    ..config.into()
                 },
                 Some(1 << 30),
             )

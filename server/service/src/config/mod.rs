@@ -10,6 +10,8 @@ mod limits;
 mod log_filter;
 mod member;
 pub(crate) mod memory;
+mod mode;
+mod node_settings;
 mod retention;
 mod roles;
 mod settings;
@@ -26,13 +28,15 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_logdb::{Compression, DEFAULT_SPARES, Identity, Options};
+use multiraft_logdb::{Compression, DEFAULT_SPARES, Options};
 use multiraft_transport::{CertificateFiles, SnapshotLimits};
 
 use self::args::{SegmentArgs, ServeArgs, SnapshotArgs};
 pub(crate) use self::file::decode_text;
 pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
 pub use self::member::{EtcdMember, Listen, TlsPolicy, UnixSocket};
+pub(crate) use self::mode::Mode;
+pub(crate) use self::node_settings::{Identity, NodeSettings};
 pub use self::retention::Retention;
 pub use self::roles::{Role, Roles};
 pub use self::settings::{Given, Settings};
@@ -49,6 +53,8 @@ pub const RAFT_PORT: u16 = 5000;
 pub const CLUSTER_ID: u64 = 1;
 /// The group of a key-value request that names none, unless told otherwise.
 pub const DEFAULT_GROUP: u32 = 1;
+/// The id that stands for no group, where a public type or a format needs an id.
+pub(crate) const NO_GROUP: GroupId = GroupId(u32::MAX - 1);
 /// The domain below which a host name is that of a group, unless told otherwise.
 pub const GROUP_DOMAIN: &str = "localhost";
 /// The common name of operators' certificates, unless told otherwise.
@@ -493,7 +499,7 @@ impl Config {
 
     /// How the log in this directory is opened.
     pub fn log_options(&self, dir: PathBuf) -> Options {
-        let identity = Identity {
+        let identity = multiraft_logdb::Identity {
             cluster_id: self.cluster_id,
             node: self.node,
         };

@@ -40,7 +40,7 @@ pub struct Given(ArgMatches);
 pub struct Settings {
     /// For the node.
     pub config: Config,
-    /// Also for the node.
+    /// Also for the node: `Node::start_tuned` takes both.
     pub tuning: Tuning,
     /// For its process.
     pub logging: LoggingArgs,

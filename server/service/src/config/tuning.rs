@@ -1,24 +1,22 @@
-//! Settings of a node beside its [`Config`](super::Config), which as a public, exhaustive struct cannot gain fields.
+//! The public form of the settings for which [`Config`], an exhaustive struct, has no field.
+//!
+//! Both types become one [`NodeSettings`] here. No part of a running node reads a [`Tuning`].
 
 use std::time::Duration;
 
 use multiraft_engine::traits::PeerAddress;
-use multiraft_engine::types::GroupId;
+use multiraft_engine::types::NodeId;
 use multiraft_kv::check::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 use multiraft_server_client::GroupRef;
 
-use super::EtcdMember;
 use super::args::ServeArgs;
 use super::cluster_args::ClusterArgs;
+use super::{Config, EtcdMember, Identity, Mode, NodeSettings};
 
 /// A shorter progress interval is raised to this one, as in etcd.
 const SHORTEST_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// The largest gRPC message that a node takes at least.
-const MESSAGE_BYTES: usize = 4 << 20;
-/// A request that is larger than the limit by up to so much gets etcd's error, and not that of gRPC.
-const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 
-/// See the module's documentation.
+/// The settings of a node beside its [`Config`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
@@ -34,7 +32,7 @@ pub struct Tuning {
     pub max_txn_ops: usize,
     /// The largest write, in bytes.
     pub max_request_bytes: usize,
-    /// Replaces [`Config::default_group`](super::Config::default_group).
+    /// Replaces [`Config::default_group`].
     pub default_group: Option<DefaultGroup>,
     /// Added to the port of each group.
     pub group_port_offset: u16,
@@ -44,7 +42,7 @@ pub struct Tuning {
     pub zone: String,
     /// The Raft addresses of the nodes through which it asks to be enrolled.
     pub join: Vec<PeerAddress>,
-    /// [`Config::node`](super::Config::node) is a seat, and the node's id one of that seat's.
+    /// [`Config::node`] is a seat, and the node's id one of that seat's.
     pub is_seat: bool,
 }
 
@@ -59,9 +57,6 @@ pub enum DefaultGroup {
 }
 
 impl DefaultGroup {
-    /// Stands for either where only an id fits, so that no group is taken for the default.
-    pub(crate) const ID: GroupId = GroupId(u32::MAX - 1);
-
     /// `None`: the text is an id.
     fn parse(text: &str) -> Result<Option<Self>, String> {
         if text.eq_ignore_ascii_case("none") {
@@ -79,7 +74,7 @@ impl DefaultGroup {
     /// The value of `--default-group` as an id.
     pub(super) fn parse_id(text: &str) -> Result<u32, String> {
         match Self::parse(text.trim())? {
-            Some(_) => Ok(Self::ID.0),
+            Some(_) => Ok(super::NO_GROUP.0),
             None => text
                 .trim()
                 .parse()
@@ -125,13 +120,50 @@ impl Tuning {
             is_seat: cluster.seat.is_some(),
         }
     }
+}
 
-    pub(crate) fn progress_interval(&self) -> Duration {
-        self.watch_progress_interval.max(SHORTEST_PROGRESS_INTERVAL)
+impl NodeSettings {
+    pub fn new(config: &Config, tuning: Tuning) -> Self {
+        Self {
+            config: config.clone(),
+            identity: if tuning.is_seat {
+                Identity::Seat(config.node)
+            } else {
+                Identity::Node(config.node)
+            },
+            zone: tuning.zone,
+            join: tuning.join,
+            mode: tuning
+                .etcd
+                .map(Box::new)
+                .map_or(Mode::Groups, Mode::EtcdMember),
+            default_group: match tuning.default_group {
+                None => Some(GroupRef::Id(config.default_group)),
+                Some(DefaultGroup::Name(name)) => Some(GroupRef::Name(name)),
+                Some(DefaultGroup::None) => None,
+            },
+            group_port_offset: tuning.group_port_offset,
+            memory: tuning.memory,
+            max_streams: tuning.max_streams,
+            max_txn_ops: tuning.max_txn_ops,
+            max_request_bytes: tuning.max_request_bytes,
+            watch_progress_interval: tuning
+                .watch_progress_interval
+                .max(SHORTEST_PROGRESS_INTERVAL),
+            scrub_interval: tuning.scrub_interval,
+        }
     }
+}
 
-    /// The largest gRPC message that a service takes.
-    pub(crate) fn message_bytes(&self) -> usize {
-        MESSAGE_BYTES.max(self.max_request_bytes + MESSAGE_MARGIN_BYTES)
+impl From<&Config> for NodeSettings {
+    fn from(config: &Config) -> Self {
+        Self::new(config, Tuning::default())
+    }
+}
+
+/// For services that run without a node.
+impl Default for NodeSettings {
+    fn default() -> Self {
+        Self::from(&Config::new(NodeId::new(1).expect("1 is an id")))
     }
 }

@@ -20,6 +20,7 @@ use multiraft_kv::machine::IndexPin;
 use multiraft_kv::{Credentials, KvError, KvMachine, Refusal, Response};
 use multiraft_proto::etcdserverpb::{ResponseHeader, TxnRequest, request_op};
 use multiraft_proto::kv_command::auth_change::Change;
+use multiraft_server_client::GroupRef;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
@@ -33,7 +34,7 @@ use super::status::{failed, refused};
 use crate::admission::concurrency::ConcurrencyLimit;
 use crate::admission::responses::{ResponseBudget, ResponseReservation};
 use crate::admission::{Admission, Cost, Lane, Permit, Tenant, Tenants};
-use crate::config::{ClientLimits, Tuning};
+use crate::config::{ClientLimits, Mode, NodeSettings};
 use crate::error::BackendError;
 use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::traces::Kind;
@@ -76,22 +77,34 @@ impl<B: Backend> Gate<B> {
 
     /// The same with these limits.
     pub fn with_limits(backend: Arc<B>, limits: &ClientLimits) -> Self {
-        Self::tuned(backend, limits, Tuning::default())
+        let settings = NodeSettings {
+            default_group: Some(GroupRef::Id(backend.routes().default)),
+            ..NodeSettings::default()
+        };
+        Self::with_settings(backend, limits, Arc::new(settings))
     }
 
-    pub(crate) fn tuned(backend: Arc<B>, limits: &ClientLimits, tuning: Tuning) -> Self {
+    pub(crate) fn with_settings(
+        backend: Arc<B>,
+        limits: &ClientLimits,
+        settings: Arc<NodeSettings>,
+    ) -> Self {
         Self {
             backend,
             chosen: None,
-            admission: Admission::new(limits, tuning),
+            admission: Admission::new(limits, settings),
             lock_queues: Arc::new(ConcurrencyLimit::new(1)),
             lookout: Arc::default(),
             opened: Arc::default(),
         }
     }
 
-    pub(crate) fn tuning(&self) -> &Tuning {
-        &self.admission.tuning
+    pub(crate) fn settings(&self) -> &NodeSettings {
+        &self.admission.settings
+    }
+
+    pub(crate) fn mode(&self) -> &Mode {
+        &self.settings().mode
     }
 
     /// The counters of a group that is here.
@@ -232,7 +245,7 @@ impl<B: Backend> Gate<B> {
         if let format @ 2.. = format_of(&request) {
             Box::pin(self.await_format(group, format)).await?;
         }
-        let most_bytes = self.tuning().max_request_bytes;
+        let most_bytes = self.settings().max_request_bytes;
         let command = encode_within(caller, request, most_bytes).map_err(refused)?;
         ticket.stamp(&[Stage::Admission]);
         let propose = async |command| {

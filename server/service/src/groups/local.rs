@@ -38,7 +38,7 @@ use super::records::LocalRecords;
 use super::route::{Routes, host_of};
 use super::{Backend, HeaderInfo, NodeInfo};
 use crate::access::SharedAccess;
-use crate::config::{Config, Quotas, Tuning};
+use crate::config::{Config, NodeSettings, Quotas};
 use crate::error::BackendError;
 
 /// How many election timeouts a request waits for a leader, and for its result.
@@ -124,9 +124,9 @@ impl HostBackend {
     }
 
     /// Takes the settings that say where clients find a group.
-    pub(crate) fn with_tuning(mut self, tuning: &Tuning) -> Self {
-        self.ports.offset = tuning.group_port_offset;
-        self.directory.describe(tuning);
+    pub(crate) fn with_settings(mut self, settings: &NodeSettings) -> Self {
+        self.ports.offset = settings.group_port_offset;
+        self.directory.describe(settings);
         self
     }
 

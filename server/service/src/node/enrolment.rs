@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use super::{NodeError, authentication};
 use crate::cluster::Agent;
 use crate::cluster::joining::{id_for_seat, is_final};
-use crate::config::{Config, Tuning};
+use crate::config::{Config, Identity, NodeSettings};
 use crate::groups::records::{FILE, LocalRecords};
 
 /// How long an empty data directory in a seat waits for its id, and a node for an id that seems to be in use.
@@ -25,17 +25,16 @@ fn refused(status: &Status) -> NodeError {
     NodeError::Enrolment(status.message().to_owned())
 }
 
-/// The configuration with the id that the data directory has in its seat, or that the cluster gives it.
-pub(super) async fn take_seat(config: &Config, tuning: &Tuning) -> Result<Config, NodeError> {
-    let (mut config, seat) = (config.clone(), config.node);
-    let stored = if tuning.is_seat {
-        stored_identity(&config.log_dir())?
-    } else {
-        None
+/// The node's id. In a seat, it is the id that the data directory has, or that the cluster gives it.
+pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError> {
+    let (config, seat) = match settings.identity {
+        Identity::Node(node) => return Ok(node),
+        Identity::Seat(seat) => (&settings.config, seat),
     };
+    let stored = stored_identity(&config.log_dir())?;
     if let Some(stored) = stored.filter(|stored| stored.node.get() % SEAT_STRIDE == seat.get()) {
-        config.node = stored.node;
-    } else if tuning.is_seat && stored.is_none() && !tuning.join.is_empty() {
+        Ok(stored.node)
+    } else if stored.is_none() && !settings.join.is_empty() {
         let own = multiraft_transport::Config {
             authentication: authentication(&config.peers)?,
             port: config.raft_port,
@@ -43,7 +42,7 @@ pub(super) async fn take_seat(config: &Config, tuning: &Tuning) -> Result<Config
         };
         let began = Instant::now();
         let id = loop {
-            match timeout(ID_PATIENCE, id_for_seat(&own, &tuning.join)).await {
+            match timeout(ID_PATIENCE, id_for_seat(&own, &settings.join)).await {
                 Ok(Ok(id)) => break id,
                 Ok(Err(status)) if is_final(&status) || began.elapsed() > ID_PATIENCE => {
                     return Err(refused(&status));
@@ -52,11 +51,12 @@ pub(super) async fn take_seat(config: &Config, tuning: &Tuning) -> Result<Config
                 Err(_) => break 0,
             }
         };
-        config.node = NodeId::new(id).ok_or_else(|| {
+        NodeId::new(id).ok_or_else(|| {
             NodeError::Enrolment(format!("the cluster's directory has given seat {seat} no id: start again when it has a leader"))
-        })?;
+        })
+    } else {
+        Ok(seat)
     }
-    Ok(config)
 }
 
 /// The copy of the records. It must belong to this log.

@@ -63,7 +63,7 @@ impl AdminService {
     /// The running node at an address, if it takes this node's commands. One with certificates or tokens does not.
     async fn meet(&self, address: &PeerAddress, role: Role) -> Option<NewMember> {
         let (about, gate) = (&self.node.about, &self.node.gate);
-        if about.has_tls || gate.backend().access().is_some() || gate.tuning().etcd.is_some() {
+        if about.has_tls || gate.backend().access().is_some() || gate.mode().member().is_some() {
             return None;
         }
         let known = self.node.events.node_at(address);

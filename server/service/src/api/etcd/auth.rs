@@ -145,8 +145,7 @@ impl<B: Backend> Auth for AuthService<B> {
         let group = self.gate.group(&request)?;
         let needed = self.gate.for_call(&request)?.barrier(group, false).await?;
         let AuthenticateRequest { name, password } = request.into_inner();
-        let member = self.gate.tuning().etcd.as_ref();
-        if member.is_some_and(|member| member.refuses_passwords) {
+        if !self.gate.mode().takes_passwords() {
             // A client goes on without a token after `NotEnabled`.
             let rules = self.gate.ask(group, move |machine| {
                 machine.ask_auth(group, needed, &Credentials::None, |rules, _| {
@@ -161,7 +160,10 @@ impl<B: Backend> Auth for AuthService<B> {
             };
             return Err(refused(Refusal::Auth(refusal)));
         }
-        let life = member
+        let life = self
+            .gate
+            .mode()
+            .member()
             .and_then(|member| member.token_life)
             .unwrap_or(TOKEN_LIFE);
         let given = self.hashing(group, move |machine| {

@@ -63,7 +63,7 @@ impl<B: Backend> ClusterService<B> {
             let port = self.admin.node.gate.backend().ports().get(group).copied();
             return Ok(Choice::Port(port));
         }
-        if self.gate.tuning().etcd.is_some() {
+        if self.gate.mode().sole_group().is_some() {
             return Ok(Choice::Carried);
         }
         let routes = self.gate.backend().routes();
@@ -107,7 +107,7 @@ impl<B: Backend> ClusterService<B> {
         let peer_scheme = scheme(self.admin.node.transport.certificate().is_some());
         let member = |(&node, member): (&NodeId, &membership::Member)| {
             let is_unstarted = is_unstarted(membership, node);
-            let (name, client_ur_ls) = match (&self.gate.tuning().etcd, peers.get(&node.get())) {
+            let (name, client_ur_ls) = match (self.gate.mode().member(), peers.get(&node.get())) {
                 _ if is_unstarted => Default::default(),
                 (Some(member), _) if node == own => {
                     (member.name.clone(), member.client_urls.clone())

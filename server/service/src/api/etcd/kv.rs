@@ -306,7 +306,7 @@ impl<B: Backend> Kv for KvService<B> {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Reply<TxnResponse>, Status> {
         let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
-        check_txn_within(&request, call.gate.tuning().max_txn_ops).map_err(refused)?;
+        check_txn_within(&request, call.gate.settings().max_txn_ops).map_err(refused)?;
         if let Some(needs) = Consultation::of(&request)
             && let Some(response) = call.consult(group, &from, needs, &request).await?
         {

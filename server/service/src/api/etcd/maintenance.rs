@@ -243,7 +243,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     ) -> Result<Reply<Self::SnapshotStream>, Status> {
         let group = self.gate.admit(&request, Need::Root).await?;
         // A replica without a quorum may have missed a change of the access rules. An etcd member has no other operator than root.
-        let is_operator = self.gate.tuning().etcd.is_some()
+        let is_operator = self.gate.mode().is_root_operator()
             || (request.extensions().get::<PortGroup>().is_none()
                 && self
                     .gate

@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 
 use super::health;
 use crate::access::tls::Certificates;
-use crate::config::{EtcdMember, is_near_quota};
+use crate::config::is_near_quota;
 use crate::groups::condition::condition;
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::{Backend, NodeParts};
@@ -139,7 +139,7 @@ impl Metrics {
                 return (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response();
             }
         };
-        let sole = gate.tuning().etcd.as_ref().map(|_| EtcdMember::GROUP);
+        let sole = gate.mode().sole_group();
         match (uri.path(), group.or(sole), self.default_group()) {
             ("/metrics", Some(group), _) => self.group_page(group, sole.is_some()).await,
             ("/metrics", None, _) => self.page().await,

@@ -14,7 +14,7 @@ use tonic::{Extensions, Request, Status};
 use super::Gate;
 use crate::access::certificate::{ClientCertificate, ClientNames};
 use crate::access::{audit_refusal, unknown};
-use crate::config::{DefaultGroup, EtcdMember, Role};
+use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::route::PortGroup;
@@ -130,7 +130,7 @@ impl<B: Backend> Gate<B> {
     ) -> Result<Option<GroupRef>, Status> {
         let routes = self.backend.routes();
         let of_port = extensions.get().map(|&PortGroup(group)| group);
-        let Some(group) = of_port.or(self.tuning().etcd.as_ref().map(|_| EtcdMember::GROUP)) else {
+        let Some(group) = of_port.or(self.mode().sole_group()) else {
             return routes.named(metadata, extensions);
         };
         match routes.named(metadata, &Extensions::new())? {
@@ -145,14 +145,12 @@ impl<B: Backend> Gate<B> {
 
     /// The group of a request that selects none.
     pub(crate) fn default_group(&self) -> Result<GroupRef, Status> {
-        match &self.tuning().default_group {
-            None => Ok(GroupRef::Id(self.backend.routes().default)),
-            Some(DefaultGroup::Name(name)) => Ok(GroupRef::Name(name.clone())),
-            Some(DefaultGroup::None) => Err(Status::invalid_argument(format!(
+        self.settings().default_group.clone().ok_or_else(|| {
+Status::invalid_argument(format!(
                 "multiraft: the request selects no group, and this node has no default: use the group's port or host name, or \
                  metadata {GROUP_METADATA}"
-            ))),
-        }
+            ))
+        })
     }
 
     /// The references to its group in a request and in its client's certificate, or else the default.
@@ -181,7 +179,7 @@ impl<B: Backend> Gate<B> {
     /// The groups that the host names and the tenant of a client's certificate stand for.
     fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
-        let names = names.filter(|_| self.tuning().etcd.is_none());
+        let names = names.filter(|_| self.mode().sole_group().is_none());
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
         let groups = hosts.map(|host| self.backend.routes().in_host(host));
         let claim = extensions.get().and_then(ClientCertificate::tenant);
@@ -218,7 +216,7 @@ impl<B: Backend> Gate<B> {
                 "the client's certificate is for group {group} alone"
             )));
         }
-        if self.tuning().etcd.is_some() && self.role(extensions)?.is_none() {
+        if self.mode().is_root_operator() && self.role(extensions)?.is_none() {
             return Err(Status::permission_denied(
                 "while authentication is enabled, this needs a client certificate for the user root",
             ));
@@ -234,12 +232,12 @@ impl<B: Backend> Gate<B> {
 
     /// A client's role on the node.
     pub fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
-        if self.tuning().etcd.is_some() {
+        if let Some(group) = self.mode().guarding_group() {
             // The node's own services would bypass the group's users.
             let is_root = self
                 .common_name(extensions)?
                 .is_some_and(|name| name == "root");
-            let is_open = self.backend.machine().is_open(EtcdMember::GROUP);
+            let is_open = self.backend.machine().is_open(group);
             return Ok((is_root || is_open).then_some(Role::Operate));
         }
         let Some(access) = self.backend.access() else {
@@ -311,7 +309,7 @@ impl<B: Backend> Gate<B> {
     pub(super) fn credentials<T>(&self, request: &Request<T>) -> Result<Credentials, Status> {
         let metadata = request.metadata();
         if let Some(token) = metadata.get("token").or(metadata.get("authorization")) {
-            if (self.tuning().etcd.as_ref()).is_some_and(|member| member.refuses_passwords) {
+            if !self.mode().takes_passwords() {
                 return Ok(Credentials::Token(String::new())); // an invalid one
             }
             let token = token.to_str().unwrap_or_default();
@@ -324,8 +322,7 @@ impl<B: Backend> Gate<B> {
 
     /// The user whom a client's certificate names.
     fn common_name<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a String>, Status> {
-        let is_trusted =
-            (self.tuning().etcd.as_ref()).is_none_or(|member| member.trusts_common_names);
+        let is_trusted = self.mode().trusts_common_names();
         let names = self.client(extensions)?.filter(|_| is_trusted);
         Ok(names.and_then(|names| names.common.as_ref()))
     }

@@ -13,7 +13,7 @@ const RETRY_PERIOD: Duration = Duration::from_millis(50);
 impl<B: Backend> Gate<B> {
     /// Whether calls have to wait for [`Self::opened`].
     pub(crate) fn is_opening(&self) -> bool {
-        if self.tuning().etcd.is_none() || self.opened.initialized() {
+        if self.mode().member().is_none() || self.opened.initialized() {
             return false;
         }
         let is_current = self.backend.is_current(EtcdMember::GROUP);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
+use multiraft_server_client::GroupRef;
 use multiraft_transport::TcpTransport;
 use parking_lot::Mutex;
 use prost::Message;
@@ -19,7 +20,7 @@ use tokio::task::JoinSet;
 
 use super::HostBackend;
 use super::peers::{Answer, Question};
-use crate::config::{Config, DefaultGroup, Tuning};
+use crate::config::{Config, NO_GROUP, NodeSettings};
 use crate::groups::checked_file;
 
 /// In the data directory: an encoded [`Answer`], then its CRC-32.
@@ -102,15 +103,14 @@ impl Directory {
     }
 
     /// Completes this node's entry.
-    pub fn describe(&mut self, tuning: &Tuning) {
-        self.own.port_offset = tuning.group_port_offset.into();
-        if let Some(default) = &tuning.default_group {
-            self.own.default_group = DefaultGroup::ID.0;
-            if let DefaultGroup::Name(name) = default {
-                self.own.default_name.clone_from(name);
-            }
-        }
-        if let Some(member) = &tuning.etcd {
+    pub fn describe(&mut self, settings: &NodeSettings) {
+        self.own.port_offset = settings.group_port_offset.into();
+        (self.own.default_group, self.own.default_name) = match &settings.default_group {
+            Some(GroupRef::Id(group)) => (group.0, String::new()),
+            Some(GroupRef::Name(name)) => (NO_GROUP.0, name.clone()),
+            None => (NO_GROUP.0, String::new()),
+        };
+        if let Some(member) = settings.mode.member() {
             self.own.name.clone_from(&member.name);
             self.own.client_urls.clone_from(&member.client_urls);
         }

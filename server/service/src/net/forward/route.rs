@@ -195,7 +195,7 @@ impl Forwarder {
             node,
             is_down: self.agent.links.is_down(node, address),
             is_near: match record.and(catalog.node(node.get())) {
-                Some(other) => other.zone == self.node.gate.tuning().zone,
+                Some(other) => other.zone == self.node.gate.settings().zone,
                 None => events.connected().contains(&node),
             },
         };

@@ -110,7 +110,7 @@ impl<B: Backend> Session<B> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut closed = pin!(dispatcher.closed());
         let alarm = self.gate.alarm(self.group);
-        let mut look = tokio::time::interval(self.gate.admission.tuning.progress_interval() / 4);
+        let mut look = tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_asking = true;
         let binding = Arc::clone(&self.binding);
@@ -439,10 +439,7 @@ impl<B: Backend> Session<B> {
     async fn tell_progress(&mut self) -> Result<(), Ended> {
         self.pay(Cost::of_looking(self.watchers.len())).await;
         self.refresh().await?;
-        let (now, interval) = (
-            Instant::now(),
-            self.gate.admission.tuning.progress_interval(),
-        );
+        let (now, interval) = (Instant::now(), self.gate.settings().watch_progress_interval);
         let is_quiet = |watcher: &Watcher| {
             watcher.wants_progress
                 && now - watcher.last_response >= interval
