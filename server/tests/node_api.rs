@@ -3,7 +3,7 @@
 use crate::support::lines::Lines;
 use crate::support::running::Running;
 use crate::support::watching::next;
-use crate::support::{Cluster, all, bootstrap, put};
+use crate::support::{Cluster, all, bootstrap, group_status, put};
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{BootstrapGroupsRequest, StatusRequest as AdminStatusRequest};
 use multiraft_proto::etcdserverpb::StatusRequest;
@@ -88,6 +88,37 @@ async fn each_wrong_bootstrap_is_refused_with_words_and_the_node_goes_on() {
         .unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     put_and_read(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_bootstrap_corrects_addresses_and_takes_no_wrong_one() {
+    let cluster = Cluster::start(3);
+    let group = |group_id, members: &[MemberConfig]| GroupConfig { group_id, members: members.to_vec() };
+    let [right, mut api_ports, mut swapped, mut by_name] = [(); 4].map(|()| cluster.members());
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        api_ports[at].port = node.api_port.into();
+        swapped[at].port = right[2 - at].port;
+        "localhost".clone_into(&mut by_name[at].host);
+    }
+    // The nodes have no connection in the first case. In the second, only one of them got the wrong call.
+    for (id, first, corrected) in [(1, [&api_ports; 3], &right), (2, [&swapped, &right, &right], &right), (3, [&swapped; 3], &by_name)] {
+        for (node, members) in cluster.nodes.iter().zip(first) {
+            bootstrap(node, group(id, members)).await.unwrap();
+        }
+        for node in cluster.nodes.iter().rev() {
+            bootstrap(node, group(id, corrected)).await.unwrap();
+            assert_eq!(&group_status(node, id).await.unwrap().members, corrected);
+        }
+    }
+    let node = &cluster.nodes[0];
+    assert!(node.log().contains("lists this node's API address"));
+    let mut demoted = right.clone();
+    demoted[2].role = Role::Observer.into();
+    for members in [api_ports, swapped, demoted] {
+        let refusal = bootstrap(node, group(1, &members)).await.unwrap_err();
+        assert_eq!(refusal.code(), Code::AlreadyExists, "{refusal}");
+    }
+    assert_eq!(group_status(node, 1).await.unwrap().members, right);
 }
 
 /// Group 1, of this node alone.

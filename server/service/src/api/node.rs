@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use multiraft_engine::error::BootstrapError;
 use multiraft_engine::host::Host;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::KvMachine;
@@ -15,6 +16,7 @@ use multiraft_proto::node::{
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
+use super::admin::AdminService;
 use crate::cluster::Agent;
 use crate::groups::convert;
 use crate::groups::events::EventHub;
@@ -28,24 +30,28 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub struct NodeService {
     host: Arc<Host<KvMachine>>,
     events: Arc<EventHub>,
-    /// `None`: the service takes no part in a directory.
-    agent: Option<Arc<Agent>>,
+    /// `None`: the service takes no part in a directory, and corrects no addresses.
+    admin: Option<Arc<AdminService>>,
 }
 
 impl NodeService {
     /// Serves `host`; watchers see `events`.
     pub fn new(host: Arc<Host<KvMachine>>, events: Arc<EventHub>) -> Self {
-        let agent = None;
+        let admin = None;
         Self {
             host,
             events,
-            agent,
+            admin,
         }
     }
 
-    pub(crate) fn in_cluster(self, agent: Arc<Agent>) -> Self {
-        let agent = Some(agent);
-        Self { agent, ..self }
+    pub(crate) fn with_admin(self, admin: Arc<AdminService>) -> Self {
+        let admin = Some(admin);
+        Self { admin, ..self }
+    }
+
+    fn agent(&self) -> Option<&Agent> {
+        Some(&self.admin.as_ref()?.agent)
     }
 
     /// What became of a join that took too long.
@@ -72,14 +78,21 @@ impl Node for NodeService {
         &self,
         request: Request<BootstrapRequest>,
     ) -> Result<Response<BootstrapResponse>, Status> {
+        let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
         let (group, membership) = convert::new_group(request.into_inner().group)?;
-        if let Some(agent) = &self.agent {
+        if let Some(agent) = self.agent() {
             agent.check_new(group)?;
         }
         let is_new = self.events.term(group).is_none();
         let started = self.host.bootstrap(group, membership.clone()).await;
-        started.map_err(|error| convert::bootstrap_status(&error))?;
-        if let Some(agent) = self.agent.as_ref().filter(|_| is_new) {
+        match (started, &self.admin) {
+            (Ok(()), Some(admin)) => admin.warn_of_api_address(group, &membership),
+            (Err(BootstrapError::Exists(_)), Some(admin)) => {
+                admin.readdress(group, &membership, patience).await?;
+            }
+            (started, _) => started.map_err(|error| convert::bootstrap_status(&error))?,
+        }
+        if let Some(agent) = self.agent().filter(|_| is_new) {
             let noted = agent.note_new(group, &membership).await;
             noted.inspect_err(|_| self.host.discard(group))?;
         }
@@ -89,7 +102,7 @@ impl Node for NodeService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let patience = convert::patience(request.metadata()).unwrap_or(PATIENCE);
         let (group, membership) = convert::group(request.into_inner().group)?;
-        if let Some(agent) = &self.agent {
+        if let Some(agent) = self.agent() {
             agent.pin_to_join(group, &membership).await?;
         }
         let joining = self.host.join(group, membership);
@@ -111,7 +124,7 @@ impl Node for NodeService {
             .membership(group)
             .map(|membership| membership.members.len());
         let mut is_last = false;
-        if let Some(agent) = self.agent.as_ref().filter(|_| members.is_some()) {
+        if let Some(agent) = self.agent().filter(|_| members.is_some()) {
             agent.pin(group).await?;
             is_last = members == Some(1) && agent.is_last_member(group).await;
         }
@@ -123,7 +136,7 @@ impl Node for NodeService {
             ))
         })?;
         left.map_err(|error| convert::leave_status(&error))?;
-        if let Some(agent) = self.agent.as_ref().filter(|_| is_last) {
+        if let Some(agent) = self.agent().filter(|_| is_last) {
             agent.note_end(group).await;
         }
         Ok(Response::new(LeaveResponse {}))

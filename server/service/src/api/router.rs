@@ -108,8 +108,7 @@ fn services(
     } = admin.node.clone();
     let cluster = ClusterService::new(gate.clone(), admin.clone());
     let maintenance = MaintenanceService::new(gate.clone(), host.clone(), admin.clone());
-    let node_service =
-        NodeServer::new(NodeService::new(host, events).in_cluster(admin.agent.clone()));
+    let node_service = NodeServer::new(NodeService::new(host, events).with_admin(admin.clone()));
     Ok(Routes::new(health_service)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)

@@ -8,6 +8,7 @@ mod backup;
 mod members;
 mod naming;
 mod port;
+mod readdress;
 mod status;
 mod upkeep;
 

@@ -1,0 +1,86 @@
+//! A repeated `Bootstrap` corrects the addresses of a group's members.
+//!
+//! The correction is an entry of the group's log. Founding the replica again would not be safe:
+//! 1. the first corrected node connects to the others, and the group elects a leader;
+//! 2. the second node votes and acknowledges entries while its own call arrives;
+//! 3. its new replica has forgotten both.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft_engine::error::BootstrapError;
+use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
+use multiraft_engine::raft::membership::{MemberRole, Membership};
+use multiraft_engine::traits::{PeerAddress, Transport};
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_transport::Error;
+use tonic::Status;
+
+use super::AdminService;
+use crate::groups::convert;
+
+/// How long a correction waits for a quorum. The caller may not have bootstrapped the other members yet.
+const QUORUM_PATIENCE: Duration = Duration::from_secs(20);
+
+impl AdminService {
+    /// Gives a group the addresses of `wanted`, if it has the same members in the same roles.
+    pub(crate) async fn readdress(
+        &self,
+        group: GroupId,
+        wanted: &Membership,
+        patience: Duration,
+    ) -> Result<(), Status> {
+        let present = self.group(group).await?.membership;
+        if !roles(&present).eq(roles(wanted)) {
+            return Err(convert::bootstrap_status(&BootstrapError::Exists(group)));
+        }
+        let addresses: BTreeMap<_, _> = (wanted.members.iter())
+            .filter(|(node, member)| present.members.get(node) != Some(member))
+            .map(|(node, member)| (*node, member.address.clone()))
+            .collect();
+        // An old call that is repeated after a node has moved must not bring the old address back.
+        for (&node, address) in &addresses {
+            if !self.answers_at(node, address).await {
+                return Err(Status::already_exists(format!(
+                    "group {group} exists with another address of node {node}, and keeps it: that node's Raft port does not answer at {address}"
+                )));
+            }
+            self.node.transport.introduce_peer(node, address.clone());
+        }
+        let updates = addresses.keys().copied().map(Change::Update).collect();
+        let change = ConfChange {
+            addresses,
+            ..ConfChange::new(Transition::Auto, updates)
+        };
+        let changing = self.change(group, change, |now| now.members == wanted.members);
+        match tokio::time::timeout(patience.min(QUORUM_PATIENCE), changing).await {
+            Ok(changed) => changed.map(drop),
+            Err(_) => Err(Status::unavailable(format!(
+                "group {group} needs a quorum to change its addresses: send this call to the other members, and then here again"
+            ))),
+        }
+    }
+
+    async fn answers_at(&self, node: NodeId, address: &PeerAddress) -> bool {
+        let about = &self.node.about;
+        if address.to_string() == about.raft_address {
+            return node == about.node;
+        }
+        // A node that dials itself meets its own id.
+        matches!(self.node.transport.identify(address).await, Ok(found) | Err(Error::Duplicate(found)) if found == node)
+    }
+
+    /// Warns of a new group that lists this node's API address. A refusal would break groups that work: those with one member,
+    /// and those whose nodes another group connects.
+    pub(crate) fn warn_of_api_address(&self, group: GroupId, membership: &Membership) {
+        let about = &self.node.about;
+        let own = membership.members.get(&about.node);
+        if own.is_some_and(|own| own.address.to_string() == about.api_address) {
+            tracing::warn!(%group, raft = about.raft_address, "the group lists this node's API address: repeat Bootstrap with the Raft addresses");
+        }
+    }
+}
+
+fn roles(membership: &Membership) -> impl Iterator<Item = (NodeId, MemberRole)> {
+    (membership.members.iter()).map(|(node, member)| (*node, member.role))
+}
