@@ -52,8 +52,8 @@ use crate::groups::{
     Backend, Gate, NodeInfo, NodeParts, auto_compaction, condition, corruption, log_size,
     saturation, scrub,
 };
-use crate::net::group_ports;
 use crate::net::listener::{Listener, files_for_clients};
+use crate::net::{forward, group_ports};
 use crate::telemetry::calls::CallMetrics;
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
@@ -151,7 +151,7 @@ pub struct Node {
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
     metrics: Vec<JoinHandle<()>>,
-    /// Wakes watchers; it ends when this is dropped.
+    /// Wakes watchers, and declines the calls of peers during the start; it ends when this is dropped.
     _waking: JoinSet<()>,
     /// Watches the node's condition.
     watching: JoinSet<()>,
@@ -212,6 +212,7 @@ impl Node {
         events.left_to(left_groups(&log, config.node));
         let mut waking = JoinSet::new();
         waking.spawn(events.waking());
+        waking.spawn(forward::decline_calls(transport.tunnels()));
         let parts = Parts {
             log: log.clone(),
             transport: transport.clone(),

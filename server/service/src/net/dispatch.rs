@@ -421,7 +421,7 @@ where
 }
 
 /// The settings of HTTP for clients, and for tunnels.
-fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
+pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()

@@ -21,6 +21,7 @@ mod hosting;
 mod offer;
 mod relay;
 mod route;
+mod starting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,6 +44,7 @@ pub(crate) use self::envelope::{Credentials, client_address};
 use self::offer::{Offer, Offered};
 use self::relay::{Refusal, Upload};
 pub(crate) use self::route::Protocol;
+pub(crate) use self::starting::decline_calls;
 use crate::access::certificate::ClientCertificate;
 use crate::admission::connection::OpenCall;
 use crate::cluster::Agent;

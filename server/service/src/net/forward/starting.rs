@@ -1,0 +1,84 @@
+//! The tunnels of a node that does not serve yet.
+//!
+//! The Raft port opens before the groups have applied their logs. Each call is declined meanwhile, so that its sender asks the
+//! next member at once. A tunnel that waited in a queue would hold a write until its outcome is unknown.
+
+use std::convert::Infallible;
+
+use axum::http::{Request, Response};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use multiraft_transport::tunnel::Tunnel;
+use tokio::io::DuplexStream;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::{DECLINED, marked};
+use crate::methods::Method;
+use crate::net::dispatch::builders;
+
+/// Declines all calls until the dispatcher takes over the transport's tunnels. The peers then dial again.
+pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
+    let ((stop, stopped), mut open) = (watch::channel(()), JoinSet::new());
+    while let Some(tunnel) = tunnels.recv().await {
+        open.spawn(serve(tunnel.stream, stopped.clone()));
+    }
+    drop(stop);
+    while open.join_next().await.is_some() {}
+}
+
+async fn serve(stream: DuplexStream, mut stopped: watch::Receiver<()>) {
+    let [_, builder] = builders(u32::MAX);
+    let builder = builder.http2_only();
+    let served = builder.serve_connection(TokioIo::new(stream), service_fn(decline));
+    let mut served = Box::pin(served);
+    let ended = tokio::select! {
+        ended = served.as_mut() => ended,
+        _ = stopped.changed() => {
+            served.as_mut().graceful_shutdown();
+            served.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(error, "a tunnel has failed during the start");
+    }
+}
+
+async fn decline(mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    if !Method::of(request.uri().path()).has_request_stream() {
+        while let Some(Ok(_)) = request.frame().await {}
+    }
+    Ok(marked(Status::unavailable("the node is starting"), DECLINED).into_http())
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::client::conn::http2::handshake;
+    use hyper_util::rt::TokioExecutor;
+    use tonic::codegen::StdError;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_is_declined_and_the_tunnel_closes_when_the_node_serves() -> Result<(), StdError>
+    {
+        let ((own, peer), (stop, stopped)) = (tokio::io::duplex(1024), watch::channel(()));
+        tokio::spawn(serve(own, stopped));
+        let (mut sender, connection) = handshake(TokioExecutor::new(), TokioIo::new(peer)).await?;
+        let connection = tokio::spawn(connection);
+        let put = Request::post("http://peer/etcdserverpb.KV/Put").body("x".repeat(1 << 18))?;
+        assert!(
+            sender
+                .send_request(put)
+                .await?
+                .headers()
+                .contains_key(DECLINED)
+        );
+        drop(stop);
+        Ok(connection.await??)
+    }
+}
