@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 pub enum BackendError {
     /// No replica of the group is here. Ask another node, or start the group.
     #[error(
-        "group {0} is not on this node: ask a node that has it, or start it with `multiraft group create {0}` \
+        "group {0} is not on this node: `multiraft group list` shows the groups, and `multiraft group create {0}` starts it \
          (metadata multiraft-group, or a host name such as g{0}.localhost, chooses the group)"
     )]
     UnknownGroup(GroupId),
@@ -17,10 +17,10 @@ pub enum BackendError {
     /// [`Self::UnknownGroup`].
     #[error("group {0} is not on this node any more: ask a node that has it")]
     Elsewhere(GroupId),
-    /// There is none of this name.
+    /// There is none of this name. Released command lines look for `group NAME` and a space in the text.
     #[error(
-        "there is no group {0} on this node: ask a node that has it, or start it with `multiraft group create {0}`; \
-         `multiraft group list` shows those that are there"
+        "there is no group {0} that this node knows: check the name with `multiraft group list`, or start it with \
+         `multiraft group create {0}`"
     )]
     UnknownName(String),
     /// Two groups have the name.
