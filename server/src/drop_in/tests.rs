@@ -184,3 +184,11 @@ fn passwords_are_off_where_etcd_issues_no_tokens() {
         assert_eq!(setup.member().refuses_passwords, is_off, "{flags:?}");
     }
 }
+
+#[test]
+fn a_malformed_gateway_switch_is_a_warning() {
+    for (value, want) in [("maybe", (false, 1)), ("false", (true, 0))] {
+        let setup = setup(&format!("--enable-grpc-gateway={value}")).expect("it is valid");
+        assert_eq!((setup.member().lacks_gateway, setup.warnings.len()), want);
+    }
+}

@@ -139,7 +139,10 @@ impl Setup {
         let http_urls = Url::all_of(flags, "listen-client-http-urls")?;
         member.http_only = http_urls.iter().map(Url::listen).collect();
         member.http_only.retain(|one| !listeners.contains(one));
-        member.lacks_gateway = flags.read("enable-grpc-gateway", parse_switch)? == Some(false);
+        match flags.read("enable-grpc-gateway", parse_switch) {
+            Ok(is_on) => member.lacks_gateway = is_on == Some(false),
+            Err(error) => self.warnings.push(format!("{error}; the gateway stays on")),
+        }
         listeners.extend(member.http_only.clone());
         listeners.sort_by_key(|one| {
             (
