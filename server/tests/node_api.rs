@@ -93,7 +93,10 @@ async fn each_wrong_bootstrap_is_refused_with_words_and_the_node_goes_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_bootstrap_corrects_addresses_and_takes_no_wrong_one() {
     let cluster = Cluster::start(3);
-    let group = |group_id, members: &[MemberConfig]| GroupConfig { group_id, members: members.to_vec() };
+    let group = |group_id, members: &[MemberConfig]| GroupConfig {
+        group_id,
+        members: members.to_vec(),
+    };
     let [right, mut api_ports, mut swapped, mut by_name] = [(); 4].map(|()| cluster.members());
     for (at, node) in cluster.nodes.iter().enumerate() {
         api_ports[at].port = node.api_port.into();
@@ -101,7 +104,11 @@ async fn a_repeated_bootstrap_corrects_addresses_and_takes_no_wrong_one() {
         "localhost".clone_into(&mut by_name[at].host);
     }
     // The nodes have no connection in the first case. In the second, only one of them got the wrong call.
-    for (id, first, corrected) in [(1, [&api_ports; 3], &right), (2, [&swapped, &right, &right], &right), (3, [&swapped; 3], &by_name)] {
+    for (id, first, corrected) in [
+        (1, [&api_ports; 3], &right),
+        (2, [&swapped, &right, &right], &right),
+        (3, [&swapped; 3], &by_name),
+    ] {
         for (node, members) in cluster.nodes.iter().zip(first) {
             bootstrap(node, group(id, members)).await.unwrap();
         }

@@ -1,6 +1,6 @@
 // Drives Chromium through the console of the cluster that server/tests/console.rs has made, and takes the pictures.
 //
-// node browse.mjs faults|measure|planner|leaderless PID-OF-NODE-1 ADDRESS…
+// node browse.mjs faults|measure|planner|leaderless|quota PID-OF-NODE-1 ADDRESS…
 
 import assert from 'node:assert/strict';
 import { execSync } from 'node:child_process';
@@ -118,6 +118,40 @@ async function findsFaults() {
   await page.reload();
 }
 
+async function listsTenants() {
+  const [tenants, search] = [card('Tenants'), page.getByLabel('Search tenants')];
+  const names = () => tenants.locator('td:first-child').allTextContents();
+  await row('Tenants', /^shop1well[\d.]+ KiB2 GiB0 %.*none1, 2, 3$/).waitFor();
+  assert.deepEqual(await names(), ['billing', 'orders', 'search', 'shop', 'group 3', 'group 4', 'group 5', 'group 6']);
+  await click('button', 'Next', tenants);
+  assert.equal((await names())[0], 'group 7');
+  await click('button', 'Size', tenants);
+  assert.equal((await names())[0], 'orders');
+  await click('button', 'Size', tenants);
+  assert.ok(!(await names()).includes('orders'));
+  await click('button', 'Rate, units/s', tenants);
+  await sees(/[1-9]/, tenants.locator('tr:first-child td:nth-child(7)'));
+  await search.fill('nothing');
+  await sees('No tenant matches');
+  await search.fill('ILL'); // the page's node has no replica of it
+  await page.waitForResponse(/tenants$/);
+  assert.deepEqual(await names(), ['billing']);
+  await click('link', 'billing', tenants);
+  await page.getByRole('heading', { level: 1, name: 'Group billing' }).waitFor();
+}
+
+async function findsFullTenant() {
+  await page.setViewportSize({ width: 1280, height: 800 });
+  await sees('1 group cannot take writes');
+  await sees('1 at quota');
+  await row('Tenants', /^orders1000000000at quota.*MiB1 MiB\d{3} %/).waitFor();
+  await sees(/^orders$/, card('Latest events'));
+  assert.ok(await page.getByRole('group', { name: 'Events' }).evaluate(table => table.scrollWidth <= table.clientWidth));
+  assert.equal(await row('Nodes', /^1/).locator('td').nth(4).textContent(), '1'); // the directory is no tenant
+  await click('link', 'See the cause and the fix', card('has reached its quota'));
+  await sees('multiraft group set 1000000000 --quota');
+}
+
 async function browsesKeys() {
   await find('shop');
   await sees('60', row('Watches', '/users/'));
@@ -168,6 +202,8 @@ async function keepsToRoles() {
   process.kill(pid, 'SIGKILL');
   await sees('This node does not answer');
   await click('link', 'Ask node 2');
+  await page.getByLabel('Token').waitFor();
+  assert.equal((await page.request.post(`http://${nodes[1]}/console/tenants`, { data: {} })).status(), 401);
   await page.getByLabel('Token').fill('the-token-of-a-mere-reader');
   await click('button', 'Sign in');
   await sees('Node 1 is down');
@@ -185,9 +221,12 @@ async function keepsToRoles() {
 async function findsStoppedPlanner() {
   await sees('Directory: led by node');
   await sees('Planner: stopped by a mass failure');
-  assert.deepEqual(await card('Zone a').locator('td:first-child').allTextContents(), ['1', '4']);
-  await sees('up', row('Zone b', /^2/));
-  await sees('dead', row('Zone d', /^5/));
+  assert.deepEqual(await page.locator('#nodes td:nth-child(2)').allTextContents(), [...'abcadd']);
+  assert.equal(await page.getByRole('cell', { name: /^down|^dead/ }).count(), 2);
+  await row('Tenants', /^orders.*MiB1 GiB/).waitFor();
+  assert.deepEqual(await page.locator('#tenants td:first-child').allTextContents(), ['orders', 'group 7', 'group 8']);
+  await sees('up', row('Nodes', /^2/));
+  await sees('dead', row('Nodes', /^5/));
   await row('Moves', /orders.*node 1node 4requested.*\d+ %.+/).waitFor();
   await page.waitForFunction(() => document.querySelector('#zones progress')?.value > 0);
   await row('Blocked groups', /group 7node 5heal.*multiraft cluster/).waitFor();
@@ -220,7 +259,7 @@ async function findsStoppedPlanner() {
 async function findsNoDirectory() {
   await sees('Directory: no leader');
   await sees('Tenants are served, but nothing is created', card('The directory has no leader'));
-  await sees('unknown', row('Zone a', /^1/));
+  await sees('up', row('Nodes', /^1/));
   await sees('Retired nodes: 5, 6');
   await picture('leaderless');
   for (const summary of await card('The directory has no leader').locator('summary').all()) await summary.click();
@@ -245,6 +284,8 @@ async function measure() {
   const { x, y } = await page.locator('canvas').boundingBox();
   await page.mouse.move(x + 20, y + 20);
   await page.mouse.move(x + 1200, y + 150, { steps: 300 });
+  for (const column of ['Size', 'Nodes', 'Name']) await click('button', column, card('Tenants'));
+  await page.getByLabel('Search tenants').pressSequentially('123');
   const [longest, watched] = [await frames, await nodeLoad()];
   await page.goto('about:blank');
   const alone = await nodeLoad();
@@ -254,8 +295,8 @@ async function measure() {
 
 try {
   await page.goto(`http://${nodes[0]}/`);
-  const faults = [findsFaults, browsesKeys, acts, keepsToRoles];
-  for (const part of { faults, measure: [measure], planner: [findsStoppedPlanner], leaderless: [findsNoDirectory] }[task]) await part();
+  const faults = [findsFaults, listsTenants, browsesKeys, acts, keepsToRoles];
+  for (const part of { faults, measure: [measure], planner: [findsStoppedPlanner], leaderless: [findsNoDirectory], quota: [findsFullTenant] }[task]) await part();
   assert.deepEqual(mistakes, []);
 } catch (error) {
   console.error(mistakes);

@@ -99,6 +99,17 @@ async fn cluster() -> Cluster {
     cluster
 }
 
+async fn find_full_tenant() {
+    let cluster = Cluster::start(1);
+    cluster.ready().await;
+    let node = &cluster.nodes[0];
+    run(node, "cluster init");
+    insist(node, "group create orders --voters=1 --quota=1MiB").await;
+    fill_with_noise(node.channel().await, ORDERS, 1).await;
+    top_shows(node, &["has reached its quota", "--quota 2MiB"]).await;
+    browse(&cluster, "quota");
+}
+
 /// Leaves the planner paused while orders moves to node 4. Group 7 is managed and group 8 pinned; both have a voter in zone d.
 async fn start_slow_move(cluster: &Cluster) {
     let one = &cluster.nodes[0];
@@ -121,6 +132,7 @@ async fn start_slow_move(cluster: &Cluster) {
 #[ignore = "needs Chromium and npm"]
 async fn a_browser_finds_zones_moves_and_what_stops_the_planner() {
     install_driver().unwrap();
+    find_full_tenant().await;
     let mut cluster = cluster().await;
     start_slow_move(&cluster).await;
     leader_shows(&cluster, "moves", 1..=1).await;

@@ -13,6 +13,7 @@ mod http;
 mod identity;
 pub mod merge;
 mod report;
+mod tenants;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -41,8 +42,10 @@ use self::directory::Directory;
 pub(crate) use self::http::router;
 use self::identity::Conflict;
 use self::report::Reporter;
+use self::tenants::{Question, Table, Usage};
 use crate::api::admin::AdminService;
 use crate::config::Role;
+use crate::groups::NodeParts;
 
 /// How long an overview is shown again.
 const FRESH: Duration = Duration::from_secs(1);
@@ -80,6 +83,7 @@ struct CachedOverview {
 struct View {
     overview: OverviewResponse,
     directory: Option<Directory>,
+    tenants: Arc<Table>,
 }
 
 impl ConsoleService {
@@ -108,6 +112,13 @@ impl ConsoleService {
                     tasks.spawn(async move { drop(inquiry.answer.send(answer.await)) });
                     continue;
                 }
+                if Question::decode(&inquiry.question[..]).is_ok_and(|asked| asked.usage) {
+                    let node = self.reporter.node().clone();
+                    tasks.spawn(async move {
+                        drop(inquiry.answer.send(Usage::of(&node).encode_to_vec()));
+                    });
+                    continue;
+                }
                 let about = Inquiry::decode(&inquiry.question[..])
                     .ok()
                     .and_then(|asked| asked.about);
@@ -130,7 +141,7 @@ impl ConsoleService {
         address: &str,
         about: About,
     ) -> impl Future<Output = Result<Report, String>> + use<> {
-        let (reporter, address) = (Arc::clone(&self.reporter), parse_host(address));
+        let (reporter, address) = (Arc::clone(&self.reporter), address.to_owned());
         let patience = if matches!(about, About::Upkeep(_)) {
             INQUIRY_TIME
         } else {
@@ -143,18 +154,13 @@ impl ConsoleService {
                     .await
                     .map_err(|_| "its shards are too slow")?
             } else {
-                let address = address.map(|(host, port)| PeerAddress {
-                    host,
-                    port: port.unwrap_or_default(),
-                })?;
-                let question = Inquiry { about }.encode_to_vec();
-                let answer = reporter
-                    .node()
-                    .transport
-                    .inquire(node, &address, &question, patience)
-                    .await;
-                Report::decode(&answer.map_err(|error| error.to_string())?[..])
-                    .map_err(|error| error.to_string())?
+                inquire(
+                    reporter.node(),
+                    (node, &address),
+                    Inquiry { about },
+                    patience,
+                )
+                .await?
             };
             if report.error.is_empty() {
                 Ok(report)
@@ -227,6 +233,33 @@ impl ConsoleService {
         }
     }
 
+    /// The usage of the nodes that answer.
+    async fn usages(&self, reports: &BTreeMap<u32, Report>) -> Vec<Usage> {
+        let nodes = reports.values().flat_map(|report| &report.node);
+        let asking = nodes.filter(|node| node.silence.is_empty()).map(|node| {
+            let (own, id, address) = (
+                self.reporter.node().clone(),
+                node.node_id,
+                node.raft_address.clone(),
+            );
+            async move {
+                let node = NodeId::new(id)?;
+                if node == own.about.node {
+                    return Some(Usage::of(&own));
+                }
+                let asked =
+                    inquire(&own, (node, &address), Question { usage: true }, PATIENCE).await;
+                asked
+                    .inspect_err(
+                        |error| tracing::debug!(%node, error, "the peer's usage is unknown"),
+                    )
+                    .ok()
+            }
+        });
+        let usages = asking.collect::<JoinSet<_>>().join_all().await;
+        usages.into_iter().flatten().collect()
+    }
+
     async fn look(&self) -> Arc<View> {
         let mut seen = self.seen.lock().await;
         if seen.at.is_none_or(|at| at.elapsed() >= FRESH) {
@@ -239,7 +272,12 @@ impl ConsoleService {
                 directory.survey = survey;
             }
             let own = self.reporter.node().about.node.get();
-            let mut overview = merge::overview(own, &reports, directory.as_ref());
+            let mut tenants = Arc::clone(&seen.view.tenants);
+            if !tenants.is_fresh() {
+                tenants =
+                    Table::merge(&reports, self.usages(&reports).await, directory.as_ref()).into();
+            }
+            let mut overview = merge::overview(own, &reports, &tenants.full, directory.as_ref());
             self.explain_worst(&mut overview, directory.as_ref()).await;
             if seen
                 .conflicts_at
@@ -255,6 +293,7 @@ impl ConsoleService {
             seen.view = Arc::new(View {
                 overview,
                 directory,
+                tenants,
             });
         }
         Arc::clone(&seen.view)
@@ -300,7 +339,7 @@ impl ConsoleService {
             let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
             asking.spawn(async move {
                 let report = tokio::time::timeout(RETIRED_PATIENCE, asked).await.ok()?;
-                let replicas = report.ok()?.node?.groups;
+                let replicas = u32::try_from(report.ok()?.groups?.states.len()).ok()?;
                 (replicas > 0).then(|| diagnosis::retired_but_running(id, &address, replicas))
             });
         }
@@ -368,6 +407,25 @@ impl ConsoleService {
         });
         replicas
     }
+}
+
+/// A peer's answer, or why there is none.
+async fn inquire<A: Message + Default>(
+    own: &NodeParts,
+    (peer, address): (NodeId, &str),
+    question: impl Message,
+    patience: Duration,
+) -> Result<A, String> {
+    let address = parse_host(address).map(|(host, port)| PeerAddress {
+        host,
+        port: port.unwrap_or_default(),
+    })?;
+    let question = question.encode_to_vec();
+    let answer = own
+        .transport
+        .inquire(peer, &address, &question, patience)
+        .await;
+    A::decode(&answer.map_err(|error| error.to_string())?[..]).map_err(|error| error.to_string())
 }
 
 #[tonic::async_trait]

@@ -9,7 +9,7 @@ use axum::response::Response;
 use multiraft_kv::auth::Need;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
+use tonic::{Code, Extensions, Status};
 use tracing::Level;
 
 use crate::access::{audit_refusal, caller};
@@ -28,6 +28,16 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 /// How long an audited call of a group's own client keeps its permit.
 const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 
+/// Refuses a call for the node that has come to a group's own port.
+pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
+    match extensions.get() {
+        Some(PortGroup(group)) => Err(Status::permission_denied(format!(
+            "this port serves etcd's API for group {group} alone: use the node's API port"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// A call without a role is for the root of its group. A refused call takes no turn.
 async fn admit(
     gate: &Gate<HostBackend>,
@@ -37,10 +47,8 @@ async fn admit(
     if method.kind == Kind::Membership && gate.mode().is_root_operator() {
         return gate.admit(head, Need::Root).await.map(drop); // as in etcd
     }
-    if let (Some(PortGroup(group)), false) = (head.extensions().get(), method.is_etcds()) {
-        return Err(Status::permission_denied(format!(
-            "this port serves etcd's API for group {group} alone: use the node's API port"
-        )));
+    if !method.is_etcds() {
+        check_node_port(head.extensions())?;
     }
     if let Some(role) = method.role() {
         // A member without a quorum can still be looked at, recovered, and exported by root.

@@ -69,12 +69,12 @@ pub(crate) fn serve(
         .max_decoding_message_size(node.gate.settings().message_bytes());
     let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
     let routes = services(admin, health_service)?
-        .add_service(ConsoleServer::from_arc(figures.console))
+        .add_service(ConsoleServer::from_arc(figures.console.clone()))
         .add_service(keys.clone())
         .into_axum_router()
         .merge(streamed::router(&node.gate))
         .layer(guard);
-    let console = console::router(routes.clone(), node.clone());
+    let console = console::router(routes.clone(), figures.console);
     let dispatcher = Dispatcher {
         keys: Some(keys),
         others: routes

@@ -81,3 +81,8 @@ impl<T: Copy> Quota<T> {
 pub fn is_near_quota(bytes: u64, quota: u64) -> bool {
     quota > 0 && bytes >= quota - quota / 5
 }
+
+/// Whether a group has reached its quota, and so refuses new data.
+pub(crate) fn is_at_quota(bytes: u64, quota: u64) -> bool {
+    quota > 0 && bytes >= quota
+}

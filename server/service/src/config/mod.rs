@@ -33,6 +33,7 @@ use multiraft_transport::{CertificateFiles, SnapshotLimits};
 
 use self::args::{SegmentArgs, ServeArgs, SnapshotArgs};
 pub(crate) use self::file::decode_text;
+pub(crate) use self::limits::is_at_quota;
 pub use self::limits::{ClientLimits, Quota, Quotas, is_near_quota};
 pub use self::member::{EtcdMember, Listen, TlsPolicy, UnixSocket};
 pub(crate) use self::mode::Mode;

@@ -34,7 +34,7 @@ use super::status::{failed, refused};
 use crate::admission::concurrency::ConcurrencyLimit;
 use crate::admission::responses::{ResponseBudget, ResponseReservation};
 use crate::admission::{Admission, Cost, Lane, Permit, Tenant, Tenants};
-use crate::config::{ClientLimits, Mode, NodeSettings};
+use crate::config::{ClientLimits, Mode, NodeSettings, is_at_quota};
 use crate::error::BackendError;
 use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::traces::Kind;
@@ -411,7 +411,7 @@ impl<B: Backend> Gate<B> {
     /// Whether the group has come to its quota, or the node to the end of its disk: told to clients as etcd does it.
     pub fn is_full(&self, group: GroupId) -> bool {
         let quota = self.backend.group_quota(group);
-        let is_over = quota > 0 && self.backend.machine().bytes_now(group) >= quota;
+        let is_over = is_at_quota(self.backend.machine().bytes_now(group), quota);
         is_over || self.backend.lacks_room()
     }
 

@@ -6,6 +6,7 @@ mod planner;
 mod serving;
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use bytesize::ByteSize;
 use multiraft_proto::admin::NodeCondition;
@@ -117,6 +118,16 @@ fn title(id: u32, name: &str, health: Health) -> String {
     format!("{} {state}", label(id, name))
 }
 
+/// A group at its quota ranks with one that has no leader: neither takes writes.
+fn at_quota(group_id: u32, name: &str) -> Problem {
+    let title = format!("{} has reached its quota", label(group_id, name));
+    let cause = "Its clients can read and delete, but cannot write new data.";
+    Problem {
+        group_id,
+        ..problem(Health::NoLeader, title, cause, Vec::new())
+    }
+}
+
 fn label(id: u32, name: &str) -> String {
     if is_directory(id) {
         "The directory".to_owned()
@@ -154,6 +165,7 @@ fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
 pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
+    full: &BTreeMap<u32, String>,
     name: impl Fn(u32) -> Option<String>,
     directory: Option<&Directory>,
 ) -> Vec<Problem> {
@@ -168,6 +180,8 @@ pub(super) fn of_cluster(
         .collect();
     let live = nodes.iter().filter(|node| node.silence.is_empty());
     problems.extend(live.flat_map(|node| serving::of_node(node, nodes)));
+    // The states are newer than `full`.
+    let is_full = |(id, health): &&(u32, Health)| *health == Health::Quota && full.contains_key(id);
     for (health, effect) in [
         (Health::NoLeader, "Its clients cannot write."),
         (Health::Damaged, "One copy of its data cannot be used."),
@@ -186,7 +200,7 @@ pub(super) fn of_cluster(
         }
         let these = groups
             .iter()
-            .filter(|group| group.1 == health)
+            .filter(|group| group.1 == health && !is_full(group))
             .map(|group| group.0);
         let count = these.clone().count();
         let cause = if count > MOST_LISTED {
@@ -214,6 +228,8 @@ pub(super) fn of_cluster(
     {
         problems.extend(serving::failing(nodes, name));
     }
+    let listed = groups.iter().filter(is_full).take(MOST_LISTED);
+    problems.extend(listed.map(|(id, _)| at_quota(*id, &full[id])));
     problems.sort_by_key(|problem| (Reverse(problem.health), problem.node_id));
     partition(nodes, directory)
         .into_iter()

@@ -3,6 +3,7 @@
 //! The files say nothing of the cluster. Each call passes the same roles and audit as one by gRPC.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -12,7 +13,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tonic::{Code, Status};
 
+use super::ConsoleService;
 use crate::access::audit_refusal;
+use crate::api::guard::check_node_port;
 use crate::api::http::json;
 use crate::config::Role;
 use crate::groups::route::{Authority, host_of};
@@ -20,7 +23,9 @@ use crate::groups::{Backend, NodeParts};
 use crate::methods::console_paths;
 
 const SCRIPT: &str = "text/javascript";
-const FILES: [(&str, &str, &str); 12] = [
+/// The rows of the table of tenants. No gRPC method has them.
+const TENANTS: &str = "/console/tenants";
+const FILES: [(&str, &str, &str); 13] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -53,13 +58,19 @@ const FILES: [(&str, &str, &str); 12] = [
         include_str!("page/overview.js"),
     ),
     ("/console/slow.js", SCRIPT, include_str!("page/slow.js")),
+    (
+        "/console/tenants.js",
+        SCRIPT,
+        include_str!("page/tenants.js"),
+    ),
 ];
 /// The page asks no other address, runs no script but its own, and stands in no other page.
 const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The page, in front of these services.
-pub fn router(services: Router, node: NodeParts) -> Router {
-    let mut router = Router::new();
+pub fn router(services: Router, console: Arc<ConsoleService>) -> Router {
+    let node = console.reporter.node().clone();
+    let mut router = Router::new().route(TENANTS, post(tenants).with_state(console));
     for (path, kind, text) in FILES {
         let headers = [
             (header::CONTENT_TYPE, kind),
@@ -120,6 +131,21 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
     ))
 }
 
+fn admit(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
+    check_origin(node, head)?;
+    let allowed = node.gate.check_role(&head.extensions, Role::Read);
+    allowed.inspect_err(|_| audit_refusal(path, &head.extensions))
+}
+
+async fn tenants(State(console): State<Arc<ConsoleService>>, head: Parts) -> Response {
+    let admitted = admit(console.reporter.node(), TENANTS, &head);
+    if let Err(status) = admitted.and_then(|()| check_node_port(&head.extensions)) {
+        return refusal(&status);
+    }
+    let json = console.look().await.tenants.json.clone();
+    ([(header::CONTENT_TYPE, "application/json")], json).into_response()
+}
+
 async fn call(
     services: Router,
     node: &NodeParts,
@@ -127,8 +153,6 @@ async fn call(
     request: Request,
 ) -> Result<Response, Status> {
     let (head, body) = request.into_parts();
-    check_origin(node, &head)?;
-    let allowed = node.gate.check_role(&head.extensions, Role::Read);
-    allowed.inspect_err(|_| audit_refusal(path, &head.extensions))?;
+    admit(node, path, &head)?;
     json::call(services, path, head, body).await
 }

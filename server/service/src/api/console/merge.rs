@@ -45,9 +45,11 @@ pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     }))
 }
 
+/// `full` has the names of the groups that have reached their quota.
 pub(super) fn overview(
     node_id: u32,
     reports: &BTreeMap<u32, Report>,
+    full: &BTreeMap<u32, String>,
     directory: Option<&Directory>,
 ) -> OverviewResponse {
     let mut nodes: Vec<Node> = reports
@@ -75,7 +77,7 @@ pub(super) fn overview(
         let reported = || reports.values().find_map(|report| report.names.get(&id));
         recorded.or_else(reported).cloned()
     };
-    let mut problems = diagnosis::of_cluster(&nodes, &groups, name, directory);
+    let mut problems = diagnosis::of_cluster(&nodes, &groups, full, name, directory);
     if groups.iter().any(|(_, health)| *health != Health::Healthy) {
         problems.extend(diagnosis::broken_links(reports));
     }
@@ -219,7 +221,7 @@ mod tests {
                 &[(1, Lagging), (7, Healthy), (u32::MAX, Healthy)],
             ),
         ];
-        let merged = overview(1, &reports.into(), None)
+        let merged = overview(1, &reports.into(), &BTreeMap::new(), None)
             .groups
             .unwrap_or_default();
         assert_eq!(merged.runs, [1, 3, 7, 1, u32::MAX, 1]);

@@ -22,7 +22,7 @@ use tonic::{Request, Status};
 use super::diagnosis::LAG_ENTRIES;
 use super::history::History;
 use super::identity;
-use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, pack};
+use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, is_directory, pack};
 use crate::api::admin::AdminService;
 use crate::config::is_near_quota;
 use crate::groups::condition::condition;
@@ -180,14 +180,16 @@ impl Reporter {
                 group_id: group.0,
                 member_id: member.get(),
             });
+        let is_enrolled = self.admin.agent.is_enrolled();
+        let tenants =
+            (summaries.iter()).filter(|summary| !(is_enrolled && is_directory(summary.group.0)));
         let node = Node {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             condition: condition(host, log).into(),
-            groups: count(groups.len()),
+            groups: count(tenants.clone().count()),
             leads: count(
-                summaries
-                    .iter()
+                tenants
                     .filter(|summary| summary.leader == Some(about.node))
                     .count(),
             ),

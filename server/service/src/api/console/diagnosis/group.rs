@@ -11,11 +11,11 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_server_cluster::is_directory;
 
 use super::{
-    LAG_ENTRIES, command, endpoints, is_down, is_up, last_resort, list, partition, planner,
-    problem, remedy, start, title,
+    LAG_ENTRIES, at_quota, command, endpoints, is_down, is_up, last_resort, list, partition,
+    planner, problem, remedy, start, title,
 };
 use crate::api::console::directory::Directory;
-use crate::config::is_near_quota;
+use crate::config::{is_at_quota, is_near_quota};
 
 /// The first replica is the best informed.
 pub fn of_group(
@@ -340,9 +340,10 @@ impl Group<'_> {
         let Replica { bytes, quota, .. } = self
             .replicas
             .iter()
-            .find(|replica| is_near_quota(replica.bytes, replica.quota))?;
+            .filter(|replica| is_near_quota(replica.bytes, replica.quota))
+            .max_by_key(|replica| is_at_quota(replica.bytes, replica.quota))?;
         let (id, reach) = (self.best.group_id, &self.reach);
-        let double = (quota >> 19).max(1);
+        let double = (quota.max(bytes) >> 19).max(1);
         let raise = if self.record().is_some() {
             remedy(
                 "Raise it.",
@@ -363,15 +364,20 @@ impl Group<'_> {
                 format!("multiraft kv compact --group {id} {reach}"),
             ),
         ];
-        Some(self.problem(
-            Health::Quota,
-            format!(
-                "Its keys and their history take {} of {}.",
-                ByteSize(*bytes),
-                ByteSize(*quota)
-            ),
+        let cause = format!(
+            "Its keys and their history take {} of {}.",
+            ByteSize(*bytes),
+            ByteSize(*quota)
+        );
+        if !is_at_quota(*bytes, *quota) {
+            return Some(self.problem(Health::Quota, cause, remedies));
+        }
+        let full = at_quota(id, &self.best.name);
+        Some(Problem {
+            cause: format!("{cause} {}", full.cause),
             remedies,
-        ))
+            ..full
+        })
     }
 }
 

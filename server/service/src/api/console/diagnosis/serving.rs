@@ -175,7 +175,7 @@ mod tests {
             ..Report::default()
         };
         let reports = [(1, report(1, first)), (2, report(2, Node::default()))];
-        let problems = overview(1, &reports.into(), None).problems;
+        let problems = overview(1, &reports.into(), &BTreeMap::new(), None).problems;
         problems.into_iter().map(|problem| problem.title).collect()
     }
 

@@ -9,7 +9,7 @@ import { card, counted, groupLink, h, number, size, soft, table, time } from './
  * @typedef {{ groupId: number, name: string, move: Move, percent: number, waitsFor: string, bytes: string }} MoveState
  * @typedef {{ groupId: number, name: string, move: Move, obstacle: string }} Blocked
  * @typedef {{ nodeId: number, zone: string, wish: string, maintenanceEndMillis: string }} NodeRecord
- * @typedef {{ record: NodeRecord, health: string, silenceMillis: string, replicas: number, capacityBytes: string, usedBytes: string }} NodeState
+ * @typedef {{ record: NodeRecord, health: string, silenceMillis: string }} NodeState
  * @typedef {{ quotaBytes?: string, rate?: number, retentionMillis?: string, retentionRevisions?: string, port?: number }} Policy
  * @typedef {{ groupId: number, name: string, state: string, voters: number, nodes: number[], destination: number[], isPinned: boolean,
  *   labels: Record<string, string>, policy?: Policy, purgeAtMillis: string }} GroupRecord
@@ -19,7 +19,7 @@ import { card, counted, groupLink, h, number, size, soft, table, time } from './
 
 const MOST_ROWS = 20;
 /** @type {Record<string, string>} */
-const TONES = { UP: 'HEALTHY', SILENT: 'LAGGING', DEAD: 'NO_LEADER' };
+const TONES = { SILENT: 'LAGGING', DEAD: 'NO_LEADER' };
 /** @type {[string, number][]} */
 const UNITS = [['d', 86400e3], ['h', 3600e3], ['min', 60e3]];
 
@@ -48,7 +48,7 @@ const nodeName = id => id ? `node ${id}` : null;
 const isRetired = node => node.record.wish === 'RETIRED';
 
 /**
- * A node's zone, for a table of members.
+ * A node's zone, for a table of nodes or members.
  * @param {Survey} survey
  * @param {number} id
  */
@@ -71,26 +71,19 @@ export function directoryLine({ cluster, leader, directory, guardedCells, nodes 
 }
 
 /**
- * One card for each zone.
+ * The directory's view of a node, where that adds to the node's own state.
  * @param {Survey} survey
+ * @param {number} id
  */
-export function zones(survey) {
-  const nodes = survey.nodes.filter(node => !isRetired(node));
-  return [...new Set(nodes.map(node => node.record.zone))].sort().map(zone => {
-    const title = zone ? `Zone ${zone}` : 'Without a zone';
-    return card(title, table(title, ['Node', 'Health', 'Wish', 'Replicas', 'Disk'], nodes.filter(node => node.record.zone === zone).map(nodeRow)));
-  });
-}
-
-/** @param {NodeState} node */
-function nodeRow({ record, health, silenceMillis, replicas, capacityBytes, usedBytes }) {
-  const wish = record.wish.toLowerCase();
+export function nodeNotes(survey, id) {
+  const node = survey.nodes.find(node => node.record.nodeId === id);
+  if (!node) return soft(', not enrolled');
+  const { record, health, silenceMillis } = node;
   return [
-    record.nodeId,
-    [h(health in TONES ? `span.toned.${TONES[health]}` : 'span.soft', health.toLowerCase()),
-      ['SILENT', 'DEAD'].includes(health) && soft(` ${duration(silenceMillis)}`)],
-    wish === 'active' ? wish : [h('span.toned.DEGRADED', wish), wish === 'maintenance' && h('div.soft', `until ${time(+record.maintenanceEndMillis)}`)],
-    number(replicas), +capacityBytes ? `${Math.round(100 * +usedBytes / +capacityBytes)} %` : null,
+    !['UP', 'UNKNOWN'].includes(health) && [', ', h(`span.toned.${TONES[health] ?? 'DAMAGED'}`, health.toLowerCase())],
+    health in TONES && soft(` ${duration(silenceMillis)}`),
+    record.wish !== 'ACTIVE' && [', ', h('span.toned.DEGRADED', record.wish.toLowerCase())],
+    record.wish === 'MAINTENANCE' && soft(` until ${time(+record.maintenanceEndMillis)}`),
   ];
 }
 

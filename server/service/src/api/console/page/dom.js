@@ -45,7 +45,9 @@ function update(old, fresh) {
 export const card = (title, ...children) => h('section', h('h2', title), children);
 export const soft = (...children) => h('span.soft', children);
 export const isDirectory = id => id >= 4_294_900_000;
-export const groupName = (id, name) => isDirectory(id) ? 'directory' : name ? `${name} (id ${id})` : `group ${id}`;
+/** The names of groups by id, from the table of tenants. */
+export const names = new Map();
+export const groupName = (id, name) => isDirectory(id) ? 'directory' : name || names.get(id) || `group ${id}`;
 export const groupLink = (id, name) => h('a', { href: `#/group/${id}` }, groupName(id, name));
 export const field = (label, attributes) => h('label', label, h('input', attributes));
 export const toggle = (label, isOn, onclick) => h('button', { 'aria-pressed': isOn, onclick }, label);

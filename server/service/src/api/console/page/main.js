@@ -9,6 +9,7 @@ import { groupView } from './group.js';
 import { keysView } from './keys.js';
 import { clusterView } from './overview.js';
 import { slowView } from './slow.js';
+import { findTenants } from './tenants.js';
 
 const PERIOD_MS = 2000;
 const $ = selector => document.querySelector(selector);
@@ -33,9 +34,9 @@ async function refresh() {
   clearTimeout(timer);
   if (document.hidden) return;
   try {
-    const [fresh, survey] = await Promise.all([call(`${CONSOLE}/Overview`, {}), findSurvey()]);
+    const [fresh, survey, tenants] = await Promise.all([call(`${CONSOLE}/Overview`, {}), findSurvey(), findTenants()]);
     if (own !== round) return;
-    [cluster, seenAt] = [{ ...fresh, survey }, Date.now()];
+    [cluster, seenAt] = [{ ...fresh, survey, tenants }, Date.now()];
     document.title = `${cluster.problems[0]?.title ?? 'All is well'} · multiraft`;
     fill($('#viewer'), `${cluster.role} at node ${cluster.nodeId}`);
     await show(cluster);

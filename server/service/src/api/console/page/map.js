@@ -1,26 +1,30 @@
-// All groups as cells on a canvas. A bad one has a ring and its id, so that it is seen among ten thousand, and without colours.
+// All groups as cells on a canvas. A bad one has a ring and its name or id, so that it is seen among ten thousand, and without colours.
 
-import { counted, fill, h, number, toggle } from './dom.js';
+import { counted, fill, h, names, number, toggle } from './dom.js';
 
-/** By the digits of a GroupMap. */
-const STATES = [
+/** By the digits of a GroupMap. The last state comes from the table of tenants. */
+export const STATES = [
   ['HEALTHY', 'well'], ['DEGRADED', 'member missing'], ['LAGGING', 'lagging member'],
-  ['QUOTA', 'near quota'], ['DAMAGED', 'damaged'], ['NO_LEADER', 'no leader'],
+  ['QUOTA', 'near quota'], ['DAMAGED', 'damaged'], ['NO_LEADER', 'no leader'], ['FULL', 'at quota'],
 ];
+export const [NEAR_QUOTA, NO_LEADER, FULL] = [3, 5, 6];
 const FIRST_BAD = 2;
 const MOST_RINGS = 30;
 /** A cell has room only for the last digits of such an id. */
 const LONG_ID = 1e6;
+const LABEL_LETTERS = 6;
 const RING = 9;
 const MARGIN = RING;
 const USUAL_HEIGHT = 200;
 const HINT = 'One cell is one group. Click it, or use the arrow keys and Enter.';
 
-function unpack({ runs, states }) {
+export function unpack({ runs, states }, tenants) {
   const groups = [];
   for (let run = 0; run < runs.length; run += 2) {
     for (let at = 0; at < runs[run + 1]; at++) groups.push({ id: runs[run] + at, state: +states[groups.length] });
   }
+  const full = new Set(tenants.filter(tenant => tenant.isFull).map(tenant => tenant.id));
+  for (const group of groups) if (group.state === NEAR_QUOTA && full.has(group.id)) group.state = FULL;
   return groups;
 }
 
@@ -48,8 +52,8 @@ export class GroupMap {
     new ResizeObserver(() => requestAnimationFrame(() => this.draw())).observe(this.hint);
   }
 
-  show(map) {
-    this.all = unpack(map);
+  show(groups) {
+    this.all = groups;
     this.filter(this.only);
   }
 
@@ -93,7 +97,7 @@ export class GroupMap {
     const hasLabels = step >= 28;
     for (const [at, { id, state }] of hasLabels ? groups.entries() : []) {
       pen.fillStyle = state < FIRST_BAD ? ink : paper;
-      const label = id < LONG_ID ? id : `…${id % 1000}`;
+      const label = names.get(id)?.slice(0, LABEL_LETTERS) || (id < LONG_ID ? id : `…${id % 1000}`);
       pen.fillText(state < FIRST_BAD ? label : `${label}!`, ...this.centre(at), step - 4);
     }
     const bad = hasLabels ? [] : [...groups.keys()].filter(at => groups[at].state >= FIRST_BAD);
@@ -106,7 +110,8 @@ export class GroupMap {
   ring(pen, at, colour, paper) {
     const [x, y] = this.centre(at);
     const { id } = this.groups[at];
-    const width = pen.measureText(id).width + 10;
+    const label = names.get(id) || id;
+    const width = pen.measureText(label).width + 10;
     const left = x < this.canvas.clientWidth / 2 ? x + RING : x - RING - width;
     pen.strokeStyle = pen.fillStyle = colour;
     pen.beginPath();
@@ -116,7 +121,7 @@ export class GroupMap {
     pen.fillRect(left, y - RING, width, 2 * RING);
     pen.strokeRect(left, y - RING, width, 2 * RING);
     pen.fillStyle = colour;
-    pen.fillText(id, left + width / 2, y + 1);
+    pen.fillText(label, left + width / 2, y + 1);
     this.groups[at].target = [Math.min(left, x - RING), Math.max(left + width, x + RING), y];
   }
 
@@ -132,7 +137,7 @@ export class GroupMap {
   point(at) {
     if (at === this.cursor) return;
     const group = this.groups[this.cursor = at];
-    fill(this.hint, group ? `Group ${group.id}: ${STATES[group.state][1]}` : HINT);
+    fill(this.hint, group ? `Group ${names.get(group.id) || group.id}: ${STATES[group.state][1]}` : HINT);
     this.draw();
   }
 

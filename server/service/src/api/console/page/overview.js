@@ -1,9 +1,10 @@
 // The first screen.
 
 import { drain } from './actions.js';
-import { directoryLine, plannerCards, zones } from './directory.js';
+import { directoryLine, nodeNotes, plannerCards, zoneOf } from './directory.js';
 import { counted, fill, groupLink, groupName, h, number, remedies, size, soft, table, time } from './dom.js';
-import { GroupMap } from './map.js';
+import { FULL, GroupMap, NO_LEADER, unpack } from './map.js';
+import { TenantTable } from './tenants.js';
 
 const CONDITIONS = { SERVING: ['HEALTHY', 'up'], DISK_FULL: ['QUOTA', 'disk full'], FAILED: ['DAMAGED', 'failed'], STUCK: ['DAMAGED', 'stuck'] };
 const SAMPLE_SECONDS = 2;
@@ -11,33 +12,32 @@ const FEWEST_SAMPLES = 15;
 
 export function clusterView(main) {
   const verdict = h('div', { role: 'status' }, h('h1', 'Asking the nodes…'));
-  const [problems, tiles, busiest] = [h('div.columns'), h('div.columns.tiles'), h('section', { id: 'load' })];
+  const [problems, tiles, tenants] = [h('div.columns'), h('div.columns.tiles'), new TenantTable()];
   const [nodes, events, map] = [h('section', { id: 'nodes' }), h('section', { id: 'events' }), new GroupMap()];
   const filter = {};
   const placement = h('div.stack', { id: 'zones' });
-  main.append(verdict, problems, placement, map.element, tiles, nodes, h('div.columns', events, busiest));
+  main.append(verdict, problems, placement, tenants.element, map.element, tiles, nodes, events);
   return cluster => {
-    fill(verdict, headline(cluster));
+    const groups = unpack(cluster.groups, cluster.tenants);
+    fill(verdict, headline(cluster, groups));
     fill(problems, cluster.problems.map(problem));
     const { survey } = cluster;
-    fill(placement, survey && [directoryLine(survey), h('div.columns.zones', zones(survey)), plannerCards(survey)]);
+    fill(placement, survey && [directoryLine(survey), plannerCards(survey)]);
     fill(tiles, charts(cluster.activity.series));
     fill(nodes, h('h2', 'Nodes'), nodeTable(cluster));
-    fill(busiest, h('h2', 'Busiest groups'), table('Busiest groups', ['Group', 'Request units/s', 'Rate limit'],
-      cluster.activity.busiest.map(load => [groupLink(load.groupId, load.name), number(load.units), load.isThrottled ? 'throttled' : null]),
-      'No client asks for anything.'));
     showEvents(events, cluster.activity.events, filter);
-    map.show(cluster.groups);
+    tenants.show(cluster.tenants, groups);
+    map.show(groups);
   };
 }
 
-function headline({ problems, nodes, groups: { states } }) {
+function headline({ problems, nodes }, groups) {
   const up = nodes.filter(node => !node.silence).length;
-  const leaderless = states.split('5').length - 1;
-  const title = leaderless ? `${counted(leaderless, 'group')} cannot take writes`
+  const [leaderless, full] = [NO_LEADER, FULL].map(state => groups.filter(group => group.state === state).length);
+  const title = leaderless + full ? `${counted(leaderless + full, 'group')} cannot take writes`
     : problems.length ? `${counted(problems.length, 'thing')} to look at` : 'All is well';
   return h('div.row', h(`h1.${problems[0]?.health ?? 'HEALTHY'}`, title),
-    soft(`${up} of ${counted(nodes.length, 'node')} up · ${number(states.length - leaderless)} of ${counted(states.length, 'group')} with a leader`));
+    soft(`${up} of ${counted(nodes.length, 'node')} up · ${number(groups.length - leaderless)} of ${counted(groups.length, 'group')} with a leader`));
 }
 
 function problem(found) {
@@ -71,9 +71,11 @@ export function nodeState(node) {
 }
 
 function nodeTable(cluster) {
-  const heads = ['Node', 'State', 'Address', 'Groups', 'Leads', 'CPU', 'Memory', 'Disk free', 'Log', 'Certificates', 'Version', 'Actions'];
+  const { survey } = cluster;
+  const heads = ['Node', ...survey ? ['Zone'] : [], 'State', 'Address', 'Groups', 'Leads', 'CPU', 'Memory', 'Disk free', 'Log', 'Certificates', 'Version', 'Actions'];
   return table('Nodes', heads, cluster.nodes.map(node => {
-    const known = [node.nodeId, nodeState(node), node.apiAddress || `${node.raftAddress} (Raft)`];
+    const state = [nodeState(node), survey && nodeNotes(survey, node.nodeId)];
+    const known = [node.nodeId, ...survey ? [zoneOf(survey, node.nodeId)] : [], state, node.apiAddress || `${node.raftAddress} (Raft)`];
     const { log, certificateDays: days } = node;
     return node.silence || !log ? known : [
       ...known, number(node.groups), number(node.leads), `${Math.round(node.cores * 100)} %`, size(node.memoryBytes), size(log.freeBytes),
@@ -88,7 +90,7 @@ function showEvents(element, events, filter) {
   const choose = changes => () => showEvents(element, events, Object.assign(filter, changes));
   const cell = (event, key, text) => event[key] ? h('button.plain', { onclick: choose({ [key]: event[key] }) }, text) : null;
   const rows = events.filter(event => chosen.every(key => event[key] === filter[key])).map(event =>
-    [time(event.time), cell(event, 'nodeId', `node ${event.nodeId}`), cell(event, 'groupId', groupName(event.groupId)), cell(event, 'kind', event.kind), event.text]);
+    [time(event.time), cell(event, 'nodeId', `node ${event.nodeId}`), cell(event, 'groupId', groupName(event.groupId)), cell(event, 'kind', event.kind), h('span.prose', event.text)]);
   fill(element,
     h('div.row.spread', h('h2', 'Latest events'), chosen.length
       ? h('button', { onclick: choose({ nodeId: 0, groupId: 0, kind: '' }) }, 'Show all events')

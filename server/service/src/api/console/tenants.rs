@@ -1,0 +1,241 @@
+//! The table of tenants: the name, size, limits, load and nodes of each group.
+//!
+//! Each node reports figures that it has in memory, so no group is woken or loaded. The inquiry uses field numbers from 120 on.
+//! A version that does not know it answers with field 1 alone, which decodes as an empty [`Usage`].
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use multiraft_proto::console::Report;
+use multiraft_server_cluster::{is_directory, members};
+use prost::Message;
+
+use super::directory::Directory;
+use super::merge::unpack;
+use crate::config::is_at_quota;
+use crate::groups::{Backend, NodeParts};
+
+/// A table is shown again for this time per row, so that its cost per second does not grow with the cluster.
+const FRESH_PER_ROW: Duration = Duration::from_millis(1);
+
+/// Asks a node for its [`Usage`].
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Question {
+    #[prost(bool, tag = "120")]
+    pub usage: bool,
+}
+
+/// The replicas of one node.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Usage {
+    #[prost(message, repeated, tag = "120")]
+    replicas: Vec<ReplicaUsage>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct ReplicaUsage {
+    #[prost(uint32, tag = "1")]
+    group: u32,
+    /// Empty if the directory has the name.
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(uint64, tag = "3")]
+    bytes: u64,
+    #[prost(uint64, tag = "4")]
+    quota: u64,
+    /// Request units per second.
+    #[prost(double, tag = "5")]
+    rate: f64,
+    #[prost(uint32, tag = "6")]
+    rate_limit: u32,
+    #[prost(bool, tag = "7")]
+    is_throttled: bool,
+}
+
+impl Usage {
+    pub fn of(node: &NodeParts) -> Self {
+        let (backend, machine) = (node.gate.backend(), node.host.machine());
+        let loads = node.gate.tenants().busiest(usize::MAX).into_iter();
+        let loads: HashMap<_, _> = loads
+            .map(|(group, rate, is_throttled)| (group, (rate, is_throttled)))
+            .collect();
+        let replicas = machine.survey().into_iter().map(|(group, bytes, _)| {
+            let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
+            let is_recorded = backend.catalog().group(group.0).is_some();
+            ReplicaUsage {
+                group: group.0,
+                name: machine
+                    .name(group)
+                    .filter(|_| !is_recorded)
+                    .unwrap_or_default(),
+                bytes,
+                quota: backend.group_quota(group),
+                rate,
+                rate_limit: backend.group_rate(group),
+                is_throttled,
+            }
+        });
+        Self {
+            replicas: replicas.collect(),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Row {
+    name: String,
+    nodes: Vec<u32>,
+    /// The bytes, quota and rate limit of the largest replica. `None`: no node has reported them.
+    largest: Option<(u64, u64, u32)>,
+    rate: f64,
+    is_throttled: bool,
+    is_full: bool,
+}
+
+impl Row {
+    fn add(&mut self, replica: ReplicaUsage) {
+        self.largest = self
+            .largest
+            .max(Some((replica.bytes, replica.quota, replica.rate_limit)));
+        self.rate += replica.rate;
+        self.is_throttled |= replica.is_throttled;
+        self.is_full |= is_at_quota(replica.bytes, replica.quota);
+        if self.name.is_empty() {
+            self.name = replica.name;
+        }
+    }
+}
+
+/// The merged usage of all nodes.
+#[derive(Default)]
+pub(super) struct Table {
+    /// The rows as arrays, which `page/tenants.js` reads.
+    pub json: Bytes,
+    /// The names of the groups that have reached their quota.
+    pub full: BTreeMap<u32, String>,
+    fresh_until: Option<Instant>,
+}
+
+impl Table {
+    /// A group's record takes precedence over the reports for its name and its nodes.
+    pub fn merge(
+        reports: &BTreeMap<u32, Report>,
+        usages: Vec<Usage>,
+        directory: Option<&Directory>,
+    ) -> Self {
+        let mut rows = BTreeMap::<u32, Row>::new();
+        for (&node, report) in reports {
+            for (group, _) in report.groups.iter().flat_map(unpack) {
+                rows.entry(group).or_default().nodes.push(node);
+            }
+        }
+        for replica in usages.into_iter().flat_map(|usage| usage.replicas) {
+            if let Some(row) = rows.get_mut(&replica.group) {
+                row.add(replica);
+            }
+        }
+        if let Some(directory) = directory {
+            for record in directory.catalog.groups() {
+                let row = rows.entry(record.group_id).or_default();
+                row.name.clone_from(&record.name);
+                row.nodes = members(record).collect();
+                row.nodes.sort_unstable();
+            }
+            rows.retain(|&group, _| !is_directory(group) && !directory.is_gone(group));
+        }
+        let cells = rows.iter().map(|(group, row)| {
+            (
+                group,
+                &row.name,
+                &row.nodes,
+                row.largest,
+                row.rate,
+                row.is_throttled,
+                row.is_full,
+            )
+        });
+        let json = serde_json::to_vec(&cells.collect::<Vec<_>>()).expect("the rows have no maps");
+        let full = rows.iter().filter(|(_, row)| row.is_full);
+        Self {
+            json: json.into(),
+            full: full
+                .map(|(group, row)| (*group, row.name.clone()))
+                .collect(),
+            fresh_until: Some(
+                Instant::now() + FRESH_PER_ROW * u32::try_from(rows.len()).unwrap_or(u32::MAX),
+            ),
+        }
+    }
+
+    pub fn is_fresh(&self) -> bool {
+        self.fresh_until.is_some_and(|end| Instant::now() < end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::console::{Health, Node};
+
+    use super::super::merge::{overview, pack};
+    use super::*;
+
+    #[test]
+    fn replicas_become_one_row_and_a_full_group_is_an_outage() {
+        let report = |node_id, groups: &[_]| {
+            let node = Some(Node {
+                node_id,
+                ..Node::default()
+            });
+            (
+                node_id,
+                Report {
+                    node,
+                    groups: Some(pack(groups)),
+                    ..Report::default()
+                },
+            )
+        };
+        let usage = |name: &str, bytes| Usage {
+            replicas: vec![ReplicaUsage {
+                group: 7,
+                name: name.to_owned(),
+                bytes,
+                quota: 100,
+                rate: 1.5,
+                ..ReplicaUsage::default()
+            }],
+        };
+        let reports = [(1, 7), (2, 7), (3, 8)]
+            .map(|(node, group)| report(node, &[(group, Health::Quota)]))
+            .into();
+        let of_older_version = Report {
+            error: "unknown".to_owned(),
+            ..Report::default()
+        };
+        let of_older_version =
+            Usage::decode(&of_older_version.encode_to_vec()[..]).expect("it decodes");
+        let table = Table::merge(
+            &reports,
+            vec![usage("orders", 100), usage("", 90), of_older_version],
+            None,
+        );
+        assert_eq!(
+            table.json,
+            r#"[[7,"orders",[1,2],[100,100,0],3.0,false,true],[8,"",[3],null,0.0,false,false]]"#
+        );
+        let problems = overview(1, &reports, &table.full, None).problems;
+        let found: Vec<_> = problems
+            .iter()
+            .map(|problem| (problem.health(), &*problem.title))
+            .collect();
+        let want = [
+            (
+                Health::NoLeader,
+                "Group orders (id 7) has reached its quota",
+            ),
+            (Health::Quota, "Group 8 is running out of its quota"),
+        ];
+        assert_eq!(found, want);
+    }
+}
