@@ -129,7 +129,8 @@ async function listsTenants() {
   assert.equal((await names())[0], 'orders');
   await click('button', 'Size', tenants);
   assert.ok(!(await names()).includes('orders'));
-  await click('button', 'Rate, units/s', tenants);
+  await page.goto(`http://${nodes[0]}/#/load`);
+  await sees('Rate, units/s', tenants.locator('[aria-sort=descending]'));
   await sees(/[1-9]/, tenants.locator('tr:first-child td:nth-child(7)'));
   await search.fill('nothing');
   await sees('No tenant matches');
@@ -224,7 +225,7 @@ async function findsStoppedPlanner() {
   assert.deepEqual(await page.locator('#nodes td:nth-child(2)').allTextContents(), [...'abcadd']);
   assert.equal(await page.getByRole('cell', { name: /^down|^dead/ }).count(), 2);
   await row('Tenants', /^orders.*MiB1 GiB/).waitFor();
-  assert.deepEqual(await page.locator('#tenants td:first-child').allTextContents(), ['orders', 'group 7', 'group 8']);
+  assert.deepEqual(await page.locator('#load td:first-child').allTextContents(), ['orders', 'group 7', 'group 8']);
   await sees('up', row('Nodes', /^2/));
   await sees('dead', row('Nodes', /^5/));
   await row('Moves', /orders.*node 1node 4requested.*\d+ %.+/).waitFor();

@@ -80,8 +80,7 @@ export function nodeNotes(survey, id) {
   if (!node) return soft(', not enrolled');
   const { record, health, silenceMillis } = node;
   return [
-    !['UP', 'UNKNOWN'].includes(health) && [', ', h(`span.toned.${TONES[health] ?? 'DAMAGED'}`, health.toLowerCase())],
-    health in TONES && soft(` ${duration(silenceMillis)}`),
+    health in TONES && [', ', h(`span.toned.${TONES[health]}`, health.toLowerCase()), soft(` ${duration(silenceMillis)}`)],
     record.wish !== 'ACTIVE' && [', ', h('span.toned.DEGRADED', record.wish.toLowerCase())],
     record.wish === 'MAINTENANCE' && soft(` until ${time(+record.maintenanceEndMillis)}`),
   ];

@@ -31,6 +31,8 @@ const limits = (title, field, show) => ({
   cell: ({ [field]: value }) => value === undefined ? null : value ? show(value) : soft('none'),
 });
 
+/** @type {Column} */
+const RATE = { title: 'Rate, units/s', key: ({ rate }) => rate, cell: ({ rate, isThrottled }) => [number(rate), isThrottled && h('span.toned.LAGGING', ' throttled')] };
 /** @type {Column[]} */
 const COLUMNS = [
   { title: 'Name', startsLow: true, key: ({ name }) => name || '~', cell: ({ id, name }) => h('a', { href: `#/group/${id}` }, name || groupName(id, '')) },
@@ -39,7 +41,7 @@ const COLUMNS = [
   { title: 'Size', key: ({ bytes = -1 }) => bytes, cell: ({ bytes }) => bytes === undefined ? null : size(bytes) },
   limits('Quota', 'quota', size),
   { title: 'Used', key: share, cell: tenant => tenant.quota ? `${Math.floor(100 * share(tenant))} %` : null },
-  { title: 'Rate, units/s', key: ({ rate }) => rate, cell: ({ rate, isThrottled }) => [number(rate), isThrottled && h('span.toned.LAGGING', ' throttled')] },
+  RATE,
   limits('Rate limit', 'limit', number),
   { title: 'Nodes', startsLow: true, key: ({ nodes }) => nodes.map(node => `${node}`.padStart(10)).join(), cell: ({ nodes }) => nodes.join(', ') },
 ];
@@ -65,14 +67,15 @@ export async function findTenants() {
 export class TenantTable {
   /** @type {Tenant[]} */
   tenants = [];
-  column = COLUMNS[0];
-  isRising = true;
+  /** The link `#/load` shows the busiest tenants first. */
+  column = location.hash === '#/load' ? RATE : COLUMNS[0];
+  isRising = this.column !== RATE;
   page = 0;
 
   search = h('input', { type: 'search', 'aria-label': 'Search tenants', placeholder: 'Search by name or id', oninput: () => this.draw(0) });
   pager = h('div.row');
   rows = h('div');
-  element = h('section', { id: 'tenants' }, h('div.row.spread', h('div.row', h('h2', 'Tenants'), this.search), this.pager), this.rows);
+  element = h('section', { id: 'load' }, h('div.row.spread', h('div.row', h('h2', 'Tenants'), this.search), this.pager), this.rows);
 
   /**
    * @param {Tenant[]} tenants
