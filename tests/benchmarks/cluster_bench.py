@@ -10,8 +10,8 @@ import itertools
 import json
 import os
 import statistics
-import threading
 import sys
+import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
