@@ -1,6 +1,6 @@
 //! The apply stage: committed entries into the state machine, outputs to those who wait.
 //!
-//! It runs off the shard's loop, so that a slow machine delays no tick and no other shard. A group whose state
+//! Slow rounds run off the shard's loop, so that the machine delays no tick and no other shard. A group whose state
 //! fails is stopped here at once: nothing more of it reaches the machine before its state was replaced.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -13,7 +13,7 @@ use crate::error::ProposeError;
 use crate::raft::effects::Snapshot;
 use crate::shard::ApplyTask;
 use crate::snapshot::SnapshotTask;
-use crate::state_machine::{GroupError, StateError, StateMachine};
+use crate::state_machine::{GroupError, Outputs, StateError, StateMachine};
 use crate::types::{GroupId, Index, Term};
 
 /// A proposal and its result.
@@ -75,6 +75,8 @@ pub struct Applier<M, P> {
     places: FxHashMap<GroupId, Place<P>>,
     /// Groups whose state failed: nothing is applied to them before it is replaced.
     halted: BTreeSet<GroupId>,
+    /// The entries that [`Self::try_run`] has left. The next round begins with them.
+    left: Vec<(GroupId, Entry)>,
 }
 
 impl<M: StateMachine, P> Applier<M, P> {
@@ -84,13 +86,47 @@ impl<M: StateMachine, P> Applier<M, P> {
             machine,
             places: FxHashMap::default(),
             halted: BTreeSet::new(),
+            left: Vec::new(),
         }
     }
 
     /// Does a round of tasks: all entries of all groups in one call of the machine, or in one for
     /// each stretch between snapshots.
     pub fn run(&mut self, tasks: Vec<ApplyTask<P>>) -> Result<Applied<P, M::Output>, M::Error> {
-        let mut entries: Vec<(GroupId, Entry)> = Vec::new();
+        let mut round = self.run_but_last(tasks)?;
+        let mut entries = std::mem::take(&mut self.left);
+        self.apply(&mut entries, &mut round)?;
+        Ok(round)
+    }
+
+    /// The same for entries and waiters alone, as far as the machine takes them without waiting.
+    pub(crate) fn try_run(
+        &mut self,
+        tasks: Vec<ApplyTask<P>>,
+    ) -> Result<Applied<P, M::Output>, M::Error> {
+        let mut round = self.run_but_last(tasks)?;
+        let mut entries = std::mem::take(&mut self.left);
+        entries.retain(|(group, _)| !self.halted.contains(group));
+        if !entries.is_empty() {
+            let outputs = self.machine.try_apply(&entries)?;
+            self.left = entries.split_off(outputs.len());
+            self.on_outputs(&entries, outputs, &mut round);
+        }
+        Ok(round)
+    }
+
+    /// A task that applies what [`Self::try_run`] has left.
+    pub(crate) fn remainder(&self) -> Option<ApplyTask<P>> {
+        let (group, _) = self.left.first()?;
+        Some(ApplyTask::Apply(*group, Vec::new()))
+    }
+
+    /// Leaves the last stretch of entries in `left`.
+    fn run_but_last(
+        &mut self,
+        tasks: Vec<ApplyTask<P>>,
+    ) -> Result<Applied<P, M::Output>, M::Error> {
+        let mut entries = std::mem::take(&mut self.left);
         let mut round = Applied::default();
         for task in tasks {
             match task {
@@ -158,7 +194,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 }
             }
         }
-        self.apply(&mut entries, &mut round)?;
+        self.left = entries;
         Ok(round)
     }
 
@@ -175,6 +211,16 @@ impl<M: StateMachine, P> Applier<M, P> {
         }
         let entries = std::mem::take(entries);
         let outputs = self.machine.apply(&entries)?;
+        self.on_outputs(&entries, outputs, round);
+        Ok(())
+    }
+
+    fn on_outputs(
+        &mut self,
+        entries: &[(GroupId, Entry)],
+        outputs: Outputs<M::Output>,
+        round: &mut Applied<P, M::Output>,
+    ) {
         assert_eq!(outputs.len(), entries.len(), "one result for each entry");
         let mut outputs = outputs.into_iter();
         for run in entries.chunk_by(|one, next| one.0 == next.0) {
@@ -208,7 +254,6 @@ impl<M: StateMachine, P> Applier<M, P> {
                 self.halt(group, index, error, round);
             }
         }
-        Ok(())
     }
 
     /// The group's state fails at this entry: told once.
@@ -350,7 +395,7 @@ mod tests {
     use crate::block::{Block, EntryKind};
     use crate::raft::membership::Membership;
     use crate::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
-    use crate::state_machine::{Outputs, RestoreError};
+    use crate::state_machine::RestoreError;
 
     /// Tells each entry's index.
     struct Indexes;

@@ -1,6 +1,6 @@
 //! Threads around the shards and the apply stage: what an embedding service calls.
 //!
-//! Each shard has two threads: one runs [`Shard::turn`] over its mailbox, one applies (`applying`). A few more, for all
+//! Each shard has two threads: one runs [`Shard::turn`] over its mailbox (`turns`), one applies (`applying`). A few more, for all
 //! shards, work on snapshots, read old entries, and tell the state machine that time passes. A proposal takes one lock, that of its shard's mailbox,
 //! for a push.
 
@@ -20,6 +20,7 @@ mod stalls;
 mod status;
 mod threads;
 mod timeline;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,17 +40,16 @@ use self::observer::Observer;
 use self::places::Places;
 pub use self::requests::Pending;
 use self::saves::{Saves, Work};
-use self::stalls::Stall;
 use self::threads::Thread;
-use self::timeline::Timelines;
 pub use self::timeline::{Stage, Timeline};
+use self::turns::Turns;
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::description::{Description, Standing};
 use crate::error::{ChangeMembershipError, ReadError, StartError};
 use crate::events::{EventSink, GroupEvent};
 use crate::leading::Leading;
-use crate::mailbox::{IDLE_ITEMS, Mailbox};
+use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
@@ -62,6 +62,9 @@ use crate::traits::{
     ConnectionKind, ConnectionState, Log, LogError, PeerAddress, StoredGroup, Transport, Unsent,
 };
 use crate::types::{GroupId, Index, Moment, NodeId};
+
+/// A turn with more messages is a batch already, so none of them is deferred.
+const MOST_DEFERRED: usize = 16;
 
 /// The client that waits for a proposal's result; one that has left needs none.
 type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
@@ -114,6 +117,7 @@ struct Inner<M: StateMachine> {
     /// From here on shards count time.
     begin: Instant,
     shards: Vec<ShardBox<M>>,
+    turns: Vec<Turns<M>>,
     places: Places,
     worked: Vec<Worked>,
     /// For each shard, what it does at its next tick.
@@ -149,6 +153,7 @@ impl<M: StateMachine> Host<M> {
         let inner = Arc::new(Inner {
             begin: Instant::now(),
             shards: (0..count).map(|_| Mailbox::default()).collect(),
+            turns: (0..count).map(|_| Turns::new()).collect(),
             places: Places::default(),
             chores: (0..count).map(|_| Mutex::default()).collect(),
             worked: (0..count).map(|_| Worked::default()).collect(),
@@ -387,59 +392,14 @@ impl<M: StateMachine> Inner<M> {
         Ok(())
     }
 
-    fn run_shard(&self, at: usize, mut shard: Shard<Proposal<M>, Read>) {
-        let mut inputs = Vec::new();
-        let mut now = Instant::now();
-        let mut next_tick = now + self.config.tick;
-        let mut unsent = Vec::new();
-        let mut timelines = Timelines::default();
-        let mut stall = Stall::default();
-        loop {
-            timelines.on_inputs(&inputs, now);
-            self.metrics.turns.inc();
-            let time = ShardInput::Time(moment(now - self.begin, self.config.tick));
-            // Before all else: a leader must not go on behind a gap. Dropped appends cause no turn of their own.
-            let first = [time, ShardInput::Unsent(unsent)];
-            let effects = shard.turn(first.into_iter().chain(inputs.drain(..)));
-            self.metrics.visits.inc_by(effects.visits);
-            timelines.on_effects(&effects, now);
-            let wants_turn = effects.wants_turn;
-            unsent = self.carry_out(at, effects);
-            self.worked[at].add(now.elapsed());
-            // Also who wants a turn takes what waits. Else one group that wants them without end would stop all others.
-            let is_open = if wants_turn {
-                self.shards[at].take_at_once(&mut inputs)
-            } else {
-                self.shards[at].take(&mut inputs, Some(next_tick))
-            };
-            if !is_open {
-                break;
-            }
-            now = Instant::now(); // after the requests came: a lease that holds now held when they were made
-            if now >= next_tick {
-                inputs.push(ShardInput::Tick);
-                inputs.shrink_to(IDLE_ITEMS);
-                for (group, chore) in std::mem::take(&mut *self.chores[at].lock()) {
-                    match chore {
-                        Chore::ShortenLog(kept) => shard.shorten_log(group, kept),
-                        Chore::Discard => shard.discard(group),
-                    }
-                }
-                self.check_stall(at, shard.log_wait_ticks(), &mut stall);
-                timelines.tend();
-                self.shards[at].tend();
-                self.appliers[at].mailbox.tend();
-                // A pause is one tick, however long: time we did not see must not make us campaign. And two
-                // ticks are never closer than a period: followers count their promises to a leader in them.
-                next_tick = now + self.config.tick;
-            }
-        }
-        self.appliers[at].mailbox.close();
-    }
-
     /// In this order: the log first, so that what is sent is at least on its way to the disk; then watchers, and clients
     /// last: who is told that a group is not here can learn where it is. Returns the appends that were not sent.
-    fn carry_out(&self, at: usize, effects: TurnEffects<Proposal<M>, Read>) -> Vec<Unsent> {
+    fn carry_out(
+        &self,
+        at: usize,
+        shard: &Shard<Proposal<M>, Read>,
+        effects: TurnEffects<Proposal<M>, Read>,
+    ) -> Vec<Unsent> {
         if let Some(batch) = effects.write
             && let Err(error) = self.parts.log.append(batch)
         {
@@ -459,8 +419,10 @@ impl<M: StateMachine> Inner<M> {
         }
         let unsent = if effects.send.is_empty() {
             Vec::new()
-        } else {
+        } else if effects.send.len() > MOST_DEFERRED {
             transport.send(effects.send)
+        } else {
+            transport.send_deferring(effects.send, &|envelope| shard.may_defer(envelope))
         };
         for envelope in effects.send_snapshots {
             transport.send_snapshot(envelope);

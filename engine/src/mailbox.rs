@@ -22,6 +22,18 @@ struct State<T> {
     closed: bool,
     /// What waits has woken nobody.
     is_quiet: bool,
+    owner: Owner,
+}
+
+/// What the thread that calls [`Mailbox::take`] does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Owner {
+    Awake,
+    Asleep,
+    /// It sleeps while a borrower takes the items. `is_due`: its deadline has passed meanwhile.
+    Replaced {
+        is_due: bool,
+    },
 }
 
 /// What an item counts for, or a lane may hold.
@@ -61,6 +73,7 @@ impl<T> Default for Mailbox<T> {
             weights: [Weight::default(); 2],
             closed: false,
             is_quiet: false,
+            owner: Owner::Awake,
         };
         Self {
             state: Mutex::new(state),
@@ -90,12 +103,9 @@ impl<T> Mailbox<T> {
         if state.closed {
             return Err(items);
         }
-        let is_first = state.items.is_empty() || state.is_quiet;
         state.items.append(&mut items);
         state.is_quiet = false;
-        if is_first {
-            self.wake.notify_one();
-        }
+        self.wake_owner(&mut state);
         Ok(())
     }
 
@@ -119,7 +129,7 @@ impl<T> Mailbox<T> {
     pub fn tend(&self) {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.is_quiet) {
-            self.wake.notify_one();
+            self.wake_owner(&mut state);
         }
         if state.items.is_empty() {
             state.items.shrink_to(IDLE_ITEMS);
@@ -147,8 +157,43 @@ impl<T> Mailbox<T> {
 
     fn put(&self, state: &mut State<T>, item: T) {
         state.items.push(item);
-        if state.items.len() == 1 || std::mem::take(&mut state.is_quiet) {
+        state.is_quiet = false;
+        self.wake_owner(state);
+    }
+
+    fn wake_owner(&self, state: &mut State<T>) {
+        if state.owner == Owner::Asleep {
+            state.owner = Owner::Awake;
             self.wake.notify_one();
+        }
+    }
+
+    /// Takes the place of a sleeping owner, which then sleeps until [`Self::give_back`].
+    pub(crate) fn borrow(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_free = state.owner == Owner::Asleep;
+        if is_free {
+            state.owner = Owner::Replaced { is_due: false };
+        }
+        is_free
+    }
+
+    /// As [`Self::take_at_once`], for a borrower. False: `is_wanted` has refused the items.
+    pub(crate) fn take_if(&self, items: &mut Vec<T>, is_wanted: impl FnOnce(&[T]) -> bool) -> bool {
+        let mut state = self.state.lock();
+        is_wanted(&state.items) && Self::hand_over(&mut state, items)
+    }
+
+    /// Ends a borrow. The owner wakes if it has anything to do.
+    pub(crate) fn give_back(&self, has_work: bool) {
+        let mut state = self.state.lock();
+        let was = std::mem::replace(&mut state.owner, Owner::Asleep);
+        if has_work
+            || was == (Owner::Replaced { is_due: true })
+            || state.closed
+            || !state.items.is_empty()
+        {
+            self.wake_owner(&mut state);
         }
     }
 
@@ -158,16 +203,20 @@ impl<T> Mailbox<T> {
         let mut state = self.state.lock();
         let was_empty = state.items.is_empty();
         if was_empty && !state.closed {
+            state.owner = Owner::Asleep;
             give_way(&mut state);
         }
-        while state.items.is_empty() && !state.closed {
-            match deadline {
-                None => self.wake.wait(&mut state),
-                Some(at) => {
-                    if self.wake.wait_until(&mut state, at).timed_out() {
-                        break;
-                    }
+        let mut is_due = false;
+        loop {
+            match (state.owner, deadline) {
+                (Owner::Awake, _) => break,
+                (Owner::Asleep, _) if is_due => state.owner = Owner::Awake,
+                (Owner::Replaced { .. }, _) if is_due => {
+                    state.owner = Owner::Replaced { is_due };
+                    self.wake.wait(&mut state);
                 }
+                (_, None) => self.wake.wait(&mut state),
+                (_, Some(at)) => is_due = self.wake.wait_until(&mut state, at).timed_out(),
             }
         }
         if was_empty {
@@ -203,7 +252,9 @@ impl<T> Mailbox<T> {
 
     /// Takes nothing new; what waits can still be taken.
     pub fn close(&self) {
-        self.state.lock().closed = true;
+        let mut state = self.state.lock();
+        state.closed = true;
+        self.wake_owner(&mut state);
         self.wake.notify_all();
     }
 }
@@ -212,4 +263,47 @@ impl<T> Mailbox<T> {
 /// served together with the rest. Where processors are free it takes no time.
 fn give_way<T>(state: &mut MutexGuard<'_, State<T>>) {
     MutexGuard::unlocked(state, std::thread::yield_now);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_owner_returns_only_after_the_borrower_and_with_what_that_has_left() {
+        // Without a deadline an item ends the owner's wait. With one, the deadline passes during the borrow.
+        for (patience, left) in [(None, vec![2]), (Some(Duration::from_millis(5)), vec![])] {
+            let mailbox = Mailbox::default();
+            assert!(!mailbox.borrow(), "its owner is awake");
+            let (returned, returns) = std::sync::mpsc::channel();
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    let mut items = Vec::new();
+                    while mailbox.take(&mut items, patience.map(|time| Instant::now() + time)) {
+                        returned
+                            .send(std::mem::take(&mut items))
+                            .expect("the test listens");
+                    }
+                });
+                while !mailbox.borrow() {
+                    std::thread::yield_now();
+                }
+                returns.try_iter().for_each(drop);
+                mailbox.push(1).expect("open");
+                let early = returns.recv_timeout(Duration::from_millis(50)).ok();
+                let (is_lent_twice, mut taken) = (mailbox.borrow(), Vec::new());
+                mailbox.take_if(&mut taken, |_| true);
+                mailbox.push_all(left.clone()).expect("open");
+                mailbox.give_back(false);
+                let late = returns.recv_timeout(Duration::from_secs(120)).ok();
+                mailbox.close();
+                assert_eq!(
+                    (early, is_lent_twice, taken, late),
+                    (None, false, vec![1], Some(left))
+                );
+            });
+        }
+    }
 }

@@ -228,6 +228,13 @@ impl<P, R> Shard<P, R> {
         std::mem::take(&mut self.turn.out)
     }
 
+    /// Whether no client waits for a message of the last turn, so that it may be delayed.
+    #[doc(hidden)]
+    pub fn may_defer(&self, envelope: &Envelope) -> bool {
+        let replica = self.groups.get(&envelope.group);
+        replica.is_some_and(|replica| replica.raft.may_defer(envelope.to, &envelope.message))
+    }
+
     fn on_input(&mut self, input: ShardInput<P, R>) {
         if !input.is_frequent() {
             self.run_steps();

@@ -69,6 +69,26 @@ pub trait StateMachine: Send + Sync + 'static {
         false
     }
 
+    /// Whether [`StateMachine::try_apply`] and the host's event sink may be called on any thread, also within an async
+    /// runtime. Callers then run idle shards themselves.
+    #[doc(hidden)]
+    fn runs_on_any_thread(&self) -> bool {
+        false
+    }
+
+    /// As [`StateMachine::apply`], up to the first entry that would wait or take long. That entry and all later ones get no output.
+    #[doc(hidden)]
+    fn try_apply(
+        &self,
+        entries: &[(GroupId, Entry)],
+    ) -> Result<Outputs<Self::Output>, Self::Error> {
+        if self.applies_inline() {
+            self.apply(entries)
+        } else {
+            Ok(Vec::new())
+        }
+    }
+
     /// A snapshot of this group is wanted soon. Called on a thread that may wait: a machine that has to load the state first
     /// does it here.
     fn prepare_snapshot(&self, group: GroupId) {

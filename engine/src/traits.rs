@@ -157,6 +157,12 @@ pub trait LogObserver: Send + Sync + 'static {
     /// All batches of `shard` up to `ticket` are on stable storage.
     fn on_durable(&self, shard: u32, ticket: u64);
 
+    /// The same from a writer that has nothing else to do. The observer may work briefly, and may append.
+    #[doc(hidden)]
+    fn run_durable(&self, shard: u32, ticket: u64) {
+        self.on_durable(shard, ticket);
+    }
+
     /// A write or sync failed; nothing becomes durable any more.
     fn on_fenced(&self, error: &LogError);
 
@@ -235,6 +241,16 @@ pub trait Transport: Send + Sync + 'static {
     /// leaders need not find that out from the peer: see [`Unsent`].
     fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent>;
 
+    /// The same, but the messages that `may_defer` accepts may wait some milliseconds. Other groups may overtake them.
+    #[doc(hidden)]
+    fn send_deferring(
+        &self,
+        envelopes: Vec<Envelope>,
+        _may_defer: &dyn Fn(&Envelope) -> bool,
+    ) -> Vec<Unsent> {
+        self.send(envelopes)
+    }
+
     /// Sends the file of the snapshot that this [`crate::raft::message::Message::InstallSnapshot`]
     /// names, on a connection of its own, and with it the message; never blocks. Always ends with
     /// one [`TransportObserver::on_snapshot_sending`] that is not `Started`.
@@ -285,6 +301,12 @@ pub enum ConnectionKind {
 pub trait TransportObserver: Send + Sync + 'static {
     /// Checked messages from one peer: `from` is the connection's node, `to` is this node.
     fn on_messages(&self, envelopes: Vec<Envelope>);
+
+    /// The same from a caller that holds no lock. The observer may work briefly, and may call the transport.
+    #[doc(hidden)]
+    fn run_messages(&self, envelopes: Vec<Envelope>) {
+        self.on_messages(envelopes);
+    }
 
     /// An outgoing connection to `node` changed.
     fn on_connection(

@@ -26,6 +26,9 @@ pub(crate) struct PendingBatch {
     pub(crate) is_closed: bool,
 }
 
+/// The items of a few appends.
+const USUAL_ITEM_BYTES: usize = 256;
+
 impl PendingBatch {
     /// An empty batch; `buffer` is one to use again.
     pub(crate) fn new(sequence: u64, mut buffer: PageBuffer) -> Self {
@@ -34,7 +37,7 @@ impl PendingBatch {
         Self {
             sequence,
             buffer,
-            items: Vec::new(),
+            items: Vec::with_capacity(USUAL_ITEM_BYTES),
             item_count: 0,
             moved_bytes: 0,
             acks: Vec::new(),

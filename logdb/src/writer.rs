@@ -31,6 +31,8 @@ use crate::state::State;
 
 /// Bytes written between two looks at free space, and at what the background could do.
 const CHECK_BYTES: u64 = 1 << 20;
+/// After a batch up to this size, an idle writer lends its thread to the observer.
+const SMALL_BATCH_BYTES: u64 = 32 << 10;
 /// Batches of full size that may wait for the writer before the log refuses new entries.
 const QUEUED_BATCHES: u64 = 8;
 
@@ -224,7 +226,11 @@ impl Writer {
         let observer = self.shared.observer.lock().clone();
         if let Some(observer) = observer {
             for (shard, ticket) in &batch.acks {
-                observer.on_durable(*shard, *ticket);
+                if bytes <= SMALL_BATCH_BYTES && self.shared.state.lock().pending.is_empty() {
+                    observer.run_durable(*shard, *ticket);
+                } else {
+                    observer.on_durable(*shard, *ticket);
+                }
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Which thread runs a shard's apply stage.
 //!
-//! The stage has a thread of its own, so that a slow state machine delays no heartbeat. For a machine that
-//! [applies inline](StateMachine::applies_inline) the shard's thread does short rounds itself, but only while the
+//! The stage has a thread of its own, so that a slow state machine delays no heartbeat. The shard's turn does
+//! short rounds itself, as far as the machine [can without waiting](StateMachine::try_apply), but only while the
 //! stage's thread has nothing left: tasks keep their order.
 
 use std::sync::Arc;
@@ -22,7 +22,12 @@ use crate::traits::LogError;
 const TICK_SHARE: u32 = 10;
 /// It never applies more bytes in one turn, however quick the last round was.
 const MOST_INLINE_BYTES: usize = 1 << 20;
+/// The largest round for [`StateMachine::try_apply`] of any other machine.
+const MOST_TRIED_BYTES: usize = 128 << 10;
+const MOST_TRIED_ENTRIES: u64 = 64;
 
+type Round<M> =
+    Result<Applied<Proposal<M>, <M as StateMachine>::Output>, <M as StateMachine>::Error>;
 type Tasks<M> = Vec<ApplyTask<Proposal<M>>>;
 
 /// The apply stage of one shard.
@@ -46,6 +51,18 @@ impl<M: StateMachine> ApplyStage<M> {
             queued: AtomicUsize::new(0),
             inline_entries: AtomicU64::new(0),
             since: Mutex::default(),
+        }
+    }
+
+    fn queue(&self, tasks: Tasks<M>, is_urgent: bool) {
+        self.queued.fetch_add(tasks.len(), Ordering::Relaxed);
+        let pushed = if is_urgent {
+            self.mailbox.push_all(tasks)
+        } else {
+            self.mailbox.push_quietly(tasks)
+        };
+        if pushed.is_err() {
+            tracing::debug!("entries to be applied while stopping");
         }
     }
 
@@ -87,32 +104,35 @@ impl<M: StateMachine> Inner<M> {
         });
         self.metrics.committed.inc_by(entries);
         let stage = &self.appliers[at];
-        let is_short = !has_other_work
-            && bytes <= MOST_INLINE_BYTES
-            && entries <= stage.inline_entries.load(Ordering::Relaxed);
-        if is_short
-            && self.parts.machine.applies_inline()
-            && stage.queued.load(Ordering::Acquire) == 0
-        {
+        let machine = &self.parts.machine;
+        let is_short = if machine.applies_inline() {
+            bytes <= MOST_INLINE_BYTES && entries <= stage.inline_entries.load(Ordering::Relaxed)
+        } else {
+            machine.runs_on_any_thread()
+                && bytes <= MOST_TRIED_BYTES
+                && entries <= MOST_TRIED_ENTRIES
+        };
+        if is_short && !has_other_work && stage.queued.load(Ordering::Acquire) == 0 {
             return tasks;
         }
-        stage.queued.fetch_add(tasks.len(), Ordering::Relaxed);
         // A waiter alone wakes no thread: it has time until its entry comes, or the next tick.
-        let pushed = if entries > 0 || has_other_work {
-            stage.mailbox.push_all(tasks)
-        } else {
-            stage.mailbox.push_quietly(tasks)
-        };
-        if pushed.is_err() {
-            tracing::debug!("entries to be applied while stopping");
-        }
+        stage.queue(tasks, entries > 0 || has_other_work);
         Vec::new()
     }
 
-    /// Runs a round on the shard's thread.
+    /// Runs a round within the shard's turn. The stage's thread gets what the machine leaves.
     pub(super) fn apply_inline(&self, at: usize, tasks: Tasks<M>) {
-        if !tasks.is_empty() {
-            self.apply_round(at, tasks);
+        if tasks.is_empty() {
+            return;
+        }
+        let mut remainder = None;
+        self.apply_round(at, |applier| {
+            let round = applier.try_run(tasks);
+            remainder = applier.remainder();
+            round
+        });
+        if let Some(task) = remainder {
+            self.appliers[at].queue(vec![task], true);
         }
     }
 
@@ -122,22 +142,18 @@ impl<M: StateMachine> Inner<M> {
         let mut tasks = Vec::new();
         while stage.mailbox.take(&mut tasks, None) {
             let (begin, count) = (Instant::now(), tasks.len());
-            self.apply_round(at, std::mem::take(&mut tasks));
+            self.apply_round(at, |applier| applier.run(std::mem::take(&mut tasks)));
             stage.queued.fetch_sub(count, Ordering::Release);
             self.worked[at].add(begin.elapsed());
         }
         stage.abandon();
     }
 
-    fn apply_round(&self, at: usize, tasks: Tasks<M>) {
+    fn apply_round(&self, at: usize, run: impl FnOnce(&mut Applier<M, Proposal<M>>) -> Round<M>) {
         let stage = &self.appliers[at];
         let begin = Instant::now();
         *stage.since.lock() = Some(begin);
-        let round = stage
-            .applier
-            .lock()
-            .as_mut()
-            .map(|applier| applier.run(tasks));
+        let round = stage.applier.lock().as_mut().map(run);
         *stage.since.lock() = None;
         let goes_on = match round {
             Some(Ok(round)) => {

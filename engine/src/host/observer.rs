@@ -16,6 +16,8 @@ use crate::types::{GroupId, Index, NodeId};
 
 /// How long the offer of a snapshot waits for its shard. After a refusal the leader offers it again.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
+/// The shards' own threads take a frame with more messages, in parallel.
+const MOST_RUN_MESSAGES: usize = 32;
 
 /// What log and transport tell goes to the shards' mailboxes. Weak, so that they do not keep a host
 /// alive that they belong to.
@@ -28,6 +30,13 @@ impl<M: StateMachine> LogObserver for Observer<M> {
             && shard.push(ShardInput::Durable(ticket)).is_err()
         {
             tracing::debug!("durable while stopping");
+        }
+    }
+
+    fn run_durable(&self, shard: u32, ticket: u64) {
+        let at = shard as usize;
+        if let Some(inner) = self.0.upgrade().filter(|inner| at < inner.shards.len()) {
+            inner.push_and_run(at, || self.on_durable(shard, ticket));
         }
     }
 
@@ -58,31 +67,48 @@ impl<M: StateMachine> LogObserver for Observer<M> {
     }
 }
 
+impl<M: StateMachine> Inner<M> {
+    fn by_shard(&self, envelopes: Vec<Envelope>) -> impl Iterator<Item = (usize, Vec<Envelope>)> {
+        let mut by_shard: Vec<Vec<Envelope>> = self.shards.iter().map(|_| Vec::new()).collect();
+        for envelope in envelopes {
+            by_shard[self.shard_of(envelope.group)].push(envelope);
+        }
+        by_shard
+            .into_iter()
+            .enumerate()
+            .filter(|(_, envelopes)| !envelopes.is_empty())
+    }
+
+    fn push_messages(&self, at: usize, envelopes: Vec<Envelope>) {
+        let limit = Weight {
+            count: self.config.inbox_messages,
+            bytes: self.config.queue_bytes / self.shards.len(),
+        };
+        let count = envelopes.len();
+        let bytes = envelopes.iter().map(|e| e.message.payload_bytes()).sum();
+        let (input, weight) = (ShardInput::Messages(envelopes), Weight { count, bytes });
+        if (self.shards[at].push_bounded(input, Lane::Messages, weight, limit)).is_err() {
+            self.metrics.dropped_messages.inc_by(count as u64);
+        }
+    }
+}
+
 impl<M: StateMachine> TransportObserver for Observer<M> {
     fn on_messages(&self, envelopes: Vec<Envelope>) {
-        let Some(inner) = self.0.upgrade() else {
-            return;
-        };
-        let mut by_shard: Vec<Vec<Envelope>> = inner.shards.iter().map(|_| Vec::new()).collect();
-        for envelope in envelopes {
-            by_shard[inner.shard_of(envelope.group)].push(envelope);
-        }
-        let limit = Weight {
-            count: inner.config.inbox_messages,
-            bytes: inner.config.queue_bytes / inner.shards.len(),
-        };
-        for (shard, envelopes) in inner.shards.iter().zip(by_shard) {
-            let count = envelopes.len();
-            let bytes = envelopes.iter().map(|e| e.message.payload_bytes()).sum();
-            let weight = Weight { count, bytes };
-            let input = ShardInput::Messages(envelopes);
-            if count > 0
-                && shard
-                    .push_bounded(input, Lane::Messages, weight, limit)
-                    .is_err()
-            {
-                inner.metrics.dropped_messages.inc_by(count as u64);
+        if let Some(inner) = self.0.upgrade() {
+            for (at, envelopes) in inner.by_shard(envelopes) {
+                inner.push_messages(at, envelopes);
             }
+        }
+    }
+
+    fn run_messages(&self, envelopes: Vec<Envelope>) {
+        let is_small = envelopes.len() <= MOST_RUN_MESSAGES;
+        let Some(inner) = self.0.upgrade().filter(|_| is_small) else {
+            return self.on_messages(envelopes);
+        };
+        for (at, envelopes) in inner.by_shard(envelopes) {
+            inner.push_and_run(at, || inner.push_messages(at, envelopes));
         }
     }
 

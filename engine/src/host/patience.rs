@@ -49,8 +49,8 @@ impl<M: StateMachine> Host<M> {
         let deadline = after(patience);
         let mut backoff = Backoff::between(RETRY_MIN, RETRY_MAX);
         loop {
-            let proposal = self.propose_once(group, command.clone(), timeline.cloned());
-            match timeout_at(deadline, proposal).await {
+            let propose = || self.propose_once(group, command.clone(), timeline.cloned());
+            match timeout_at(deadline, self.inner.call(group, propose)).await {
                 Ok(Err(
                     ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)
                     | ProposeError::Replaced,
@@ -73,7 +73,7 @@ impl<M: StateMachine> Host<M> {
         let deadline = after(patience);
         let mut backoff = Backoff::between(RETRY_MIN, RETRY_MAX);
         loop {
-            match timeout_at(deadline, self.read_index(group)).await {
+            match timeout_at(deadline, self.inner.call(group, || self.read_index(group))).await {
                 Ok(Err(
                     ReadError::Refused(Refusal::NoLeader | Refusal::Transferring) | ReadError::Lost,
                 )) if Instant::now() + RETRY_MAX < deadline => backoff.pause().await,

@@ -82,10 +82,11 @@ const MOST_FETCHES: usize = 32;
 impl<M: StateMachine> Inner<M> {
     /// What waits for the thread is dropped, so that its callers learn that nobody answers, and all shards
     /// stop serving.
-    fn on_death(&self, thread: Thread) {
+    pub(super) fn on_death(&self, thread: Thread) {
         tracing::error!(%thread, "a thread died of a broken invariant: this node stops serving");
         match thread {
             Thread::Shard(at) => {
+                self.turns[at].end();
                 self.shards[at].abandon();
                 self.appliers[at].mailbox.close();
                 // Its replicas make no last call: resting peers learn of it by the end of the connections.

@@ -53,6 +53,10 @@ pub struct Leader {
     pub(super) timeout_now_due: bool,
     /// Somebody was told to campaign in this term, whatever became of it.
     pub(super) timeout_now_sent: bool,
+    /// The voter that was the first to acknowledge the last entry or read round.
+    pub(super) fastest: Option<NodeId>,
+    /// The follower that this turn's quorum does without: see [`super::spare`].
+    pub(super) spare: Option<NodeId>,
     heartbeat_elapsed: u32,
     /// Where the log ended when heartbeats were last due.
     last_at_heartbeat: Index,
@@ -175,6 +179,8 @@ impl Group {
             is_leaving: false,
             timeout_now_due: false,
             timeout_now_sent: false,
+            fastest: None,
+            spare: None,
             heartbeat_elapsed: 0,
             last_at_heartbeat: last,
             spared_ticks: 0,
@@ -333,6 +339,9 @@ impl Group {
         };
         peer.on_word(leader.ticks);
         peer.on_heartbeat_response(last);
+        if leader.reads.awaits(read_round) && self.configuration.votes(from) {
+            leader.fastest = Some(from);
+        }
         leader.reads.on_echo(from, read_round);
         self.advance_reads();
     }

@@ -36,6 +36,7 @@ pub mod replicate;
 pub mod rest;
 #[cfg(feature = "scenarios")]
 pub mod scenarios;
+mod spare;
 pub mod stateless;
 mod strangers;
 mod terms;

@@ -251,6 +251,11 @@ impl Progress {
         self.awaited = self.awaited.max(index);
     }
 
+    /// Whether a client at the peer waits for an entry or a commit index.
+    pub(super) fn has_client(&self) -> bool {
+        self.awaited > self.matched.min(self.sent_commit)
+    }
+
     /// Whether the peer waits for a newer commit index than it was sent. All peers wait for `urgent`.
     pub(super) fn awaits_commit(&self, urgent: Index) -> bool {
         self.sent_commit < self.awaited.max(urgent)

@@ -125,6 +125,11 @@ impl ReadRounds {
         self.open.is_some()
     }
 
+    /// Whether an echo of this round counts for the waiting reads.
+    pub(super) fn awaits(&self, round: u64) -> bool {
+        self.open.as_ref().is_some_and(|open| open.round <= round)
+    }
+
     /// The peer has to echo anew before the group rests.
     pub(super) fn forget_echo(&mut self, id: NodeId) {
         self.echoed.remove(&id);

@@ -79,6 +79,12 @@ impl Group {
         let Some(peer) = leader.peers.get(&from) else {
             return;
         };
+        let is_behind = |(&id, other): (&NodeId, &Progress)| {
+            id == from || other.matched < peer.matched || !self.configuration.votes(id)
+        };
+        if self.configuration.votes(from) && leader.peers.iter().all(is_behind) {
+            leader.fastest = Some(from);
+        }
         if leader.transferee == Some(from) && peer.matched == last {
             leader.timeout_now_due = true;
         }
@@ -134,12 +140,13 @@ impl Group {
 
     /// A client at a peer waits until this entry is applied there.
     pub(super) fn await_commit(&mut self, at: NodeId, index: Index) {
-        if self.limits.commit_notice == CommitNotice::OnDemand
-            && let Role::Leader(leader) = &mut self.role
+        if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&at)
         {
             peer.await_commit(index);
-            if peer.can_bump_commit(index.min(self.log.commit())) {
+            if self.limits.commit_notice == CommitNotice::OnDemand
+                && peer.can_bump_commit(index.min(self.log.commit()))
+            {
                 peer.want(Wanted::Append);
             }
         }
@@ -219,9 +226,11 @@ impl Group {
         }
         self.log.seal();
         let end_for_witnesses = self.end_for_witnesses();
+        let spare = self.choose_spare();
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
+        leader.spare = spare;
         let mut peers = std::mem::take(&mut leader.peers);
         for (&to, peer) in &mut peers {
             let mut wanted = std::mem::take(&mut peer.wanted);

@@ -44,6 +44,10 @@ pub struct Driven {
     pub outbox: Vec<Envelope>,
     /// The same with the snapshots that they name.
     snapshots: Vec<Envelope>,
+    /// For each message of `outbox`, whether it may be deferred. Only [`Self::defers`] fills it.
+    pub may_wait: Vec<bool>,
+    pub defers: bool,
+    pub last_read: Option<Index>,
     /// Appends that the transport has dropped; `None`: it drops none.
     pub dropped: Option<usize>,
     /// How often turns looked at a replica.
@@ -81,6 +85,9 @@ impl Driven {
             inbox: Vec::new(),
             outbox: Vec::new(),
             snapshots: Vec::new(),
+            may_wait: Vec::new(),
+            defers: false,
+            last_read: None,
             dropped: None,
             visits: 0,
             applied: BTreeMap::new(),
@@ -121,6 +128,9 @@ impl Driven {
                 self.inbox.push(ShardInput::Unsent(unsent));
             }
         } else {
+            let judged = effects.send.iter().filter(|_| self.defers);
+            self.may_wait
+                .extend(judged.map(|envelope| self.shard.may_defer(envelope)));
             self.outbox.extend(effects.send);
         }
         self.for_shards
@@ -135,6 +145,7 @@ impl Driven {
             if matches!(result, Err(ReadError::Lost)) {
                 self.lost_reads.push(read);
             }
+            self.last_read = result.ok();
         }
         for answer in effects.answers {
             answer.deliver();

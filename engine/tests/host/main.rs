@@ -7,6 +7,7 @@
 )]
 
 mod answers;
+mod borrowing;
 mod deaths;
 mod discard;
 mod driven;
@@ -19,6 +20,7 @@ mod requests;
 mod rests;
 mod shards;
 mod snapshots;
+mod spare;
 mod strangers;
 mod support;
 mod turns;

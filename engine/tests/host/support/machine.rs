@@ -42,6 +42,8 @@ pub struct Machine {
     /// It cannot tell what it has applied of this group.
     pub damaged: Mutex<Option<GroupId>>,
     pub snapshot_bytes: Mutex<u64>,
+    /// Any thread may apply a command that does not begin with `slow`.
+    pub runs_anywhere: Mutex<bool>,
     pub is_inline: Mutex<bool>,
     /// Each command, and the name of the thread that applied it.
     pub seen: Mutex<Vec<(Bytes, String)>>,
@@ -117,6 +119,17 @@ impl StateMachine for Machine {
             Ok(entry.payload.clone())
         };
         Ok(entries.iter().map(apply).collect())
+    }
+
+    fn runs_on_any_thread(&self) -> bool {
+        *self.runs_anywhere.lock()
+    }
+
+    fn try_apply(&self, entries: &[(GroupId, Entry)]) -> io::Result<Outputs<Bytes>> {
+        let slow = entries
+            .iter()
+            .position(|(_, entry)| entry.payload.starts_with(b"slow"));
+        self.apply(&entries[..slow.unwrap_or(entries.len())])
     }
 
     fn applies_inline(&self) -> bool {

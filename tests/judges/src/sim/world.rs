@@ -323,6 +323,26 @@ impl World {
         }
     }
 
+    /// In runs with delays, each message that may be deferred leaves a tick late: ten times as late as in the transport.
+    fn send(&mut self, at: usize, shard: usize, envelopes: Vec<Envelope>) {
+        let (node, faults) = (&self.nodes[at], self.faults);
+        let process = node.process.as_ref().filter(|_| faults.has(Fault::Delay));
+        let may_defer = |envelope: &Envelope| {
+            process.is_some_and(|process| process.shards[shard].may_defer(envelope))
+        };
+        let (deferred, urgent): (Vec<_>, _) = envelopes.into_iter().partition(may_defer);
+        for (tick, envelopes) in [(self.tick, urgent), (self.tick + 1, deferred)] {
+            self.network.send(
+                tick,
+                node.incarnation,
+                envelopes,
+                faults,
+                &mut self.rng,
+                &mut self.counters,
+            );
+        }
+    }
+
     /// As the host does it, in the same order.
     fn carry_out(&mut self, at: usize, shard: usize, effects: TurnEffects<OpId, OpId>) {
         let id = self.nodes[at].id;
@@ -352,16 +372,7 @@ impl World {
             self.invariants.on_send(envelope);
         }
         self.return_unsent(at, shard, &effects.send);
-        let (faults, tick) = (self.faults, self.tick);
-        let incarnation = self.nodes[at].incarnation;
-        self.network.send(
-            tick,
-            incarnation,
-            effects.send,
-            faults,
-            &mut self.rng,
-            &mut self.counters,
-        );
+        self.send(at, shard, effects.send);
         self.send_snapshots(at, effects.send_snapshots);
         for task in &effects.apply {
             match task {
