@@ -3,17 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use multiraft_engine::budget::Budget;
 use multiraft_engine::raft::message::Envelope;
 use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::codec::Item;
 use crate::error::Error;
-use crate::frame::{self, FrameBuilder, HEADER_BYTES};
+use crate::frame::{self, HEADER_BYTES};
 use crate::handshake::Peer;
 use crate::link::{Common, Link, Next};
+use crate::outlet::Outlet;
 use crate::stream::{Reader, Stream, Writer};
+use crate::woken::when_woken;
 
 /// The size of the receive buffer. Small frames share one, and a read takes them as a whole.
 const READ_BYTES: usize = 64 << 10;
@@ -32,65 +36,50 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
         ..
     } = stream;
     let common = &link.common;
+    let others = async {
+        tokio::select! {
+            result = write_frames(writer, link, generation) => result,
+            error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
+            error = common.admission.contradicted(link.node, peer.incarnation) => Err(error),
+            () = link.replaced(generation) => Err(Error::Replaced(link.node)),
+        }
+    };
     let result = tokio::select! {
         result = read_frames(reader, link, peer.incarnation) => result,
-        result = write_frames(writer, link, generation) => result,
-        error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
-        error = common.admission.contradicted(link.node, peer.incarnation) => Err(error),
-        () = link.replaced(generation) => Err(Error::Replaced(link.node)),
+        result = when_woken(others) => result,
     };
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));
 }
 
-async fn write_frames(mut writer: Writer, link: &Link, generation: u64) -> Result<(), Error> {
+async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<(), Error> {
     let Common {
         config, metrics, ..
     } = &*link.common;
+    let [frames, bytes] = [&metrics.frames_sent, &metrics.bytes_sent]
+        .map(|family| family.get_or_create(&link.label).clone());
+    let shared = Arc::new(Mutex::new(Outlet::new(writer, frames, bytes)));
+    link.share(generation, &shared);
+    let mut ping_at = Instant::now() + config.ping_period;
     loop {
-        let items = match link.next_items(generation)? {
-            Next::Items(items) => items,
-            Next::Wait(filled) => {
-                let waiting = tokio::time::timeout(config.ping_period, filled.notified());
-                if waiting.await.is_ok() {
-                    continue;
+        let mut outlet = shared.lock().await;
+        let filled = loop {
+            let flushed = timeout(config.silence_timeout * FRAME_TIMEOUTS, outlet.flush());
+            flushed.await.map_err(|_| Error::Silent)??;
+            let items = match link.next_items(generation)? {
+                Next::Items(items) => items,
+                Next::Wait(filled) if Instant::now() < ping_at => break filled,
+                Next::Wait(_) => {
+                    link.on_idle();
+                    Vec::new() // a ping
                 }
-                link.on_idle();
-                Vec::new() // a ping
-            }
+            };
+            outlet.put(&items, |item| link.on_oversized(item));
+            ping_at = Instant::now() + config.ping_period;
         };
-        for frame in frames(&items, |item| link.on_oversized(item)) {
-            let bytes: usize = frame.iter().map(Bytes::len).sum();
-            metrics.frames_sent.get_or_create(&link.label).inc();
-            let bytes_sent = &metrics.bytes_sent;
-            bytes_sent.get_or_create(&link.label).inc_by(bytes as u64);
-            let sent = writer.send_pieces(frame);
-            tokio::time::timeout(config.silence_timeout * FRAME_TIMEOUTS, sent)
-                .await
-                .map_err(|_| Error::Silent)??;
-        }
+        drop(outlet);
+        let deadline = link.deadline().map_or(ping_at, |due| due.min(ping_at));
+        timeout_at(deadline, filled.notified()).await.ok(); // either way the queue tells what is due
     }
-}
-
-/// Frames for these messages, almost always one; an empty frame, a ping, for none. A message that no frame
-/// can carry is left out and told.
-fn frames(items: &[Item], on_oversized: impl Fn(&Item)) -> Vec<Vec<Bytes>> {
-    let mut frames = Vec::new();
-    let mut builder = FrameBuilder::default();
-    for item in items {
-        if builder.push(item).is_ok() {
-            continue;
-        }
-        if !builder.is_empty() {
-            frames.push(std::mem::take(&mut builder).finish());
-        }
-        if builder.push(item).is_err() {
-            on_oversized(item);
-        }
-    }
-    if !builder.is_empty() || items.is_empty() {
-        frames.push(builder.finish());
-    }
-    frames
 }
 
 async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Result<(), Error> {
@@ -100,6 +89,7 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
         receiving,
         ..
     } = &*link.common;
+    let bytes_received = metrics.bytes_received.get_or_create(&link.label).clone();
     let silence = config.silence_timeout;
     let mut buffer = BytesMut::new();
     loop {
@@ -110,7 +100,7 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
         let body_bytes = header.meta_bytes + header.block_bytes;
         if buffer.len() < body_bytes {
             let filling = fill(&mut reader, &mut buffer, body_bytes, silence, receiving);
-            let filled = tokio::time::timeout(silence * 2 * FRAME_TIMEOUTS, filling).await;
+            let filled = timeout(silence * 2 * FRAME_TIMEOUTS, filling).await;
             filled.map_err(|_| Error::Silent)??;
         }
         let body = buffer.split_to(body_bytes).freeze();
@@ -118,8 +108,7 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
             buffer = BytesMut::new(); // an idle connection does not keep its last large frame
         }
         let received = (HEADER_BYTES + body_bytes) as u64;
-        let bytes_received = &metrics.bytes_received;
-        bytes_received.get_or_create(&link.label).inc_by(received);
+        bytes_received.inc_by(received);
         let items = frame::decode_body(header, body)?;
         if !items.is_empty() {
             deliver(link, incarnation, items);
@@ -145,7 +134,7 @@ fn deliver(link: &Link, incarnation: u64, items: Vec<Item>) {
     (link.traffic).count(from, &envelopes, |counted, bytes| {
         counted.received_bytes += bytes;
     });
-    observer.on_messages(envelopes);
+    observer.run_messages(envelopes);
 }
 
 /// Reads until the buffer has `bytes`, with no pause longer than `silence` between two of them.
@@ -169,7 +158,7 @@ pub(crate) async fn fill(
         if buffer.capacity() - buffer.len() < missing.max(following / 4) {
             buffer.reserve(missing.max(following));
         }
-        let read = tokio::time::timeout(silence, reader.read_buf(buffer)).await;
+        let read = timeout(silence, reader.read_buf(buffer)).await;
         if read.map_err(|_| Error::Silent)?? == 0 {
             return Err(Error::Closed);
         }

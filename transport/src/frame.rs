@@ -64,6 +64,9 @@ pub struct FrameBuilder {
     block_bytes: usize,
 }
 
+/// Room that is reserved for a message, so that its fields do not grow the buffer one by one.
+const USUAL_MESSAGE_BYTES: usize = 128;
+
 impl FrameBuilder {
     /// Adds one message: heartbeats and their answers to the lists, all else in order.
     ///
@@ -117,6 +120,7 @@ impl FrameBuilder {
             }
             _ => {
                 let before = self.blocks.len();
+                self.messages.reserve(USUAL_MESSAGE_BYTES);
                 codec::encode(item, &mut self.messages, &mut self.blocks);
                 self.block_bytes += self.blocks[before..].iter().map(Bytes::len).sum::<usize>();
                 self.message_count += 1;
@@ -156,7 +160,8 @@ impl FrameBuilder {
         }
         let crc = checksum(&frame[0..8], &frame[HEADER_BYTES..]);
         frame[8..12].copy_from_slice(&crc.to_le_bytes());
-        let mut pieces = vec![frame.freeze()];
+        let mut pieces = Vec::with_capacity(1 + self.blocks.len());
+        pieces.push(frame.freeze());
         pieces.extend(self.blocks);
         pieces
     }

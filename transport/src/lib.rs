@@ -15,7 +15,8 @@
 //! that no heartbeat waits behind a chunk.
 //!
 //! Invariants: appends and forwarded proposals to one peer keep their order, and so does all else, which
-//! overtakes them ([`queue`]); what cannot be queued or sent is dropped and counted, never waited for; no
+//! overtakes them ([`queue`]); only deferred appends are overtaken by those of other groups;
+//! what cannot be queued or sent is dropped and counted, never waited for; no
 //! frame is larger than its receiver takes; bytes from a peer are checked before they are believed, and
 //! lengths before anything is allocated.
 //!
@@ -32,6 +33,7 @@ pub mod codec;
 pub mod config;
 pub mod connection;
 pub mod credentials;
+mod deferral;
 mod discovery;
 pub mod error;
 pub mod frame;
@@ -42,6 +44,7 @@ pub mod introduce;
 pub mod link;
 pub mod links;
 pub mod metrics;
+mod outlet;
 mod p521;
 pub mod pending;
 pub mod queue;
@@ -55,6 +58,8 @@ pub mod throttle;
 pub mod traffic;
 pub mod tunnel;
 pub mod verifier;
+#[doc(hidden)]
+pub mod woken;
 
 pub use certificates::{CertificateFiles, PemFile};
 pub use config::{Config, SnapshotLimits};

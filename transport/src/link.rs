@@ -13,7 +13,7 @@
 //! [`crate::links`].
 
 use std::num::NonZeroU64;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use multiraft_engine::budget::Budget;
 use multiraft_engine::raft::message::Envelope;
@@ -22,18 +22,25 @@ use multiraft_engine::traits::{
 };
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
+use tokio::time::Instant;
 
 use crate::address::Addresses;
 use crate::admission::Admission;
 use crate::codec::{self, Item, weight};
 use crate::config::Config;
 use crate::credentials::Credentials;
+use crate::deferral::Deferral;
 use crate::error::Error;
 use crate::handshake::Peer;
 use crate::metrics::{Metrics, PeerLabel, label};
+use crate::outlet::Outlet;
 use crate::queue::Queue;
 use crate::traffic::Traffic;
+
+/// A sender leaves a longer queue to the connection's task.
+const MOST_DIRECT_BYTES: usize = 64 << 10;
 
 /// Who is told, if anybody is.
 pub type ObserverSlot = Arc<Mutex<Option<Arc<dyn TransportObserver>>>>;
@@ -114,7 +121,39 @@ struct Connection {
     /// What its hello says.
     peer: Peer,
     queue: Queue,
+    deferral: Deferral,
+    queue_bytes: Gauge,
+    outlet: Weak<AsyncMutex<Outlet>>,
+    /// Wakes the connection's task.
     filled: Arc<Notify>,
+}
+
+impl Connection {
+    fn show_queue(&self) {
+        self.queue_bytes
+            .set(self.queue.bytes().try_into().unwrap_or(i64::MAX));
+    }
+
+    fn take(&mut self, config: &Config) -> Vec<Item> {
+        self.deferral.take(&mut self.queue, config.frame_bytes)
+    }
+
+    /// The outlet, if the sender should write the next frame itself.
+    fn free_outlet(&self) -> Option<OwnedMutexGuard<Outlet>> {
+        if !self.deferral.is_due() || self.queue.bytes() > MOST_DIRECT_BYTES {
+            return None;
+        }
+        let outlet = self.outlet.upgrade()?.try_lock_owned().ok()?;
+        outlet.is_clear().then_some(outlet)
+    }
+}
+
+impl State {
+    fn connection_of(&mut self, generation: u64) -> Option<&mut Connection> {
+        self.connection
+            .as_mut()
+            .filter(|_| self.generation == generation)
+    }
 }
 
 /// Whether a task has to begin that looks for the peer.
@@ -256,6 +295,14 @@ impl Link {
             address,
             peer,
             queue: Queue::default(),
+            deferral: Deferral::default(),
+            queue_bytes: self
+                .common
+                .metrics
+                .queue_bytes
+                .get_or_create(&self.label)
+                .clone(),
+            outlet: Weak::new(),
             filled: Arc::default(),
         });
         self.show(&state);
@@ -350,6 +397,15 @@ impl Link {
     /// Queues messages; those beyond the limits, without a connection, or unknown to the peer's version are dropped: Raft
     /// resends, and what waited through a long break would only be stale. Returns those whose senders have to know.
     pub fn push(&self, envelopes: Vec<Envelope>) -> Vec<Unsent> {
+        self.push_deferring(envelopes, &|_| false)
+    }
+
+    pub(crate) fn push_deferring(
+        &self,
+        envelopes: Vec<Envelope>,
+        may_defer: &dyn Fn(&Envelope) -> bool,
+    ) -> Vec<Unsent> {
+        let (config, mut direct) = (&self.common.config, None);
         let mut dropped = envelopes.len() as u64;
         let mut unsent = Vec::new();
         let mut state = self.state.lock();
@@ -359,22 +415,46 @@ impl Link {
             counted.unsent += u64::from(!is_up);
         });
         if let Some(up) = &mut state.connection {
+            let had_timer = up.deferral.deadline().is_some();
             for envelope in envelopes {
                 let is_known = codec::is_known(&envelope.message, up.peer.minor);
                 let told = Unsent::of(&envelope);
-                let config = &self.common.config;
-                if is_known && up.queue.push(Item::from(envelope), config).is_ok() {
+                let push = || {
+                    if may_defer(&envelope) {
+                        up.deferral.push_deferred(
+                            envelope.into(),
+                            &mut up.queue,
+                            config,
+                            Instant::now(),
+                        )
+                    } else {
+                        up.deferral
+                            .push_urgent(envelope.into(), &mut up.queue, config)
+                    }
+                };
+                if is_known && push().is_ok() {
                     dropped -= 1;
                 } else {
                     unsent.extend(told);
                 }
             }
-            up.filled.notify_one();
-            self.show(&state);
+            direct = up
+                .free_outlet()
+                .map(|outlet| (outlet, up.take(config), Arc::clone(&up.filled)));
+            if up.deferral.is_due() || (!had_timer && up.deferral.deadline().is_some()) {
+                up.filled.notify_one();
+            }
+            up.show_queue();
         } else {
             unsent.extend(envelopes.iter().filter_map(Unsent::of));
         }
         drop(state);
+        if let Some((mut outlet, items, filled)) = direct {
+            outlet.put(&items, |item| self.on_oversized(item));
+            if !outlet.flush_now() {
+                filled.notify_one();
+            }
+        }
         if dropped > 0 {
             let counter = &self.common.metrics.dropped;
             counter.get_or_create(&self.label).inc_by(dropped);
@@ -388,18 +468,30 @@ impl Link {
     /// There is a newer one, or none: it is to be ended.
     pub fn next_items(&self, generation: u64) -> Result<Next, Error> {
         let mut state = self.state.lock();
-        let is_newest = state.generation == generation;
-        let up = state.connection.as_mut().filter(|_| is_newest);
+        let up = state.connection_of(generation);
         let up = up.ok_or(Error::Replaced(self.node))?;
-        let items = up.queue.take(self.common.config.frame_bytes);
+        up.deferral.on_time(&mut up.queue, Instant::now());
+        let items = up.take(&self.common.config);
         if items.is_empty() {
             return Ok(Next::Wait(Arc::clone(&up.filled)));
         }
-        self.show(&state);
+        up.show_queue();
         Ok(Next::Items(items))
     }
 
-    /// Nothing was sent for a whole ping period.
+    /// Lets senders write to the connection of this generation.
+    pub(crate) fn share(&self, generation: u64, outlet: &Arc<AsyncMutex<Outlet>>) {
+        if let Some(up) = self.state.lock().connection_of(generation) {
+            up.outlet = Arc::downgrade(outlet);
+        }
+    }
+
+    /// When deferred messages may be due.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.state.lock().connection.as_ref()?.deferral.deadline()
+    }
+
+    /// The connection's task has sent nothing for a whole ping period.
     pub fn on_idle(&self) {
         if let Some(up) = &mut self.state.lock().connection {
             up.queue.shrink_to_fit();

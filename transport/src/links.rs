@@ -71,6 +71,14 @@ impl Links {
 
     /// Queues messages for their peers; returns the appends that were dropped.
     pub fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent> {
+        self.send_deferring(envelopes, &|_| false)
+    }
+
+    pub(crate) fn send_deferring(
+        &self,
+        envelopes: Vec<Envelope>,
+        may_defer: &dyn Fn(&Envelope) -> bool,
+    ) -> Vec<Unsent> {
         let mut by_peer: BTreeMap<NodeId, Vec<Envelope>> = BTreeMap::new();
         for envelope in envelopes {
             by_peer.entry(envelope.to).or_default().push(envelope);
@@ -78,7 +86,7 @@ impl Links {
         let mut unsent = Vec::new();
         for (node, envelopes) in by_peer {
             match self.get(node) {
-                Some(link) => unsent.append(&mut link.push(envelopes)),
+                Some(link) => unsent.append(&mut link.push_deferring(envelopes, may_defer)),
                 None => unsent.extend(envelopes.iter().filter_map(Unsent::of)),
             }
         }

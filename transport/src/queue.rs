@@ -105,6 +105,12 @@ impl Queue {
         Ok(())
     }
 
+    /// Appends data messages of this weight, which were admitted earlier.
+    pub(crate) fn extend_data(&mut self, items: impl Iterator<Item = Item>, bytes: usize) {
+        self.data.items.extend(items);
+        self.data.bytes += bytes;
+    }
+
     /// Takes about one frame: control messages up to its size, then data as far as there is room. The
     /// first data message is always among them: however many control messages come, data moves.
     pub fn take(&mut self, frame_bytes: usize) -> Vec<Item> {

@@ -172,6 +172,11 @@ impl Writer {
     /// Sends all pieces with as few system calls as the kernel allows. In the clear none is copied; within TLS they share its
     /// records.
     pub async fn send_pieces(&mut self, pieces: Vec<Bytes>) -> Result<(), Error> {
+        self.drain(&mut pieces.into()).await
+    }
+
+    /// The same. A dropped future leaves the unsent bytes in `pieces`.
+    pub(crate) async fn drain(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<(), Error> {
         match self {
             Self::Plain(writer) => write_pieces(writer, pieces).await,
             Self::Tls(writer) => {
@@ -184,9 +189,8 @@ impl Writer {
 
 async fn write_pieces(
     writer: &mut (impl AsyncWrite + Unpin),
-    pieces: Vec<Bytes>,
+    pieces: &mut VecDeque<Bytes>,
 ) -> Result<(), Error> {
-    let mut pieces = VecDeque::from(pieces);
     while let Some(first) = pieces.front() {
         if first.is_empty() {
             pieces.pop_front();

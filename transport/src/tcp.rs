@@ -250,6 +250,14 @@ impl Transport for TcpTransport {
         self.shared.links.send(envelopes)
     }
 
+    fn send_deferring(
+        &self,
+        envelopes: Vec<Envelope>,
+        may_defer: &dyn Fn(&Envelope) -> bool,
+    ) -> Vec<Unsent> {
+        self.shared.links.send_deferring(envelopes, may_defer)
+    }
+
     fn send_snapshot(&self, envelope: Envelope) {
         let link = self.shared.links.get(envelope.to);
         self.shared.snapshots.send(envelope, link);

@@ -250,3 +250,18 @@ fn no_message_is_longer_than_it_weighs() {
         assert!(bytes <= codec::weight(&item.message), "{bytes}: {item:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deferred_messages_arrive_without_company() {
+    let (one, two) = (end(1, 1, 0).await, end(1, 2, 0).await);
+    one.transport
+        .set_peer(id(2), vec![address(two.transport.local_addr().port())]);
+    one.wait_connected(2);
+    for request in 0..20 {
+        let envelope = read_index(1, 2, request);
+        one.transport
+            .send_deferring(vec![envelope.clone()], &|_| true);
+        let seen = two.wait_for(|seen| matches!(seen, Seen::Messages(_)));
+        assert_eq!(seen, Seen::Messages(vec![arrived(envelope)]));
+    }
+}

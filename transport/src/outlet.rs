@@ -1,0 +1,88 @@
+//! The writing half of a connection for messages.
+//!
+//! A sender writes a small frame itself if the socket takes it at once. The connection's task writes all else: large
+//! frames, the rest of a partial write, deferred messages and pings.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use prometheus_client::metrics::counter::Counter;
+
+use crate::codec::Item;
+use crate::error::Error;
+use crate::frame::FrameBuilder;
+use crate::stream::Writer;
+
+/// See the module's documentation. Its holder takes the messages from the queue, so frames keep their order.
+pub(crate) struct Outlet {
+    writer: Writer,
+    unwritten: VecDeque<Bytes>,
+    /// The error of a sender's write, for the connection's task.
+    failure: Option<Error>,
+    frames_sent: Counter,
+    bytes_sent: Counter,
+}
+
+impl Outlet {
+    pub fn new(writer: Writer, frames_sent: Counter, bytes_sent: Counter) -> Self {
+        Self {
+            writer,
+            unwritten: VecDeque::new(),
+            failure: None,
+            frames_sent,
+            bytes_sent,
+        }
+    }
+
+    /// Whether all earlier frames have left.
+    pub fn is_clear(&self) -> bool {
+        self.unwritten.is_empty() && self.failure.is_none()
+    }
+
+    /// Encodes messages for the next flush, almost always as one frame. No messages make a ping. A message that no frame
+    /// can carry is left out and reported.
+    pub fn put(&mut self, items: &[Item], on_oversized: impl Fn(&Item)) {
+        let mut builder = FrameBuilder::default();
+        for item in items {
+            if builder.push(item).is_ok() {
+                continue;
+            }
+            if !builder.is_empty() {
+                self.put_frame(std::mem::take(&mut builder).finish());
+            }
+            if builder.push(item).is_err() {
+                on_oversized(item);
+            }
+        }
+        if !builder.is_empty() || items.is_empty() {
+            self.put_frame(builder.finish());
+        }
+    }
+
+    fn put_frame(&mut self, pieces: Vec<Bytes>) {
+        self.frames_sent.inc();
+        self.bytes_sent
+            .inc_by(pieces.iter().map(|piece| piece.len() as u64).sum());
+        self.unwritten.extend(pieces);
+    }
+
+    /// Writes all frames. A dropped future loses nothing.
+    pub async fn flush(&mut self) -> Result<(), Error> {
+        match self.failure.take() {
+            Some(error) => Err(error),
+            None => self.writer.drain(&mut self.unwritten).await,
+        }
+    }
+
+    /// Writes what the socket takes at once. False: the connection's task has to flush.
+    pub fn flush_now(&mut self) -> bool {
+        let flushed = pin!(self.flush()).poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(result) = flushed else {
+            return false;
+        };
+        self.failure = result.err();
+        self.failure.is_none()
+    }
+}
