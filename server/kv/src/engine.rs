@@ -34,6 +34,14 @@ impl StateMachine for KvMachine {
         KvMachine::apply(self, entries)
     }
 
+    fn runs_on_any_thread(&self) -> bool {
+        true
+    }
+
+    fn try_apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
+        self.apply_light(entries)
+    }
+
     fn flush(&self) -> Result<(), KvError> {
         KvMachine::flush(self)
     }

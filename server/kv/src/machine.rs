@@ -56,6 +56,7 @@ mod history;
 mod jobs;
 mod keeper;
 mod leases;
+mod light;
 mod load;
 mod look;
 mod names;

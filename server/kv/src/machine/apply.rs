@@ -13,6 +13,7 @@ use multiraft_proto::etcdserverpb::{
 use multiraft_proto::kv_command::{AuthChange, LeaseExpiry};
 use parking_lot::RwLockWriteGuard;
 
+use super::light::is_light;
 use super::{ApplyOutcome, Inner, KvMachine, Memory, Response, Slot, damaged};
 use crate::auth::{Caller, Guard};
 use crate::check::{
@@ -54,16 +55,59 @@ impl KvMachine {
                 run = &run[outcomes.len() - before..];
             }
         }
-        halted.retain(|_, halt| halt.is_broken);
-        if !halted.is_empty() {
-            for ((group, _), outcome) in entries.iter().zip(&mut outcomes) {
-                if let Some(halt) = halted.get(group) {
-                    *outcome = Err(halt.error.clone()); // what it did is gone as well
+        Ok(without_broken(entries, outcomes, halted))
+    }
+
+    /// As [`Self::apply`], up to the first entry that is not light, or that would wait for its group or for a checkpoint.
+    pub(crate) fn apply_light(
+        &self,
+        entries: &[(GroupId, Entry)],
+    ) -> Result<Outputs<ApplyOutcome>, KvError> {
+        let inner = &self.inner;
+        let (mut halted, mut outcomes) = (BTreeMap::new(), Vec::with_capacity(entries.len()));
+        inner.remind_keeper();
+        for run in entries.chunk_by(|one, next| one.0 == next.0) {
+            let (id, end, mut room) = (run[0].0, outcomes.len() + run.len(), MAX_ANSWER_BYTES);
+            let Some(slot) = inner.find(id).filter(|_| !inner.lacks_room()) else {
+                break;
+            };
+            let Some(memory) = slot
+                .memory
+                .try_write()
+                .filter(|_| slot.late.lock().is_clear())
+            else {
+                break;
+            };
+            Inner::change(&slot, memory, |memory| {
+                for (_, entry) in run {
+                    if !matches!(memory, Memory::Loaded(group) if is_light(group, entry)) {
+                        break;
+                    }
+                    outcomes.push(inner.outcome(id, memory, entry, &mut room, &mut halted)?);
                 }
+                Ok(())
+            })?;
+            if outcomes.len() < end {
+                break;
             }
         }
-        Ok(outcomes)
+        Ok(without_broken(entries, outcomes, halted))
     }
+}
+
+/// All entries of a broken group get its error, because what they did is gone as well.
+fn without_broken(
+    entries: &[(GroupId, Entry)],
+    mut outcomes: Outputs<ApplyOutcome>,
+    mut halted: Halted,
+) -> Outputs<ApplyOutcome> {
+    halted.retain(|_, halt| halt.is_broken);
+    for ((group, _), outcome) in entries.iter().zip(&mut outcomes) {
+        if let Some(halt) = halted.get(group) {
+            *outcome = Err(halt.error.clone());
+        }
+    }
+    outcomes
 }
 
 /// A group that has stopped at an entry.
@@ -97,7 +141,7 @@ impl Inner {
             outcomes.extend(run.iter().map(|_| Err(halt.error.clone())));
             return Ok(());
         }
-        let Some(mut memory) = self.enter(id, &slot, run) else {
+        let Some(memory) = self.enter(id, &slot, run) else {
             let late = |(group, entry): &(GroupId, Entry)| ApplyOutcome {
                 group: *group,
                 index: entry.index,
@@ -106,31 +150,40 @@ impl Inner {
             outcomes.extend(run.iter().map(late).map(Ok));
             return Ok(());
         };
-        let progress = |memory: &Memory| {
-            let group = memory.known();
-            group.map_or((0, 0), |group| {
-                (group.recent.unstored_bytes(), group.unstored.edits())
-            })
+        let bytes = |memory: &Memory| {
+            memory
+                .known()
+                .map_or(0, |group| group.recent.unstored_bytes())
         };
-        let (bytes, edits) = progress(&memory);
-        let mut apply = || {
+        Self::change(&slot, memory, |memory| {
+            let limit = bytes(memory) + RUN_BYTES;
             for (_, entry) in run {
-                outcomes.push(self.outcome(id, &mut memory, entry, room, halted)?);
-                if progress(&memory).0 >= bytes + RUN_BYTES {
+                outcomes.push(self.outcome(id, memory, entry, room, halted)?);
+                if bytes(memory) >= limit {
                     break;
                 }
             }
             Ok(())
-        };
-        let result = apply();
+        })
+    }
+
+    /// Calls `apply`, and publishes its changes.
+    fn change(
+        slot: &Slot,
+        mut memory: RwLockWriteGuard<'_, Memory>,
+        apply: impl FnOnce(&mut Memory) -> Result<(), KvError>,
+    ) -> Result<(), KvError> {
+        let edits = |memory: &Memory| memory.known().map_or(0, |group| group.unstored.edits());
+        let before = edits(&memory);
+        let result = apply(&mut memory);
         if matches!(&*memory, Memory::Loaded(group) if group.state.applied == Index::ZERO) {
             *memory = Memory::Unknown; // not even begun
         }
-        if progress(&memory).1 != edits {
+        if edits(&memory) != before {
             slot.touch();
         }
         slot.note(&memory);
-        Self::tell(&slot, memory);
+        Self::tell(slot, memory);
         result
     }
 

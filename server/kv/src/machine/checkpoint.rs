@@ -158,15 +158,27 @@ impl Inner {
         }
     }
 
-    /// The apply stage writes checkpoints itself while too much is unstored, and waits for room to do so.
-    pub(super) fn wait_for_room(&self) -> Result<(), StoreError> {
-        let unstored = || self.unstored_bytes.load(Ordering::Relaxed);
+    /// Wakes the keeper if memory cannot wait for its next round.
+    pub(super) fn remind_keeper(&self) {
         let threshold = self.keeper.checkpoint_threshold();
-        if unstored() > threshold + threshold / 8 || self.is_very_crowded() {
+        if self.unstored_bytes.load(Ordering::Relaxed) > threshold + threshold / 8
+            || self.is_very_crowded()
+        {
             self.keeper.wake();
         }
+    }
+
+    /// Whether too much is unstored for another entry.
+    pub(super) fn lacks_room(&self) -> bool {
+        self.unstored_bytes.load(Ordering::Relaxed)
+            > self.budget.apply_limit(self.keeper.checkpoint_threshold())
+    }
+
+    /// The apply stage writes checkpoints itself while too much is unstored, and waits for room to do so.
+    pub(super) fn wait_for_room(&self) -> Result<(), StoreError> {
+        self.remind_keeper();
         self.store.space.wait_for_room(|| {
-            while unstored() > self.budget.apply_limit(threshold) {
+            while self.lacks_room() {
                 let slots = self.all_slots().into_iter();
                 let largest =
                     slots.max_by_key(|(_, slot)| slot.unstored_bytes.load(Ordering::Relaxed));

@@ -45,6 +45,11 @@ pub(super) struct Late {
 }
 
 impl Late {
+    /// Whether no entry waits, and none has failed.
+    pub fn is_clear(&self) -> bool {
+        self.entries.is_none() && self.error().is_none()
+    }
+
     fn push(&mut self, run: &[(GroupId, Entry)]) {
         self.bytes += run.iter().map(|run| run.1.payload.len()).sum::<usize>();
         let entries = run.iter().map(|(_, entry)| entry.clone());

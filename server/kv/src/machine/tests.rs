@@ -34,6 +34,7 @@ mod hashes;
 mod histories;
 mod idle;
 mod leases;
+mod light;
 mod loading;
 mod migration;
 mod names;
@@ -93,7 +94,9 @@ impl Bench {
 
     pub fn request(&mut self, request: Request) -> Result<Response, Refusal> {
         let entry = self.request_entry(request);
-        let outcome = self.machine.apply(&[entry]).unwrap().remove(0);
+        let entries = [entry];
+        let light = self.machine.apply_light(&entries).unwrap().pop();
+        let outcome = light.unwrap_or_else(|| self.machine.apply(&entries).unwrap().remove(0));
         outcome.unwrap().result
     }
 

@@ -1,0 +1,70 @@
+//! Light entries: those that touch a few keys, and only memory. Any thread may apply them.
+
+use multiraft_engine::block::{Entry, EntryKind};
+use multiraft_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op,
+};
+
+use crate::command::{Order, Request, decode_order};
+use crate::group::Group;
+use crate::txn::{holds_by_index, is_of_value};
+
+/// The most comparisons and operations of a light transaction.
+const MOST_PARTS: usize = 16;
+
+/// Whether this entry is light as the next one of a loaded group.
+pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
+    if entry.kind != EntryKind::Normal || entry.term != group.state.term {
+        return false;
+    }
+    let Ok(Some(Order::Request { request, .. })) = decode_order(entry.payload.clone()) else {
+        return false;
+    };
+    match &request {
+        Request::Put(put) => is_light_put(group, put),
+        Request::DeleteRange(delete) => is_light_delete(group, delete),
+        Request::Txn(txn) => is_light_txn(group, txn),
+        Request::LeaseGrant(_) => true,
+        // With authentication, the caller's rights to each key of the lease are checked.
+        Request::LeaseRenew(_) => !group.auth.is_enabled(),
+        _ => false,
+    }
+}
+
+/// Whether reading the newest value of a key needs no disk. A change of the key keeps that true.
+fn is_in_memory(group: &Group, name: &[u8]) -> bool {
+    let live = group.keys.get(name).filter(|key| key.is_live());
+    live.is_none_or(|key| group.in_memory_of(Some(key), key.modified).is_some())
+}
+
+fn is_light_put(group: &Group, put: &PutRequest) -> bool {
+    !put.ignore_value
+        && (put.lease == 0 || !group.auth.is_enabled())
+        && (!put.prev_kv || is_in_memory(group, &put.key))
+}
+
+fn is_light_delete(group: &Group, delete: &DeleteRangeRequest) -> bool {
+    delete.range_end.is_empty() && (!delete.prev_kv || is_in_memory(group, &delete.key))
+}
+
+fn is_light_txn(group: &Group, txn: &TxnRequest) -> bool {
+    let is_indexed = |compare: &Compare| compare.range_end.is_empty() && !is_of_value(compare);
+    if txn.compare.len() + txn.success.len() + txn.failure.len() > MOST_PARTS
+        || !txn.compare.iter().all(is_indexed)
+    {
+        return false;
+    }
+    let succeeds = txn
+        .compare
+        .iter()
+        .all(|compare| holds_by_index(group, compare));
+    let branch = if succeeds { &txn.success } else { &txn.failure };
+    branch.iter().all(|RequestOp { request }| match request {
+        Some(request_op::Request::RequestPut(put)) => is_light_put(group, put),
+        Some(request_op::Request::RequestDeleteRange(delete)) => is_light_delete(group, delete),
+        Some(request_op::Request::RequestRange(range)) => {
+            range.range_end.is_empty() && range.revision == 0 && is_in_memory(group, &range.key)
+        }
+        Some(request_op::Request::RequestTxn(_)) | None => false,
+    })
+}
