@@ -31,6 +31,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use multiraft_engine::types::GroupId;
 use multiraft_transport::pending::holder;
+use multiraft_transport::woken::when_woken;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -42,6 +43,7 @@ use tonic::codegen::{BoxFuture, Service};
 
 use self::responses::{hosted, refused};
 use super::authority;
+use super::cork::Corked;
 use super::door::Protocols;
 use super::forward::{self, Credentials, ForwardTarget, Forwarder, Protocol};
 use super::gateway::{self, Endpoint};
@@ -510,35 +512,46 @@ pub(crate) async fn serve<K>(
             Arc::clone(&client.account).judge(limits.timeout, Arc::clone(&connection.written));
         let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
+        let (connection, cork) = Corked::pair(connection);
         // An async block would hold each of these twice for the life of the connection: as captured, and as pinned.
         let served = builder.serve_connection(TokioIo::new(connection), client);
         let mut served = Box::pin(served.into_owned());
         let (lapse, unwelcome, judged) = (Box::pin(lapse), Box::pin(unwelcome), Box::pin(judged));
+        // `Ok(None)`: the node stops.
+        let ending = when_woken(async move {
+            tokio::select! {
+                () = lapse => Err("its certificate has expired, or is revoked"),
+                () = closed => Err("its port no longer serves its group"),
+                () = unwelcome => Err("it has no name, or has lost a right"),
+                Some(()) = revocation => Err("its tenant is deleted, or its credentials are revoked"),
+                verdict = judged, if !is_tunnel => Ok(Some(verdict)),
+                _ = stopping.changed() => Ok(None),
+            }
+        });
         let serving = async move {
             let _place = place;
             let ended = tokio::select! {
                 ended = served.as_mut() => ended,
-                () = lapse => Err("its certificate has expired, or is revoked".into()),
-                () = closed => Err("its port no longer serves its group".into()),
-                () = unwelcome => Err("it has no name, or has lost a right".into()),
-                Some(()) = revocation => Err("its tenant is deleted, or its credentials are revoked".into()),
-                verdict = judged, if !is_tunnel => {
-                    if verdict == CloseReason::Idle {
-                        served.as_mut().graceful_shutdown();
-                        drop(tokio::time::timeout(limits.timeout, served).await);
+                ending = ending => match ending {
+                    Err(reason) => Err(reason.into()),
+                    Ok(Some(verdict)) => {
+                        if verdict == CloseReason::Idle {
+                            served.as_mut().graceful_shutdown();
+                            drop(tokio::time::timeout(limits.timeout, served).await);
+                        }
+                        Err(verdict.into())
                     }
-                    Err(verdict.into())
-                }
-                _ = stopping.changed() => {
-                    served.as_mut().graceful_shutdown();
-                    served.await
+                    Ok(None) => {
+                        served.as_mut().graceful_shutdown();
+                        served.await
+                    }
                 }
             };
             if let Err(error) = ended {
                 tracing::debug!(error, "a client's connection has failed");
             }
         };
-        clients.spawn(batches.drive(serving));
+        clients.spawn(cork.drive(batches.drive(serving)));
     }
     drop((port, tunnels));
     drop(stopping);
