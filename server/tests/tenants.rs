@@ -52,6 +52,9 @@ async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
     assert_eq!(report["wrong_events"], 0);
     assert!(report["servers"]["pss_mib"].as_u64() > Some(0));
 
+    let search = bench(&[node], "--keys 20 --writes 50 --find-capacity 600000");
+    assert!(search.contains("Capacity: at least 4 tenants."), "{search}");
+
     let page = node.data_dir.join("page.html");
     let text = bench(
         &[node],

@@ -12,6 +12,7 @@ import statistics
 import sys
 import tempfile
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
@@ -71,13 +72,25 @@ def one_round(system, options):
         # etcd ignores the group.
         for row in bench(f"kv --group kv --inflight 1,64 --warmup 0.5 --seconds {seconds}"):
             yield f"{row['call'].title()}, {row['inflight']} in flight", figures(row["per_s"], row, row["servers"])
+    isolation = "prefix" if system == "etcd" else "group"
+    load = f"tenants --isolation {isolation} --warmup {2 * seconds}"
     with cluster(system, options.etcd) as bench:
-        load = f"--tenants {options.tenants} --isolation {'prefix' if system == 'etcd' else 'group'}"
-        (report,) = bench(f"tenants {load} --warmup {3 * seconds} --seconds {5 * seconds}")
-        assert not report["errors"] and not report["wrong_events"], f"{system} has failed: {report}"
-        calls = report["calls"]
-        rate = (calls["write"]["count"] + calls["read"]["count"]) / report["seconds"]
-        yield f"{options.tenants:,} tenants", figures(rate, calls["write"], report["servers"])
+        (report,) = bench(f"{load} --seconds {5 * seconds} --tenants {options.tenants}")
+        yield f"{options.tenants:,} tenants", tenant_figures(report)
+    with cluster(system, options.etcd) as bench, ThreadPoolExecutor() as pool:
+        flood = pool.submit(bench, f"kv --group kv --calls put --inflight 256 --warmup 1 --seconds {8 * seconds}")
+        (report,) = bench(f"{load} --seconds {3 * seconds} --tenants 20 --keys 10 --kinds 1")
+        assert not flood.done(), f"the flood has ended early ({flood.exception()}): raise --seconds"
+        flood.result()
+        # The servers' costs are the flood's.
+        yield "20 tenants beside a flood of puts", tenant_figures(report)[:2]
+
+
+def tenant_figures(report):
+    assert not report["errors"] and not report["wrong_events"], f"calls have failed: {report}"
+    calls = report["calls"]
+    rate = (calls["write"]["count"] + calls["read"]["count"]) / report["seconds"]
+    return figures(rate, calls["write"], report["servers"])
 
 
 def cell(ours, theirs):

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use args::Isolation;
 pub use args::TenantsArgs;
+use capacity::Search;
 use groups::Scratch;
 use indicatif::{ProgressBar, ProgressStyle};
 use multiraft_server_client::Options;
@@ -24,6 +25,7 @@ use crate::usage::Usage;
 use crate::{BenchError, CommandError, Form, command_error, print};
 
 mod args;
+mod capacity;
 mod groups;
 mod report;
 mod tenant;
@@ -56,15 +58,14 @@ pub(crate) fn start(args: TenantsArgs, options: Options, form: Form) -> Running 
             Isolation::Prefix | Isolation::Cluster => Some(Vec::new()),
         };
         if let Some(groups) = existing {
-            return publish(&measure(&args, &groups, &options).await?, &args, form);
+            return publish(&args, &groups, &options, form).await;
         }
         let mut scratch = Scratch::connect(&options).await?;
         let mut signals = Signals::listen()?;
         let done = async {
             // A cancelled creation could take effect after the deletion, so a signal waits for it.
             let groups = scratch.create(args.tenants).await?;
-            let report = signals.run(measure(&args, &groups, &options)).await?;
-            publish(&report, &args, form)
+            signals.run(publish(&args, &groups, &options, form)).await
         };
         let done = done.await;
         let left = format!("the groups {}*", scratch.prefix);
@@ -72,23 +73,35 @@ pub(crate) fn start(args: TenantsArgs, options: Options, form: Form) -> Running 
     })
 }
 
-fn publish(report: &Report, args: &TenantsArgs, form: Form) -> Result<(), Error> {
+async fn publish(
+    args: &Arc<TenantsArgs>,
+    groups: &[u32],
+    options: &Options,
+    form: Form,
+) -> Result<(), Error> {
+    let measure = |count| measure(count, args, groups, options);
+    if let Some(bound) = args.find_capacity {
+        let search = Search::run(args.tenants, Duration::from_millis(bound), measure).await?;
+        return print(form, &search, &search.text());
+    }
+    let report = measure(args.tenants).await?;
     if let Some(path) = &args.html {
         std::fs::write(path, report.page()?).map_err(BenchError::file("writing", path))?;
     }
-    print(form, report, &report.text())
+    print(form, &report, &report.text())
 }
 
 /// `groups` has the group of each tenant, or is empty if groups do not separate them.
 async fn measure(
+    count: u32,
     args: &Arc<TenantsArgs>,
     groups: &[u32],
     options: &Options,
 ) -> Result<Report, Error> {
     let tally = Arc::new(Tally::default());
     let (mut tenants, mut watches) = (Vec::new(), JoinSet::new());
-    let bar = progress("setting up tenants", args.tenants.into());
-    let mut numbers = 0..args.tenants;
+    let bar = progress("setting up tenants", count.into());
+    let mut numbers = 0..count;
     let mut starting = JoinSet::new();
     loop {
         for number in numbers.by_ref().take(AT_ONCE - starting.len()) {
@@ -137,7 +150,7 @@ async fn measure(
     }
     bar.finish_and_clear();
     let servers = (!args.pids.is_empty()).then(|| after.since(before, count_f64(args.seconds)));
-    Ok(tally.report(args, missing(), servers))
+    Ok(tally.report(count, args.seconds, missing(), servers))
 }
 
 fn progress(message: &'static str, length: u64) -> ProgressBar {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::args::TenantsArgs;
 use crate::measure::{count_f64, new_histogram};
 use crate::page::{self, Axis, Curve};
 use crate::usage::Servers;
@@ -63,7 +62,13 @@ impl Tally {
         self.problems.lock().wrong_events += 1;
     }
 
-    pub fn report(&self, args: &TenantsArgs, missing: u64, servers: Option<Servers>) -> Report {
+    pub fn report(
+        &self,
+        tenants: u32,
+        seconds: u64,
+        missing: u64,
+        servers: Option<Servers>,
+    ) -> Report {
         let mut problems = self.problems.lock().clone();
         problems.wrong_events += missing;
         let latencies = self.latencies.lock();
@@ -71,8 +76,8 @@ impl Tally {
             .iter()
             .map(|(what, histogram)| (*what, Figures::of(histogram)));
         Report {
-            tenants: args.tenants,
-            seconds: args.seconds,
+            tenants,
+            seconds,
             calls: figures.collect(),
             problems,
             servers,
@@ -117,6 +122,16 @@ pub(super) struct Report {
 }
 
 impl Report {
+    pub fn write_p99(&self) -> Option<Duration> {
+        let micros = self.calls.get("write")?.latency_us.p99.0;
+        Some(Duration::from_secs_f64(micros / 1e6))
+    }
+
+    /// Failed calls, and lost or repeated events.
+    pub fn failures(&self) -> u64 {
+        self.problems.errors.values().sum::<u64>() + self.problems.wrong_events
+    }
+
     fn table(&self) -> String {
         let mut table = Table::new();
         table.load_style(UTF8_HORIZONTAL_ONLY);

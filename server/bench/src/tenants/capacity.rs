@@ -1,0 +1,102 @@
+//! `--find-capacity`: the most tenants whose write p99 stays within a bound.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::report::Report;
+use crate::internal::Error;
+
+/// The search ends when it knows the capacity to one part in so many.
+const PRECISION: u32 = 16;
+
+#[derive(Serialize)]
+pub(super) struct Search {
+    capacity: u32,
+    /// The fewest tenants that failed. `None`: the capacity is at least `--tenants`.
+    exceeded_at: Option<u32>,
+    runs: Vec<Report>,
+}
+
+/// Doubles the tenants up to `most`, and bisects after the first failure. An overload at the start would spoil later runs.
+fn next(passed: u32, failed: Option<u32>, most: u32) -> Option<u32> {
+    match failed {
+        None => (passed < most).then(|| (2 * passed).clamp(most.div_ceil(8), most)),
+        Some(failed) => {
+            (failed - passed > (passed / PRECISION).max(1)).then(|| passed.midpoint(failed))
+        }
+    }
+}
+
+impl Search {
+    pub async fn run<F: Future<Output = Result<Report, Error>>>(
+        most: u32,
+        bound: Duration,
+        measure: impl Fn(u32) -> F,
+    ) -> Result<Self, Error> {
+        let mut search = Self {
+            capacity: 0,
+            exceeded_at: None,
+            runs: Vec::new(),
+        };
+        while let Some(tenants) = next(search.capacity, search.exceeded_at, most) {
+            let report = measure(tenants).await?;
+            let (p99, failures) = (report.write_p99(), report.failures());
+            if p99.is_none() && failures == 0 {
+                return Err(Error::usage(
+                    "a run of --find-capacity has no write: raise --writes or --seconds",
+                ));
+            }
+            let shown = p99.map_or("unknown".to_owned(), |p99| format!("{p99:.1?}"));
+            eprintln!("tenants: {tenants}, write p99: {shown}, failures: {failures}");
+            if failures == 0 && p99 <= Some(bound) {
+                search.capacity = tenants;
+            } else {
+                search.exceeded_at = Some(tenants);
+            }
+            search.runs.push(report);
+        }
+        Ok(search)
+    }
+
+    pub fn text(&self) -> String {
+        let capacity = self.capacity;
+        match self.exceeded_at {
+            Some(failed) => format!(
+                "Capacity: {capacity} tenants. The run with {failed} exceeded the bound or had failures."
+            ),
+            None => {
+                format!("Capacity: at least {capacity} tenants. Raise --tenants to search further.")
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_few_runs_find_any_capacity() {
+        for (most, capacity) in [1, 7, 1000]
+            .into_iter()
+            .flat_map(|most| (0..=most).map(move |at| (most, at)))
+        {
+            let (mut passed, mut failed, mut runs) = (0, None, 0);
+            while let Some(tenants) = next(passed, failed, most) {
+                runs += 1;
+                assert!(runs <= 10 && (1..=most).contains(&tenants));
+                if tenants <= capacity {
+                    passed = tenants;
+                } else {
+                    failed = Some(tenants);
+                }
+            }
+            assert!(
+                capacity - passed <= capacity / PRECISION,
+                "{passed} of {capacity}"
+            );
+            assert_eq!(failed.is_none(), capacity == most);
+        }
+    }
+}
