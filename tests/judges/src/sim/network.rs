@@ -59,7 +59,7 @@ impl Network {
         counters: &mut Counters,
     ) {
         let mut frames: BTreeMap<_, Vec<Sent>> = BTreeMap::new();
-        if let Some(heard) = &mut self.heard {
+        if let Some(heard) = self.heard.as_mut().filter(|_| !envelopes.is_empty()) {
             heard.push(envelopes.iter().cloned().map(Item::from).collect());
         }
         for envelope in envelopes {
