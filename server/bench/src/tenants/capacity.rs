@@ -40,7 +40,15 @@ impl Search {
             runs: Vec::new(),
         };
         while let Some(tenants) = next(search.capacity, search.exceeded_at, most) {
-            let report = measure(tenants).await?;
+            let report = match measure(tenants).await {
+                // Overloaded servers can fail during the setup.
+                Err(error) if search.capacity > 0 => {
+                    eprintln!("tenants: {tenants}, failure: {error}");
+                    search.exceeded_at = Some(tenants);
+                    continue;
+                }
+                report => report?,
+            };
             let (p99, failures) = (report.write_p99(), report.failures());
             if p99.is_none() && failures == 0 {
                 return Err(Error::usage(

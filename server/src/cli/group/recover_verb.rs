@@ -19,8 +19,7 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
     let answer = recovery.execute(confirm).await?;
     let text = format!(
         "node {} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
-         were lost before any of them is started again: {}\nRecover their other groups first. With a directory, keep the \
-         data instead: an upgraded node that returns deletes only this group's replica",
+         were lost before any of them is started again: {}\nRecover their other groups first",
         plan.survivors[plan.best].0,
         args.group,
         answer.term,
