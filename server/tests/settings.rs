@@ -204,12 +204,18 @@ async fn a_write_that_waits_for_a_frozen_peer_is_traced_as_such() {
         Server::builder().serve_with_incoming(TraceServiceServer::new(Collector(sender)), incoming),
     );
     let mut cluster = Cluster::start(2);
-    cluster.nodes[0].restart_with(&[&collector, "--election-timeout=5s"]);
+    // A group gets one trace at a time, which a comparison of its replicas could take.
+    cluster.nodes[0].restart_with(&[
+        &collector,
+        "--election-timeout=5s",
+        "--corrupt-check-time=off",
+    ]);
     cluster.bootstrap(1).await;
     done(&[&cluster.nodes[0]], &["group", "transfer", "1", "--to=1"]);
     cluster.nodes[1].freeze();
     let written = tokio::spawn(put(cluster.nodes[0].channel().await, 1, "k", "v"));
     tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(!written.is_finished(), "the write needs both nodes");
     cluster.nodes[1].signal("-CONT");
     written.await.unwrap().unwrap();
     let mut stages = Vec::new();

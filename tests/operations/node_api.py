@@ -28,10 +28,10 @@ SERVICES = ("atomix.multiraft.v1.Node", "multiraft.admin.v1.Admin", "multiraft.c
 def the_node_of_the_readme_has_the_calls_and_events_of_the_page():
     readme = (REPOSITORY / "README.md").read_text(encoding="utf-8")
     (command,) = re.findall(r"^cargo run --release -- (serve [^#\n]*)", readme, re.M)
-    ports = f"MULTIRAFT_API_PORT={BASE_PORT}", f"MULTIRAFT_RAFT_PORT={BASE_PORT + 1}"
+    ports = f"MULTIRAFT_API_PORT={BASE_PORT + 2}", f"MULTIRAFT_RAFT_PORT={BASE_PORT + 1}"
     Path("readme").mkdir()
     node = spawn("readme", "env", "--chdir=readme", *ports, PROGRAM, *command.split())
-    grpcurl = "grpcurl", "-plaintext", f"127.0.0.1:{BASE_PORT}"
+    grpcurl = "grpcurl", "-plaintext", f"127.0.0.1:{BASE_PORT + 2}"
     until("the node serves", lambda: run(*grpcurl, "list"))
     for service in SERVICES:
         calls = [name.removeprefix(f"{service}.") for name in run(*grpcurl, "list", service).split()]

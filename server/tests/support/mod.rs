@@ -201,6 +201,19 @@ impl Process {
     /// SIGSTOP: it accepts connections, and answers nothing.
     pub fn freeze(&self) {
         self.signal("-STOP");
+        // All threads run on until the one that takes the signal is scheduled.
+        let (stat, end) = (
+            format!("/proc/{}/stat", self.pid()),
+            std::time::Instant::now() + PATIENCE,
+        );
+        while !std::fs::read_to_string(&stat)
+            .unwrap()
+            .to_lowercase()
+            .contains(") t ")
+        {
+            assert!(std::time::Instant::now() < end, "the node does not stop");
+            std::thread::yield_now();
+        }
     }
 
     /// The most memory that it has had since its start.

@@ -245,7 +245,7 @@ fn gives_the_hashes_of_this_build(simulate: &mut Command) {
         ..Options::default()
     };
     let output = simulate
-        .args(["--print-hash", "--seeds", "20", "--ticks", "600"])
+        .args(["--print-hash", "--seeds", "40", "--ticks", "600"])
         .output()
         .unwrap();
     assert!(
@@ -254,7 +254,7 @@ fn gives_the_hashes_of_this_build(simulate: &mut Command) {
         String::from_utf8_lossy(&output.stderr)
     );
     let text = String::from_utf8(output.stdout).unwrap();
-    for seed in 0..20 {
+    for seed in 0..40 {
         let line = format!("seed {seed} hash {:016x}", run(seed, &options).hash);
         assert!(
             text.lines().any(|other| other == line),
