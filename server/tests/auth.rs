@@ -84,7 +84,7 @@ async fn a_token_is_good_on_each_node_and_after_restarts() {
         node.kill();
     }
     for node in &mut cluster.nodes {
-        node.start();
+        node.launch();
     }
     for node in &cluster.nodes {
         use_at(node, &token).await.unwrap();

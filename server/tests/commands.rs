@@ -10,6 +10,7 @@ use std::net::TcpStream;
 use std::process::{Command, Output, Stdio};
 
 use crate::support::lines::Lines;
+use crate::support::process::program;
 use crate::support::running::Running;
 use crate::support::{Cluster, Process, free_ports, put};
 
@@ -236,7 +237,7 @@ fn the_environment_beats_the_file_and_flags_beat_the_environment() {
     let settings = serde_json::json!({ "dataDir": in_file, "electionTimeout": "5s" });
     std::fs::write(&file, settings.to_string()).unwrap();
     let ports = free_ports(3);
-    let mut serve = Command::new(env!("CARGO_BIN_EXE_multiraft"));
+    let mut serve = program();
     serve
         .args(["serve", "--api-port", &ports[0].to_string()])
         .env("MULTIRAFT_CONFIG", &file)

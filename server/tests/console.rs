@@ -17,6 +17,8 @@ use crate::support::{Cluster, Process, all, put, to_group};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -75,9 +77,10 @@ async fn fill_shop(node: &Process) {
 
 /// Puts random digits, so that the group's snapshot stays large when it is compressed.
 async fn fill_with_noise(channel: Channel, group: u32, mebibytes: u32) {
+    let mut rng = SmallRng::seed_from_u64(group.into());
     for key in 0..mebibytes {
         let value: String = (0..1 << 15)
-            .map(|_| format!("{:032x}", rand::random::<u128>()))
+            .map(|_| format!("{:032x}", rng.random::<u128>()))
             .collect::<Vec<_>>()
             .concat();
         put(channel.clone(), group, &key.to_string(), &value)
@@ -234,7 +237,6 @@ async fn a_browser_finds_each_fault_with_its_cause_and_its_command() {
     })
     .await;
     let other = Cluster::start(1);
-    other.ready().await;
     done(
         &[&other.nodes[0]],
         &[
@@ -253,7 +255,6 @@ async fn a_browser_finds_each_fault_with_its_cause_and_its_command() {
 #[tokio::test]
 async fn a_foreign_page_cannot_use_the_console() {
     let cluster = Cluster::start(1);
-    cluster.ready().await;
     for (host, kind, code) in [
         ("localhost", "application/json", "200"),
         ("localhost", "text/plain", "403"),

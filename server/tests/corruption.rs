@@ -1,8 +1,6 @@
 //! A member whose data silently became other data. Its digest finds the damage, and it is refilled. Where the digest fits
 //! the wrong data, the other members find it, and it refuses its clients.
 
-use std::time::Instant;
-
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -13,9 +11,9 @@ use tonic::{Code, Status};
 
 use crate::support::cli::{add, done, multiraft, until};
 use crate::support::damage::rot_store;
-use crate::support::load::{LOOK, read};
+use crate::support::load::read;
 use crate::support::pages::until_page;
-use crate::support::{Cluster, PATIENCE, Process, all, group_status, put, to_group};
+use crate::support::{Cluster, Process, all, group_status, put, to_group, wait};
 
 const GROUP: u32 = 1;
 const KEY: &str = "a key that is not written again";
@@ -136,18 +134,14 @@ async fn the_only_replica_that_cannot_be_refilled_refuses_and_says_why() {
             delete_snapshots(node);
         });
         let node = &cluster.nodes[0];
-        let began = Instant::now();
-        loop {
+        wait::until("the refusals name the damage", async || {
             let read = value(node).await.unwrap_err();
             let written = put(node.channel().await, GROUP, "key", "value").await;
             let refusals = [read, written.unwrap_err()];
             let says_why = |status: &Status| status.message().contains("it is damaged, missing");
-            if refusals.iter().all(says_why) {
-                break;
-            }
-            assert!(began.elapsed() < PATIENCE, "{refusals:?}: {}", node.log());
-            tokio::time::sleep(LOOK).await;
-        }
+            wait::require(refusals.iter().all(says_why), refusals)
+        })
+        .await;
         let (_, status) = multiraft(&[node], &["group", "status", &GROUP.to_string()]);
         assert!(status.contains(cause), "{status}");
         assert!(node.log().contains(logged), "{}", node.log());
@@ -162,27 +156,20 @@ async fn value(node: &Process) -> Result<String, Status> {
 
 async fn alarms(node: &Process, request: AlarmRequest) -> Vec<AlarmMember> {
     let mut client = MaintenanceClient::new(node.channel().await);
-    let began = Instant::now();
-    loop {
-        match client.alarm(to_group(GROUP, request)).await {
-            Ok(answer) => return answer.into_inner().alarms,
-            Err(status) => assert!(began.elapsed() < PATIENCE, "{status}"),
-        }
-        tokio::time::sleep(LOOK).await;
-    }
+    let ask = async || client.alarm(to_group(GROUP, request)).await;
+    wait::until("the node responds", ask)
+        .await
+        .into_inner()
+        .alarms
 }
 
 /// Waits until so many members have the alarm.
 async fn alarmed(node: &Process, count: usize) -> Vec<AlarmMember> {
-    let began = Instant::now();
-    loop {
+    wait::until(&format!("{count} alarms are raised"), async || {
         let alarms = alarms(node, AlarmRequest::default()).await;
-        if alarms.len() == count {
-            return alarms;
-        }
-        assert!(began.elapsed() < PATIENCE, "{alarms:?}: {}", node.log());
-        tokio::time::sleep(LOOK).await;
-    }
+        wait::require(alarms.len() == count, alarms)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,26 +196,23 @@ async fn a_member_that_a_majority_knows_better_refuses_until_it_joins_anew() {
     let group = GROUP.to_string();
 
     // It does not stay leader: no lease would end.
-    let began = Instant::now();
-    let term = loop {
+    let term = wait::until("a sound replica leads", async || {
         let status = group_status(one, GROUP).await.unwrap();
-        if [1, 2].contains(&status.leader_id) {
-            break status.term;
-        }
-        assert!(began.elapsed() < PATIENCE, "{status:?}");
-        tokio::time::sleep(LOOK).await;
-    };
-    loop {
+        wait::require([1, 2].contains(&status.leader_id), status)
+    })
+    .await
+    .term;
+    wait::until("the leadership comes back", async || {
         let status = group_status(one, GROUP).await.unwrap();
-        if status.term >= term + 2 && [1, 2].contains(&status.leader_id) {
-            break;
-        }
-        assert!(began.elapsed() < PATIENCE, "{status:?}");
         if status.term == term {
             multiraft(&[one], &["group", "transfer", &group, "--to", "3"]);
         }
-        tokio::time::sleep(LOOK).await;
-    }
+        wait::require(
+            status.term >= term + 2 && [1, 2].contains(&status.leader_id),
+            status,
+        )
+    })
+    .await;
 
     // A backup passes it over, unless it is the only endpoint.
     let dir = tempfile::tempdir().unwrap();
@@ -311,11 +295,8 @@ async fn the_scrub_has_a_replica_refilled_that_nobody_reads() {
         rot_store(node, GROUP, LONG);
         delete_snapshots(node);
     });
-    let (hurt, began) = (&cluster.nodes[1], Instant::now());
-    while !hurt.log().contains("has its state again") {
-        assert!(began.elapsed() < PATIENCE, "{}", hurt.log());
-        tokio::time::sleep(LOOK).await;
-    }
+    let hurt = &cluster.nodes[1];
+    hurt.until_logged("has its state again");
     assert!(hurt.log().contains("/blobs/"), "{}", hurt.log());
     assert_eq!(read(hurt, GROUP).await["long"], value);
 }

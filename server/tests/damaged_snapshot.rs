@@ -36,7 +36,6 @@ fn cut(path: &Path) {
 async fn a_damaged_snapshot_is_fetched_again() {
     let mut cluster = Cluster::start(3);
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
-    cluster.ready().await;
     bootstrap(&[a, b, c], "1");
     let damages = [
         ("a bit flipped", flip as fn(&Path)),

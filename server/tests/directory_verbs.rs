@@ -135,7 +135,6 @@ fn wrong_input_is_refused_before_any_call() {
 #[tokio::test]
 async fn a_cluster_is_founded_and_operated_through_one_address() {
     let mut cluster = Cluster::start(4);
-    cluster.ready().await;
     let dir = tempfile::tempdir().unwrap();
     let shell = Shell::at(dir.path(), &cluster.nodes[0]);
     found(&shell, &cluster.nodes).await;

@@ -66,7 +66,6 @@ async fn find_an_etcd(is_routed: bool) {
 async fn a_group_follows_an_etcd_and_an_etcd_begins_with_a_group() {
     let program = build_go("etcd_clients").unwrap();
     let cluster = Cluster::start(3);
-    cluster.ready().await;
     let endpoints = endpoints(&cluster);
 
     let mut judge = Command::new(program);

@@ -2,8 +2,6 @@
 
 mod leases;
 
-use std::time::Instant;
-
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberUpdateRequest,
@@ -11,8 +9,7 @@ use multiraft_proto::etcdserverpb::{
 use tonic::{Code, Status};
 
 use crate::support::cli::{bootstrap, done};
-use crate::support::load::LOOK;
-use crate::support::{Cluster, PATIENCE, Process, all, put, to_group};
+use crate::support::{Cluster, Process, all, put, to_group, wait};
 
 const GROUP: u32 = 7;
 
@@ -47,7 +44,6 @@ fn url(port: u16) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_node_is_added_by_its_address_and_found_at_another() {
     let cluster = Cluster::start(3);
-    cluster.ready().await;
     let [one, two, three] = &cluster.nodes[..] else {
         panic!("three nodes");
     };
@@ -59,11 +55,11 @@ async fn a_running_node_is_added_by_its_address_and_found_at_another() {
     assert_eq!(observer.peer_ur_ls, [url(two.raft_port)]);
     let voter = add(one, url(three.api_port), false).await.unwrap();
     assert_eq!(voter.id, 3);
-    let began = Instant::now();
-    while members(one).await[2].is_learner {
-        assert!(began.elapsed() < PATIENCE, "it gets no vote");
-        tokio::time::sleep(LOOK).await;
-    }
+    wait::until("the learner gets a vote", async || {
+        let members = members(one).await;
+        wait::require(!members[2].is_learner, members)
+    })
+    .await;
     let data = [("k".to_owned(), "v".to_owned())];
     assert_eq!(all(three.channel().await, GROUP).await.unwrap(), data);
 

@@ -1,15 +1,14 @@
 //! The fourteen kinds of events, each from its natural cause, on five nodes: fields and order as it really was.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use multiraft_proto::node::event::Event as Kind;
 
-use crate::support::cli::{add, bootstrap, done};
-use crate::support::load::LOOK;
+use crate::support::cli::{add, bootstrap, done, make_leader};
 use crate::support::proxy::Proxy;
 use crate::support::watching::Watcher;
-use crate::support::{Cluster, PATIENCE, Process, group_status, put};
+use crate::support::{Cluster, Process, group_status, wait};
 
 const GROUP: u32 = 1;
 /// Entries after which the log is compacted, and that are kept then.
@@ -22,12 +21,7 @@ const LINK_BYTES_PER_SECOND: u64 = 3_000_000;
 
 /// Puts a large value until it is acknowledged.
 async fn write(node: &Process, key: &str) {
-    let began = Instant::now();
-    let value = "v".repeat(VALUE_BYTES);
-    while let Err(status) = put(node.channel().await, GROUP, key, &value).await {
-        assert!(began.elapsed() < PATIENCE, "{status}");
-        tokio::time::sleep(LOOK).await;
-    }
+    crate::support::load::put_soon(node, GROUP, key, &"v".repeat(VALUE_BYTES)).await;
 }
 
 fn name(kind: &Kind) -> String {
@@ -185,7 +179,7 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
     done(&[first], &["kv", "compact"]);
 
     // A transfer that fails, since the receiver dies, and one that does not.
-    done(&[first], &["group", "transfer", "1", "--to", "1"]);
+    make_leader(first, 1);
     let joining = {
         let new = format!("127.0.0.1:{}", cluster.nodes[3].api_port);
         let asked = format!("127.0.0.1:{}", first.api_port);
@@ -207,7 +201,7 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
         watchers[0].first("the connection to node 4", found).await;
     }
     joining.await.unwrap();
-    cluster.nodes[3].start();
+    cluster.nodes[3].launch();
     watchers[3] = Watcher::start(&cluster.nodes[3]).await;
     let [first, fourth] = [0, 3].map(|at| &cluster.nodes[at]);
     add(&[first], GROUP, fourth, "member");
@@ -282,15 +276,12 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
 
 /// Term and leader, as soon as there is one that lives.
 async fn agreed(node: &Process) -> (u64, u64) {
-    let began = Instant::now();
-    loop {
+    let status = wait::until("another node leads", async || {
         let status = group_status(node, GROUP).await.unwrap();
-        if status.leader_id > 1 {
-            return (status.term, u64::from(status.leader_id));
-        }
-        assert!(began.elapsed() < PATIENCE, "{status:?}");
-        tokio::time::sleep(LOOK).await;
-    }
+        wait::require(status.leader_id > 1, status)
+    })
+    .await;
+    (status.term, u64::from(status.leader_id))
 }
 
 fn one_leader_a_term(watchers: &[Watcher]) {

@@ -22,6 +22,8 @@ use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use crate::support::wait;
+
 /// Long beyond anything that works.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -124,24 +126,15 @@ async fn after_a_failed_sync_nothing_is_accepted_and_everything_acknowledged_is_
     let status = status.into_inner();
     assert_eq!(status.groups.len(), 1, "the process lives on");
     assert_eq!(status.condition(), NodeCondition::Failed);
-    let began = Instant::now();
     let mut health = HealthClient::new(channel.clone());
-    while is_serving(&mut health).await {
-        assert!(
-            began.elapsed() < PATIENCE,
-            "load balancers still send clients"
-        );
-    }
+    wait::until("the health check fails", async || {
+        wait::require(!is_serving(&mut health).await, ())
+    })
+    .await;
     node.shut_down().await.unwrap();
 
     let (node, channel) = start(dir.path(), &disk).await;
-    let began = Instant::now();
-    let found = loop {
-        match count(&channel).await {
-            Ok(found) => break found,
-            Err(status) => assert!(began.elapsed() < PATIENCE, "{status}"),
-        }
-    };
+    let found = wait::until("the group serves", async || count(&channel).await).await;
     assert!(found >= 3, "{found} keys, three were acknowledged");
     put(&channel, "d").await.unwrap();
     node.shut_down().await.unwrap();

@@ -4,10 +4,10 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::support::load::{LOOK, Load, put_soon};
-use crate::support::{Cluster, PATIENCE, Process, group_status, put};
+use crate::support::load::{Load, put_soon};
+use crate::support::{Cluster, Process, group_status, put, wait};
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
@@ -93,30 +93,22 @@ async fn condition(node: &Process) -> (NodeCondition, bool) {
 }
 
 async fn becomes(node: &Process, wanted: (NodeCondition, bool)) {
-    let began = Instant::now();
-    loop {
+    wait::until(&format!("node {} is {wanted:?}", node.id), async || {
         let now = condition(node).await;
-        if now == wanted {
-            return;
-        }
-        let (id, log) = (node.id, node.log());
-        assert!(
-            began.elapsed() < PATIENCE,
-            "node {id}: {now:?}; its log:\n{log}"
-        );
-        tokio::time::sleep(LOOK).await;
-    }
+        wait::require(now == wanted, now)
+    })
+    .await;
 }
 
 /// A node applies nothing any more, while another one goes on: its store, too, has met the full disk.
 async fn stands_still(full: &Process, other: &Process) {
     const ENTRIES: u64 = 100;
     let applied = async |node| group_status(node, 1).await.unwrap().applied_index;
-    let began = Instant::now();
-    while applied(other).await < applied(full).await + ENTRIES {
-        assert!(began.elapsed() < PATIENCE, "its store still finds room");
-        tokio::time::sleep(LOOK).await;
-    }
+    wait::until("the store finds no room", async || {
+        let (ahead, behind) = (applied(other).await, applied(full).await);
+        wait::require(ahead >= behind + ENTRIES, (ahead, behind))
+    })
+    .await;
 }
 
 /// Every group takes a write through every node.

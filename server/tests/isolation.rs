@@ -42,7 +42,6 @@ async fn assert_whole(node: &Process, extra: usize) {
 async fn damage_on_a_disk_hurts_its_group_alone_and_heals_without_a_hand() {
     let mut cluster = Cluster::start(3);
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
-    cluster.ready().await;
     for group in 1..=GROUPS {
         bootstrap(&[a, b, c], &group.to_string());
         for key in 0..KEYS {

@@ -43,7 +43,8 @@ async fn until_all_groups_go_on(ports: [u16; 2], round: usize) -> Duration {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_killed_while_its_directory_is_made_starts_again() {
     for step in 0..16 {
-        let mut cluster = Cluster::start(1);
+        let mut cluster = Cluster::new(1);
+        cluster.nodes[0].launch();
         tokio::time::sleep(step * Duration::from_millis(4)).await;
         let node = &mut cluster.nodes[0];
         node.kill();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::cli::{add, bootstrap, done, multiraft, refused, until};
 use crate::support::load::{Load, holds, read};
-use crate::support::{Cluster, PATIENCE, Process, group_status};
+use crate::support::{Cluster, PATIENCE, Process, group_status, wait};
 use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::admin::group_status::Role;
 
@@ -17,7 +17,6 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_lives_under_load_and_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(8);
-    cluster.ready().await;
     let load = Load::new(GROUPS, PAUSE);
     let nodes = &cluster.nodes;
     for group in 1..=GROUPS {
@@ -155,15 +154,11 @@ async fn goes_on<'a>(load: &Load, nodes: impl IntoIterator<Item = &'a Process>) 
 
 /// Who leads a group, as soon as somebody does.
 async fn leader(node: &Process, group: u32) -> u32 {
-    let began = Instant::now();
-    loop {
+    wait::until(&format!("group {group} has a leader"), async || {
         let leader = group_status(node, group).await.unwrap().leader_id;
-        if leader != 0 {
-            return leader;
-        }
-        assert!(began.elapsed() < PATIENCE, "group {group} has no leader");
-        tokio::time::sleep(crate::support::load::LOOK).await;
-    }
+        wait::require(leader != 0, leader)
+    })
+    .await
 }
 
 /// Kills nodes 4 and 6 while node 3 leads all groups: it has all that was acknowledged, since the leader of a

@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
 
 use crate::support::cli::bootstrap;
 use crate::support::damage::rot_log;
-use crate::support::load::{LOOK, put_soon, read};
-use crate::support::{Cluster, PATIENCE, Process, group_status, put};
+use crate::support::load::{put_soon, read};
+use crate::support::{Cluster, Process, group_status, put, wait};
 use multiraft_proto::admin::group_status::Role;
 use multiraft_proto::node::member_config::Role as MemberRole;
 
@@ -61,27 +60,22 @@ async fn write_keys(node: &Process, group: u32, prefix: &str) {
 
 /// Waits until a node is a full member of a group by its own word.
 async fn until_member(node: &Process, group: u32) {
-    let began = Instant::now();
-    loop {
+    wait::until(&format!("the node votes in group {group}"), async || {
         let status = group_status(node, group).await;
         let has_vote = status.as_ref().is_some_and(|status| {
             let own = status.members.iter().find(|m| m.node_id == node.id);
             let is_voter = own.is_some_and(|m| m.role() == MemberRole::Member);
             is_voter && matches!(status.role(), Role::Follower | Role::Leader)
         });
-        if has_vote {
-            return;
-        }
-        assert!(began.elapsed() < PATIENCE, "group {group}: {status:?}");
-        tokio::time::sleep(LOOK).await;
-    }
+        wait::require(has_vote, status)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_whose_log_rots_is_given_up_and_comes_back_from_its_peers() {
     let mut cluster = Cluster::start(3);
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
-    cluster.ready().await;
     for group in 1..=GROUPS {
         bootstrap(&[a, b, c], &group.to_string());
         write_keys(a, group, "before").await;

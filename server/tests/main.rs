@@ -43,3 +43,6 @@ mod tenants;
 mod tls;
 mod watch;
 mod watch_progress;
+
+/// A node fills three segments with zeros when it starts.
+const SEGMENT_SIZE: Option<&str> = Some("1MiB");

@@ -2,13 +2,12 @@
 //! `etcd_clients.rs`.
 
 use std::process::{Command, Stdio};
-use std::time::Instant;
 
 use crate::support::cli::{done, refused};
-use crate::support::load::{LOOK, put_soon};
+use crate::support::load::put_soon;
 use crate::support::ports::free_ports;
 use crate::support::running::Running;
-use crate::support::{Cluster, PATIENCE, all};
+use crate::support::{Cluster, all, wait};
 
 /// The group that a node means if none is named: an etcd for whoever knows no groups.
 const ETCD: u32 = 1;
@@ -17,7 +16,6 @@ const MOVED: u32 = 9;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_follows_also_without_a_reader_and_without_all_its_nodes() {
     let cluster = Cluster::start(2);
-    cluster.ready().await;
     let [old, new] = [0, 1].map(|at| &cluster.nodes[at]);
     crate::support::cli::bootstrap(&[old], &ETCD.to_string());
     put_soon(old, ETCD, "before", "value").await;
@@ -38,11 +36,11 @@ async fn a_group_follows_also_without_a_reader_and_without_all_its_nodes() {
     for key in ["before", "after"] {
         put_soon(old, ETCD, key, "value").await;
         let wanted = all(old.channel().await, ETCD).await.unwrap();
-        let began = Instant::now();
-        while all(new.channel().await, MOVED).await.ok().as_ref() != Some(&wanted) {
-            assert!(began.elapsed() < PATIENCE, "the group does not follow");
-            tokio::time::sleep(LOOK).await;
-        }
+        wait::until("the group follows", async || {
+            let found = all(new.channel().await, MOVED).await.ok();
+            wait::require(found.as_ref() == Some(&wanted), found)
+        })
+        .await;
     }
     let id = import.0.id().to_string();
     let stopped = Command::new("kill").args(["-INT", &id]).status();

@@ -3,7 +3,7 @@
 mod member_urls;
 mod streams;
 
-use crate::support::cli::{add, bootstrap, done, member, refused, until};
+use crate::support::cli::{add, bootstrap, done, make_leader, member, refused, until};
 use crate::support::pages::http;
 use crate::support::{Cluster, Process, free_ports};
 use multiraft_proto::admin::NameGroupRequest;
@@ -51,7 +51,6 @@ fn page(node: &Process, host: &str, path: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_is_made_found_renamed_and_deleted_by_name() {
     let cluster = Cluster::start(3);
-    cluster.ready().await;
     let [a, b, c] = &cluster.nodes[..] else {
         unreachable!()
     };
@@ -96,7 +95,6 @@ async fn a_group_is_made_found_renamed_and_deleted_by_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_are_where_etcds_tools_look_for_them() {
     let cluster = Cluster::start(1);
-    cluster.ready().await;
     let node = &cluster.nodes[0];
     done(&[node], &["group", "create", "orders"]);
     let version = page(node, "127.0.0.1", "/version");
@@ -123,7 +121,6 @@ async fn pages_are_where_etcds_tools_look_for_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_is_given_once() {
     let cluster = Cluster::start(3);
-    cluster.ready().await;
     let [a, b, c] = &cluster.nodes[..] else {
         unreachable!()
     };
@@ -153,7 +150,6 @@ async fn a_name_is_given_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_are_compared_watched_and_compacted() {
     let cluster = Cluster::start(1);
-    cluster.ready().await;
     let node = &[&cluster.nodes[0]];
     done(node, &["group", "create", "1"]);
     let claim = [
@@ -189,7 +185,6 @@ async fn have_no_groups(nodes: &[&Process]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_one_node_refuses_is_taken_back_from_the_others() {
     let cluster = Cluster::start(3);
-    cluster.ready().await;
     let [a, b, c] = &cluster.nodes[..] else {
         unreachable!()
     };
@@ -213,7 +208,6 @@ async fn a_group_that_one_node_refuses_is_taken_back_from_the_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_is_left_by_name_as_often_as_one_likes() {
     let cluster = Cluster::start(2);
-    cluster.ready().await;
     let [a, b] = &cluster.nodes[..] else {
         unreachable!()
     };
@@ -238,7 +232,6 @@ async fn a_group_is_left_by_name_as_often_as_one_likes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_is_deleted_through_any_member_or_not_at_all() {
     let mut cluster = Cluster::start(3);
-    cluster.ready().await;
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
     for (group, role) in [(1, "observer"), (2, "witness")] {
         let id = group.to_string();
@@ -250,7 +243,7 @@ async fn a_group_is_deleted_through_any_member_or_not_at_all() {
 
     // One of three is down: the other two can end the group as long as they are a quorum.
     bootstrap(&[a, b, c], "3");
-    done(&[a], &["group", "transfer", "3", "--to", "1"]);
+    make_leader(a, 3);
     let reaches = |node: &Process, count: usize| {
         let status = done(&[node], &["node", "status", "--json"]);
         let connected = status.matches("\"connected\":true").count();
@@ -281,7 +274,6 @@ async fn a_group_is_deleted_through_any_member_or_not_at_all() {
 #[tokio::test]
 async fn a_repeated_create_does_not_found_a_group_again_on_wiped_nodes() {
     let mut cluster = Cluster::start(3);
-    cluster.ready().await;
     for group in ["orders", "7"] {
         let all: Vec<_> = cluster.nodes.iter().collect();
         done(&all, &["group", "create", group]);

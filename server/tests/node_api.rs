@@ -1,6 +1,7 @@
 //! The Node API and the key-value API of a running node: every refusal, and that it goes on after.
 
 use crate::support::lines::Lines;
+use crate::support::process::program;
 use crate::support::running::Running;
 use crate::support::watching::next;
 use crate::support::{Cluster, all, bootstrap, group_status, put};
@@ -328,7 +329,7 @@ fn a_directory_of_another_node_or_cluster_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let identity = |node: &str, cluster: &str| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_multiraft"));
+        let mut command = program();
         command
             .args(["serve", "--node", node, "--cluster-id", cluster])
             .args([

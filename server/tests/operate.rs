@@ -1,16 +1,14 @@
 //! What operators do to groups and nodes, with the command line, on nodes in processes of their own.
 
 use std::os::unix::fs::PermissionsExt;
-use std::time::Instant;
 
 use crate::support::cli::{bootstrap, done, member, multiraft, multiraft_within, refused, until};
-use crate::support::load::{LOOK, put_soon};
-use crate::support::{Cluster, PATIENCE, all};
+use crate::support::load::put_soon;
+use crate::support::{Cluster, all, wait};
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{ExportRequest, ImportRequest, import_request};
 use multiraft_proto::node::GroupConfig;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 use tokio_stream::StreamExt;
 use tonic::Code;
 
@@ -18,7 +16,6 @@ use tonic::Code;
 async fn members_come_and_go_as_an_operator_says() {
     let mut cluster = Cluster::start(3);
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
-    cluster.ready().await;
     bootstrap(&[a, b], "1");
     put_soon(a, 1, "key", "value").await;
     let new = format!("127.0.0.1:{}", c.api_port);
@@ -72,7 +69,6 @@ async fn members_come_and_go_as_an_operator_says() {
 async fn a_node_is_drained_compacted_and_taken_out_of_service() {
     let cluster = Cluster::start(3);
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
-    cluster.ready().await;
     for group in 1..=6 {
         bootstrap(&[a, b, c], &group.to_string());
         put_soon(a, group, "key", "value").await;
@@ -120,7 +116,6 @@ async fn a_node_is_drained_compacted_and_taken_out_of_service() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_new_disk_is_a_member_again_after_group_add() {
     let mut cluster = Cluster::start(3);
-    cluster.ready().await;
     bootstrap(&[0, 1, 2].map(|at| &cluster.nodes[at]), "1");
     put_soon(&cluster.nodes[0], 1, "key", "value").await;
     cluster.nodes[2].kill();
@@ -147,7 +142,6 @@ async fn a_node_with_a_new_disk_is_a_member_again_after_group_add() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_is_out_of_service_only_when_each_endpoint_has_answered() {
     let mut cluster = Cluster::start(3);
-    cluster.ready().await;
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
     bootstrap(&[a, c], "1");
     bootstrap(&[b, c], "2");
@@ -171,7 +165,6 @@ async fn a_node_is_out_of_service_only_when_each_endpoint_has_answered() {
 async fn one_survivor_of_three_goes_on_with_all_that_it_has() {
     let mut cluster = Cluster::start(3);
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
-    cluster.ready().await;
     bootstrap(&[a, b, c], "1");
     for at in 0..20 {
         put_soon(a, 1, &format!("key-{at:02}"), "value").await;
@@ -226,7 +219,6 @@ async fn one_survivor_of_three_goes_on_with_all_that_it_has() {
 async fn a_backup_starts_the_group_on_other_nodes() {
     let mut cluster = Cluster::start(4);
     let [a, b, c, d] = [0, 1, 2, 3].map(|at| &cluster.nodes[at]);
-    cluster.ready().await;
     bootstrap(&[a, b], "1");
     for at in 0..50 {
         put_soon(a, 1, &format!("key-{at:02}"), &"v".repeat(20_000)).await;
@@ -357,11 +349,10 @@ async fn exports_that_stall_leave_room_for_reads() {
     assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
     assert_eq!(all(node.channel().await, 1).await.unwrap().len(), 8);
     drop(stalled);
-    let began = Instant::now();
-    while let Err(status) = admin.export(ExportRequest { group_id: 1 }).await {
-        assert!(began.elapsed() < PATIENCE, "{status}");
-        sleep(LOOK).await;
-    }
+    wait::until("an export starts", async || {
+        admin.export(ExportRequest { group_id: 1 }).await
+    })
+    .await;
 }
 
 /// Imports that send nothing more hold no more than their places.

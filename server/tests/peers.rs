@@ -3,13 +3,10 @@
 mod forwarding;
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
-use std::time::Instant;
 
-use crate::support::load::LOOK;
-use crate::support::running::Running;
-use crate::support::{PATIENCE, free_ports};
+use crate::support::{Process, wait};
 
 fn multiraft(arguments: &[&str]) -> Output {
     let mut program = Command::new(env!("CARGO_BIN_EXE_multiraft"));
@@ -37,34 +34,9 @@ fn flags(printed: &str, from: &str) -> Vec<String> {
     words.map(str::to_owned).collect()
 }
 
-/// A node with the flags that `certs node` has printed for it.
-struct Node {
-    flags: Vec<String>,
-    api_port: u16,
-    raft_port: u16,
-    dir: PathBuf,
-    running: Option<Running>,
-}
-
-impl Node {
-    fn start(&mut self) {
-        let mut node = Command::new(env!("CARGO_BIN_EXE_multiraft"));
-        node.arg("serve").args(&self.flags);
-        node.args(["--api-port", &self.api_port.to_string()]);
-        node.args(["--raft-port", &self.raft_port.to_string()]);
-        node.arg("--data-dir").arg(&self.dir);
-        let log = std::fs::File::create(self.dir.with_extension("log")).unwrap();
-        self.running = Some(Running::spawn(node.stderr(log)));
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.with_extension("log")).unwrap()
-    }
-}
-
 /// Three nodes, and the flags of an operator.
 struct Secure {
-    nodes: Vec<Node>,
+    nodes: Vec<Process>,
     operator: Vec<String>,
     certs: String,
     _dir: tempfile::TempDir,
@@ -83,22 +55,14 @@ impl Secure {
             "--name",
             "multiraft-operator",
         ]);
-        let ports = free_ports(6);
-        let node = |(id, ports): (usize, &[u16])| {
-            let id = id.to_string();
-            let made = done(&["certs", "node", "--dir", &certs, "--node", &id]);
-            let mut node = Node {
-                flags: flags(&made, "multiraft serve"),
-                api_port: ports[0],
-                raft_port: ports[1],
-                dir: dir.path().join(&id),
-                running: None,
-            };
-            node.start();
-            node
+        let node = |id: u32| {
+            let name = id.to_string();
+            let made = done(&["certs", "node", "--dir", &certs, "--node", &name]);
+            let flags = flags(&made, &format!("multiraft serve --node {id}"));
+            Process::spawn(id, dir.path().join(name), flags)
         };
         Self {
-            nodes: (1..).zip(ports.chunks(2)).map(node).collect(),
+            nodes: (1..=3).map(node).collect(),
             operator: flags(&operator, "with:"),
             certs,
             _dir: dir,
@@ -114,20 +78,11 @@ impl Secure {
     /// Tries a verb until it does what it shall; a leader has to be elected first.
     fn done(&self, node: usize, arguments: &[&str]) -> String {
         let endpoint = format!("localhost:{}", self.nodes[node].api_port);
-        let began = Instant::now();
-        loop {
+        let output = wait::until_blocking(&arguments.join(" "), || {
             let output = self.ask(&endpoint, arguments);
-            if output.status.success() {
-                return String::from_utf8(output.stdout).unwrap();
-            }
-            let logs = || self.nodes.iter().map(Node::log).collect::<String>();
-            assert!(
-                began.elapsed() < PATIENCE,
-                "{arguments:?}: {output:?}\n{}",
-                logs()
-            );
-            std::thread::sleep(LOOK);
-        }
+            wait::require(output.status.success(), output)
+        });
+        String::from_utf8(output.stdout).unwrap()
     }
 }
 
@@ -137,7 +92,7 @@ fn three_nodes_with_certificates_serve_and_survive_a_kill() {
     for node in 0..3 {
         cluster.done(node, &["node", "status"]);
     }
-    let port = |node: &Node| format!("localhost:{}", node.api_port);
+    let port = |node: &Process| format!("localhost:{}", node.api_port);
     let all: Vec<String> = cluster.nodes.iter().map(port).collect();
     let created = cluster.ask(&all.join(","), &["group", "create", "orders"]);
     assert!(created.status.success(), "{created:?}");
@@ -145,12 +100,12 @@ fn three_nodes_with_certificates_serve_and_survive_a_kill() {
     let read = ["kv", "get", "--group", "orders", "colour"];
     assert_eq!(cluster.done(2, &read), "blue");
 
-    cluster.nodes[1].running = None; // SIGKILL
+    cluster.nodes[1].kill(); // SIGKILL
     cluster.done(0, &["kv", "put", "--group", "orders", "colour", "red"]);
     assert_eq!(cluster.done(2, &read), "red");
     cluster.nodes[1].start();
     assert_eq!(cluster.done(1, &read), "red");
-    cluster.nodes[0].running = None; // now the one that was away is needed
+    cluster.nodes[0].kill(); // now the one that was away is needed
     cluster.done(2, &["kv", "put", "--group", "orders", "colour", "green"]);
     assert_eq!(cluster.done(1, &read), "green");
     for node in &cluster.nodes {
@@ -265,28 +220,12 @@ fn a_node_that_others_reach_needs_certificates_or_a_word() {
     assert!(reason.contains("cannot be used with"), "{reason}");
 
     // With the word it starts, and stops when it is told to.
-    let data = dir.path().join("data");
-    let mut node = Command::new(env!("CARGO_BIN_EXE_multiraft"));
-    node.args([
-        "serve",
-        "--node",
-        "1",
-        "--api-port",
-        "0",
-        "--raft-port",
-        "0",
+    let insecure = [
         "--insecure-peers",
         "--api-host=0.0.0.0",
         "--insecure-clients",
-    ]);
-    node.args([&everywhere[..], &with_secret].concat())
-        .arg("--data-dir")
-        .arg(&data);
-    let log = dir.path().join("log");
-    let _node = Running::spawn(node.stderr(std::fs::File::create(&log).unwrap()));
-    let began = Instant::now();
-    while !std::fs::read_to_string(&log).unwrap().contains("ready") {
-        assert!(began.elapsed() < PATIENCE);
-        std::thread::sleep(LOOK);
-    }
+    ];
+    let flags = [&insecure[..], &everywhere, &with_secret].concat();
+    let flags = flags.into_iter().map(str::to_owned).collect();
+    Process::spawn(1, dir.path().join("data"), flags).until_logged("ready");
 }

@@ -6,8 +6,6 @@
 )]
 
 mod bench;
-mod fairness;
-mod support;
 
 /// A test that other load would disturb holds this for writing, and all others for reading.
 static MACHINE: tokio::sync::RwLock<()> = tokio::sync::RwLock::const_new(());

@@ -197,7 +197,7 @@ async fn a_node_that_starts_never_denies_its_groups() {
     }
     for _ in 0..STARTS {
         cluster.nodes[0].kill();
-        cluster.nodes[0].start();
+        cluster.nodes[0].launch();
         let channel = cluster.nodes[0].channel().await;
         for group in (1..=GROUPS).rev() {
             let request = RangeRequest {

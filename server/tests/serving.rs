@@ -63,7 +63,8 @@ async fn a_restarted_replica_without_a_quorum_gives_its_state_to_an_operator_alo
             .is_some()
     );
 
-    survivor.restart_with(&[]);
+    survivor.kill();
+    survivor.launch();
     let mut maintenance = MaintenanceClient::new(survivor.channel().await);
     let mut second = maintenance.clone();
     let (get, status, snapshot) = tokio::join!(

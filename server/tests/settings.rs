@@ -8,9 +8,8 @@ use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::cli::{done, refused, until};
-use crate::support::running::Running;
-use crate::support::{Cluster, PATIENCE, Process, put};
+use crate::support::cli::{done, make_leader, refused, until};
+use crate::support::{Cluster, PATIENCE, Process, group_status, put, wait};
 use multiraft_proto::node::{WatchRequest, node_client::NodeClient};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
@@ -144,16 +143,8 @@ fn systemd_is_told_of_readiness_and_life_and_the_data_is_private() {
     let path = node.data_dir.with_extension("socket");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(PATIENCE)).unwrap();
-    let (serve, mut shell) = (node.command(), Command::new("sh"));
-    shell
-        .args([
-            "-c",
-            "WATCHDOG_PID=$$ WATCHDOG_USEC=300000 exec \"$@\"",
-            "sh",
-        ])
-        .arg(serve.get_program())
-        .args(serve.get_args());
-    let _node = Running::spawn(shell.env("NOTIFY_SOCKET", &path));
+    let mut shell = node.in_shell("WATCHDOG_PID=$$ WATCHDOG_USEC=300000 exec \"$@\"");
+    node.launch_with(shell.env("NOTIFY_SOCKET", &path));
     for want in ["READY=1", "WATCHDOG=1", "WATCHDOG=1"] {
         let mut told = [0; 64];
         systemd.recv(&mut told).unwrap();
@@ -211,10 +202,18 @@ async fn a_write_that_waits_for_a_frozen_peer_is_traced_as_such() {
         "--corrupt-check-time=off",
     ]);
     cluster.bootstrap(1).await;
-    done(&[&cluster.nodes[0]], &["group", "transfer", "1", "--to=1"]);
+    make_leader(&cluster.nodes[0], 1);
+    let last_index = async || group_status(&cluster.nodes[0], 1).await.unwrap().last_index;
+    let before = last_index().await;
     cluster.nodes[1].freeze();
+    let began = Instant::now();
     let written = tokio::spawn(put(cluster.nodes[0].channel().await, 1, "k", "v"));
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    wait::until("the write is logged", async || {
+        wait::require(last_index().await > before, ())
+    })
+    .await;
+    // The wait for the peer must exceed the earlier stages, however long they took.
+    tokio::time::sleep(began.elapsed() + Duration::from_secs(2)).await;
     assert!(!written.is_finished(), "the write needs both nodes");
     cluster.nodes[1].signal("-CONT");
     written.await.unwrap().unwrap();

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::cli::{bootstrap, done, multiraft_within};
+use crate::support::cli::{bootstrap, done, make_leader, multiraft_within};
 use crate::support::load::LOOK;
 use crate::support::proxy::Proxy;
 use crate::support::watching::Watcher;
@@ -91,8 +91,8 @@ async fn a_snapshot_over_a_slow_link_that_breaks_twice_arrives_once() {
     let [a, b, c] = [0, 1, 2].map(|at| &cluster.nodes[at]);
     bootstrap(&[a, b], "1");
     bootstrap(&[a, b, c], "2");
-    done(&[a], &["group", "transfer", "1", "--to", "1"]);
-    done(&[a], &["group", "transfer", "2", "--to", "1"]);
+    make_leader(a, 1);
+    make_leader(a, 2);
     fill(a, 1, mib * VALUES_PER_MIB).await;
     put(a.channel().await, 2, 1).await;
     done(&[a], &["group", "snapshot", "1"]);

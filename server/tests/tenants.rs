@@ -9,7 +9,7 @@ use multiraft_proto::etcdserverpb::{DefragmentRequest, RangeRequest};
 use crate::support::cli::{done, refused, until};
 use crate::support::damage::tree_of;
 use crate::support::pages::until_page;
-use crate::support::{Cluster, Process, group_status, to_group};
+use crate::support::{Cluster, Process, group_status, to_group, wait};
 
 const GROUPS: u32 = 4;
 
@@ -136,14 +136,11 @@ async fn the_shared_log_is_bounded_and_space_comes_back_and_a_restart_loads_noth
         }
         sum
     };
-    let began = std::time::Instant::now();
-    while first_indexes().await < 7 * u64::from(GROUPS) {
-        assert!(
-            began.elapsed() < crate::support::PATIENCE,
-            "the logs stay long"
-        );
-        tokio::time::sleep(crate::support::load::LOOK).await;
-    }
+    wait::until("the logs are compacted", async || {
+        let sum = first_indexes().await;
+        wait::require(sum >= 7 * u64::from(GROUPS), sum)
+    })
+    .await;
 
     let delete = |group: &str, prefix: &str| {
         done(

@@ -22,15 +22,14 @@ use tonic::{Code, Request, Status};
 
 use crate::support::certificates::Authority;
 use crate::support::judge::build_go;
-use crate::support::load::LOOK;
+use crate::support::process::program;
 use crate::support::running::Running;
-use crate::support::{PATIENCE, free_ports};
+use crate::support::{PATIENCE, Process, free_ports, wait};
 
 /// A node with TLS, and a client of it.
 struct Secure {
+    process: Process,
     authority: Authority,
-    api_port: u16,
-    _node: Running,
 }
 
 impl Secure {
@@ -41,32 +40,18 @@ impl Secure {
     }
 
     fn start_with(authority: Authority, (certificate, key): &(PathBuf, PathBuf)) -> Self {
-        let ports = free_ports(2);
-        let mut node = Command::new(env!("CARGO_BIN_EXE_multiraft"));
-        node.args(["serve", "--node", "1", "--client-cert-auth"]);
-        node.args([
-            "--reader",
-            "reader",
-            "--writer",
-            "writer",
-            "--client=user",
-            "--log-level",
-            "debug",
-        ]);
-        node.args(["--api-port", &ports[0].to_string()]);
-        node.args(["--raft-port", &ports[1].to_string()]);
+        let flags =
+            "--client-cert-auth --reader=reader --writer=writer --client=user --log-level=debug";
+        let mut flags: Vec<_> = flags.split(' ').map(str::to_owned).collect();
         for (flag, path) in [
-            ("--data-dir", &authority.path("data")),
             ("--cert-file", certificate),
             ("--key-file", key),
             ("--trusted-ca-file", &authority.path("ca.pem")),
         ] {
-            node.arg(flag).arg(path);
+            flags.push(format!("{flag}={}", path.display()));
         }
-        let log = std::fs::File::create(authority.path("log")).unwrap();
         Self {
-            api_port: ports[0],
-            _node: Running::spawn(node.stderr(log)),
+            process: Process::spawn(1, authority.path("data"), flags),
             authority,
         }
     }
@@ -79,19 +64,18 @@ impl Secure {
     }
 
     fn wait_for(&self, operator: &(PathBuf, PathBuf)) {
-        let began = Instant::now();
-        while !self.ask(operator, &["node", "status"]).status.success() {
-            assert!(began.elapsed() < PATIENCE);
-            std::thread::sleep(LOOK);
-        }
+        wait::until_blocking("the operator is served", || {
+            let output = self.ask(operator, &["node", "status"]);
+            wait::require(output.status.success(), output)
+        });
     }
 
     /// A verb, by whoever has this certificate.
     fn ask(&self, (certificate, key): &(PathBuf, PathBuf), arguments: &[&str]) -> Output {
-        let mut verb = Command::new(env!("CARGO_BIN_EXE_multiraft"));
+        let mut verb = program();
         verb.args(arguments);
         verb.arg("--endpoint")
-            .arg(format!("localhost:{}", self.api_port));
+            .arg(format!("localhost:{}", self.process.api_port));
         verb.arg("--cacert").arg(self.authority.path("ca.pem"));
         verb.arg("--cert").arg(certificate).arg("--key").arg(key);
         verb.output().unwrap()
@@ -129,7 +113,7 @@ fn page(node: &Secure, files: &(PathBuf, PathBuf), path: &str) -> io::Result<(St
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let host = "localhost".try_into().unwrap();
     let session = ClientConnection::new(Arc::new(config), host).unwrap();
-    let socket = TcpStream::connect(("127.0.0.1", node.api_port))?;
+    let socket = TcpStream::connect(("127.0.0.1", node.process.api_port))?;
     let mut stream = StreamOwned::new(session, socket);
     write!(
         stream,
@@ -145,14 +129,8 @@ fn page(node: &Secure, files: &(PathBuf, PathBuf), path: &str) -> io::Result<(St
 fn new_certificates_are_shown_without_a_restart() {
     let node = Secure::start();
     let operator = node.authority.sign("multiraft-operator", &[]);
-    let began = Instant::now();
-    let (version, first) = loop {
-        match page(&node, &operator, "/version") {
-            Ok(answer) => break answer,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
-        }
-        std::thread::sleep(LOOK);
-    };
+    let (version, first) =
+        wait::until_blocking("the page is served", || page(&node, &operator, "/version"));
     assert!(version.starts_with("HTTP/1.1 200") && version.contains("etcdserver"));
     let (metrics, _) = page(&node, &operator, "/metrics").unwrap();
     assert!(metrics.contains("process_resident_memory_bytes"));
@@ -160,19 +138,12 @@ fn new_certificates_are_shown_without_a_restart() {
     // A file that is only half there changes nothing.
     let certificate = node.authority.path("node.pem");
     std::fs::write(&certificate, "-----BEGIN CERT").unwrap();
-    let log = || std::fs::read_to_string(node.authority.path("log")).unwrap();
-    let began = Instant::now();
-    while !log().contains("cannot be used") {
-        assert!(began.elapsed() < PATIENCE, "{}", log());
-        std::thread::sleep(LOOK);
-    }
+    node.process.until_logged("cannot be used");
     assert_eq!(page(&node, &operator, "/version").unwrap().1, first);
     node.authority.sign("node", &["localhost"]);
-    let began = Instant::now();
-    while page(&node, &operator, "/version").unwrap().1 == first {
-        assert!(began.elapsed() < PATIENCE);
-        std::thread::sleep(LOOK);
-    }
+    wait::until_blocking("the certificate changes", || {
+        wait::require(page(&node, &operator, "/version").unwrap().1 != first, ())
+    });
     node.done(&operator, &["node", "status"]);
 }
 
@@ -183,7 +154,7 @@ fn connect(node: &Secure, (certificate, key): &(PathBuf, PathBuf)) -> Channel {
     let tls = ClientTlsConfig::new()
         .ca_certificate(authority)
         .identity(Identity::from_pem(read(certificate), read(key)));
-    let address = format!("https://localhost:{}", node.api_port);
+    let address = format!("https://localhost:{}", node.process.api_port);
     let endpoint = Channel::from_shared(address).unwrap().tls_config(tls);
     endpoint.unwrap().connect_lazy()
 }
@@ -216,7 +187,7 @@ fn refused_handshakes_are_logged_with_address_and_cause_at_a_limited_rate() {
     node.operator();
     let (stranger, began) = (stranger(node.authority.dir.path()), Instant::now());
     let warnings = || -> Vec<String> {
-        let log = std::fs::read_to_string(node.authority.path("log")).unwrap();
+        let log = node.process.log();
         let lines = log.lines().filter(|line| line.contains("TLS handshake"));
         lines.map(str::to_owned).collect()
     };
@@ -322,7 +293,10 @@ fn etcds_own_client_comes_with_a_certificate_to_its_group() {
     let etcdctl = |(certificate, key): &(PathBuf, PathBuf), arguments: &[&str]| {
         let mut etcdctl = Command::new(&program);
         etcdctl.arg("etcdctl").args(arguments);
-        etcdctl.arg(format!("--endpoints=https://localhost:{}", node.api_port));
+        etcdctl.arg(format!(
+            "--endpoints=https://localhost:{}",
+            node.process.api_port
+        ));
         etcdctl.arg("--cacert").arg(node.authority.path("ca.pem"));
         etcdctl.arg("--cert").arg(certificate).arg("--key").arg(key);
         etcdctl.output().unwrap()
@@ -428,7 +402,7 @@ fn the_log_tells_who_has_deleted_a_group_and_nothing_of_its_data() {
     );
     node.done(&operator, &["kv", "get", "--group", "7", "hidden-key"]);
     node.done(&operator, &["group", "delete", "7", "--confirm", "7"]);
-    let log = std::fs::read_to_string(node.authority.path("log")).unwrap();
+    let log = node.process.log();
     for outcome in ["begun", "Ok"] {
         let parts = [
             "audit",
@@ -490,7 +464,7 @@ async fn a_connection_ends_with_its_certificate() {
 async fn a_revoked_client_is_cut_off_and_a_token_stands_in_for_a_certificate() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
     let verb = |line: &str| {
-        let mut verb = Command::new(env!("CARGO_BIN_EXE_multiraft"));
+        let mut verb = program();
         verb.current_dir(&dir)
             .args(line.split_whitespace())
             .env("MULTIRAFT_CACERT", "certs/ca.pem");
@@ -570,19 +544,13 @@ fn a_name_that_is_listed_nowhere_learns_no_health_and_is_in_the_audit() {
     let nobody = node.authority.sign("nobody", &[]);
     let (health, _) = page(&node, &nobody, "/health").unwrap();
     assert!(health.contains("opens no group"), "{health}");
-    let began = Instant::now();
     let is_told = |line: &str| {
         ["audit", "metrics", "refused", "nobody"]
             .iter()
             .all(|part| line.contains(part))
     };
-    loop {
+    wait::until_blocking("the refusal is logged", || {
         page(&node, &nobody, "/metrics").unwrap();
-        let log = std::fs::read_to_string(node.authority.path("log")).unwrap();
-        if log.lines().any(is_told) {
-            return;
-        }
-        assert!(began.elapsed() < PATIENCE, "{log}");
-        std::thread::sleep(LOOK);
-    }
+        wait::require(node.process.log().lines().any(is_told), ())
+    });
 }

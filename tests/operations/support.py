@@ -1,4 +1,4 @@
-"""Shared by the tests here. Each takes the program's path and a base port, and may use the 199 ports above it."""
+"""Shared by the tests here. Each takes the program's path and a base port, and may use 199 ports from there on."""
 
 import contextlib
 import json

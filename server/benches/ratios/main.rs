@@ -1,4 +1,4 @@
-//! Times beside a yardstick of the same run: `cargo bench --bench ratios -- [latency] [locks] [fairness]`.
+//! Times beside a yardstick of the same run: `cargo bench --bench ratios -- [latency] [locks] [fairness] [throttling]`.
 //!
 //! Each part prints its figures, and fails if a ratio exceeds its bound. The machine must be otherwise idle.
 #![allow(clippy::unwrap_used, reason = "a failed call ends the measurement")]
@@ -8,10 +8,14 @@ mod latency;
 mod locks;
 #[path = "../../tests/support/mod.rs"]
 mod support;
+mod throttling;
+
+/// Nodes are measured with their defaults.
+const SEGMENT_SIZE: Option<&str> = None;
 
 #[tokio::main]
 async fn main() -> Result<(), String> {
-    const PARTS: [&str; 3] = ["latency", "locks", "fairness"];
+    const PARTS: [&str; 4] = ["latency", "locks", "fairness", "throttling"];
     let mut parts: Vec<_> = std::env::args()
         .skip(1)
         .filter(|word| word != "--bench")
@@ -24,6 +28,7 @@ async fn main() -> Result<(), String> {
             "latency" => latency::run().await,
             "locks" => locks::run().await,
             "fairness" => fairness::run().await,
+            "throttling" => throttling::run().await,
             _ => return Err(format!("{part} is none of {}", PARTS.join(", "))),
         }
     }

@@ -97,7 +97,6 @@ async fn put_get_range_and_del() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_join_leave_add_promote_demote_remove_transfer_drain_and_decommission() {
     let cluster = Cluster::start(3);
-    cluster.ready().await;
     let [a, b, c] = &[0, 1, 2].map(|at| address(&cluster.nodes[at]));
     let [one, two, three] = [0, 1, 2].map(|at| member(&cluster.nodes[at]));
     let both = &format!("{a},{b}");
@@ -152,7 +151,6 @@ async fn bootstrap_join_leave_add_promote_demote_remove_transfer_drain_and_decom
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_export_snapshot_compact_status_and_watch() {
     let cluster = Cluster::start(1);
-    cluster.ready().await;
     let at = &address(&cluster.nodes[0]);
     let text = out(at, &format!("import {LEGACY} --group 1"));
     let runs = format!("group 1 runs at {at} with the state of {LEGACY}, sha256 ");

@@ -88,7 +88,6 @@ async fn kv_commands_select_the_group_as_other_clients_do() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_go_on_to_the_endpoint_that_has_the_group() {
     let cluster = Cluster::start(3);
-    cluster.ready().await;
     let [without, with, new] = [0, 1, 2].map(|at| &cluster.nodes[at]);
     done(&[with], &["group", "create", "orders"]);
     let down = free_ports(1)[0];
@@ -166,7 +165,6 @@ async fn a_write_with_an_unknown_outcome_is_not_sent_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn decommission_asks_the_peers_and_fails_if_one_is_down() {
     let mut cluster = Cluster::start(4);
-    cluster.ready().await;
     let [a, b, c, d] = [0, 1, 2, 3].map(|at| &cluster.nodes[at]);
     bootstrap(&[a, b], "1");
     bootstrap(&[b, c, d], "2");

@@ -145,7 +145,6 @@ async fn check_legacy_keys(node: &Process, group: u32) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_of_the_first_release_is_imported_whole() {
     let cluster = Cluster::start(1);
-    cluster.ready().await;
     let node = &cluster.nodes[0];
     let text = done(&[node], &import("7", LEGACY.as_ref(), &[]));
     assert!(text.contains("revision 11,"), "{text}");

@@ -8,8 +8,7 @@ use multiraft_proto::node::GroupConfig;
 
 use super::top_shows;
 use crate::support::cli::{add, done};
-use crate::support::load::LOOK;
-use crate::support::{Cluster, PATIENCE, Process, bootstrap, group_status, overview, put};
+use crate::support::{Cluster, Process, bootstrap, group_status, overview, put, wait};
 
 async fn titles_of_group(node: &Process, group: &str) -> Vec<String> {
     let group = group.to_owned();
@@ -71,16 +70,11 @@ async fn a_wiped_node_that_was_bootstrapped_again_is_reported() {
     put(cluster.nodes[0].channel().await, 1, "k", "v")
         .await
         .unwrap();
-    let began = std::time::Instant::now();
-    while group_status(&cluster.nodes[0], 1)
-        .await
-        .unwrap()
-        .membership_index
-        == 0
-    {
-        assert!(began.elapsed() < PATIENCE, "nobody is admitted");
-        tokio::time::sleep(LOOK).await;
-    }
+    wait::until("a member is admitted", async || {
+        let status = group_status(&cluster.nodes[0], 1).await.unwrap();
+        wait::require(status.membership_index != 0, status)
+    })
+    .await;
     cluster.nodes[2].kill();
     std::fs::remove_dir_all(&cluster.nodes[2].data_dir).unwrap();
     cluster.nodes[2].start();

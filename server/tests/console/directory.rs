@@ -7,9 +7,8 @@ use multiraft_proto::console::console_client::ConsoleClient;
 
 use super::{browse, fill_with_noise, install_driver, top_shows};
 use crate::support::cli::{done, multiraft, until};
-use crate::support::load::LOOK;
 use crate::support::pages::{page, until_page};
-use crate::support::{Cluster, PATIENCE, Process, overview};
+use crate::support::{Cluster, Process, overview, wait};
 
 /// The directory has voters in three zones before zone d joins, so the loss of that zone leaves it a leader.
 const ZONES: [&str; 6] = ["a", "b", "c", "a", "d", "d"];
@@ -74,20 +73,13 @@ async fn cluster() -> Cluster {
     run(one, "group pin orders"); // or balancing moves it first
     run(one, "group delete gone --confirm=gone");
     let console = ConsoleClient::new(one.channel().await);
-    let began = std::time::Instant::now();
-    loop {
+    wait::until("the directory grows", async || {
         let group = u32::MAX.to_string();
-        let replicas = console
-            .clone()
-            .group(GroupRequest { group })
-            .await
-            .map(|found| found.into_inner().replicas);
-        if replicas.is_ok_and(|replicas| replicas.len() == 3) {
-            break;
-        }
-        assert!(began.elapsed() < PATIENCE, "the directory does not grow");
-        tokio::time::sleep(LOOK).await;
-    }
+        let found = console.clone().group(GroupRequest { group }).await;
+        let replicas = found.map(|found| found.into_inner().replicas.len());
+        wait::require(matches!(replicas, Ok(3)), replicas.ok())
+    })
+    .await;
     join(&mut cluster, 3..6);
     let all = [
         "All is well",
@@ -101,7 +93,6 @@ async fn cluster() -> Cluster {
 
 async fn find_full_tenant() {
     let cluster = Cluster::start(1);
-    cluster.ready().await;
     let node = &cluster.nodes[0];
     run(node, "cluster init");
     insist(node, "group create orders --voters=1 --quota=1MiB").await;

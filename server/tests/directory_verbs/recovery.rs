@@ -42,7 +42,6 @@ impl Shell<'_> {
 #[tokio::test]
 async fn tenants_survive_restores_and_lost_quorums() {
     let mut cluster = Cluster::start(5);
-    cluster.ready().await;
     let dir = tempfile::tempdir().unwrap();
     let shell = Shell::at(dir.path(), &cluster.nodes[0]);
     let three = cluster.nodes[..3]

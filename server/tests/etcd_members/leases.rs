@@ -2,13 +2,15 @@
 //!
 //! A slow machine only makes leases live longer, so no assertion needs an upper bound on a delay.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
 use tokio::time::sleep;
 
 use super::*;
+use crate::support::PATIENCE;
+use crate::support::cli::make_leader;
 
 const LEASE: i64 = 5;
 
@@ -20,22 +22,13 @@ async fn grant(node: &Process, ttl: i64) {
 
 /// The remaining seconds, as soon as the node answers; -1 if the lease has ended.
 async fn ttl(node: &Process) -> i64 {
-    let began = Instant::now();
-    loop {
+    let ask = async || {
         let (id, keys) = (LEASE, false);
         let request = to_group(GROUP, LeaseTimeToLiveRequest { id, keys });
         let mut client = LeaseClient::new(node.channel().await);
-        match client.lease_time_to_live(request).await {
-            Ok(response) => return response.into_inner().ttl,
-            Err(status) => assert!(began.elapsed() < PATIENCE, "{status}"),
-        }
-        sleep(LOOK).await;
-    }
-}
-
-fn transfer(node: &Process) {
-    let (group, to) = (GROUP.to_string(), node.id.to_string());
-    done(&[node], &["group", "transfer", &group, "--to", &to]);
+        client.lease_time_to_live(request).await
+    };
+    wait::until("the node responds", ask).await.into_inner().ttl
 }
 
 /// A cluster with a group that node 1 leads.
@@ -43,7 +36,7 @@ async fn led_by_first(size: u32) -> Cluster {
     let cluster = Cluster::start(size);
     cluster.bootstrap(GROUP).await;
     assert_eq!(ttl(&cluster.nodes[0]).await, -1);
-    transfer(&cluster.nodes[0]);
+    make_leader(&cluster.nodes[0], GROUP);
     cluster
 }
 
@@ -51,9 +44,11 @@ async fn led_by_first(size: u32) -> Cluster {
 async fn a_restarted_follower_reports_the_leaders_time_and_a_new_leader_keeps_it() {
     let mut cluster = led_by_first(3).await;
     grant(&cluster.nodes[0], 600).await;
-    while ttl(&cluster.nodes[0]).await > 596 {
-        sleep(LOOK).await;
-    }
+    wait::until("the lease ages", async || {
+        let left = ttl(&cluster.nodes[0]).await;
+        wait::require(left <= 596, left)
+    })
+    .await;
     cluster.nodes[1].restart_with(&[]);
     let [first, restarted, third] = &cluster.nodes[..] else {
         panic!("three nodes");
@@ -62,9 +57,9 @@ async fn a_restarted_follower_reports_the_leaders_time_and_a_new_leader_keeps_it
     assert!((500..=596).contains(&reported), "{reported}");
 
     // What one leader has reported, the next one must not take back.
-    transfer(restarted);
+    make_leader(restarted, GROUP);
     let (asked, promised) = (Instant::now(), ttl(first).await);
-    transfer(third);
+    make_leader(third, GROUP);
     let left = ttl(third).await;
     let passed = i64::try_from(asked.elapsed().as_secs()).unwrap() + 1;
     assert!(left >= promised - passed, "{left} of {promised}");
@@ -95,7 +90,7 @@ async fn an_abandoned_lease_ends_while_leaders_change() {
     grant(&cluster.nodes[0], 2).await;
     let began = Instant::now();
     for node in cluster.nodes.iter().cycle() {
-        transfer(node);
+        make_leader(node, GROUP);
         if ttl(node).await == -1 {
             return;
         }

@@ -1,7 +1,5 @@
 //! The disk of one member hangs or is full, and the group's clients are served by the others.
 
-use std::time::Instant;
-
 use multiraft_proto::console::OverviewRequest;
 use multiraft_proto::console::console_client::ConsoleClient;
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
@@ -13,7 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::{PATIENCE, as_etcd_client, count, put_until, start_group};
-use crate::support::load::LOOK;
+use crate::support::wait;
 
 /// Opens a watch of a key that nobody writes. Returns the member that serves it.
 async fn watch(channel: &Channel) -> (usize, Streaming<WatchResponse>) {
@@ -35,25 +33,14 @@ async fn watch(channel: &Channel) -> (usize, Streaming<WatchResponse>) {
 
 /// Waits until the console lists this problem, or no longer does.
 async fn until_problem(channel: &Channel, title: &str, wanted: usize) {
-    let (mut console, began) = (ConsoleClient::new(channel.clone()), Instant::now());
-    loop {
-        let problems = console
-            .overview(OverviewRequest {})
-            .await
-            .unwrap()
-            .into_inner()
-            .problems;
-        if problems
-            .iter()
-            .filter(|problem| problem.title == title)
-            .count()
-            == wanted
-        {
-            return;
-        }
-        assert!(began.elapsed() < PATIENCE, "{title}: {problems:?}");
-        tokio::time::sleep(LOOK).await;
-    }
+    let mut console = ConsoleClient::new(channel.clone());
+    wait::until(title, async || {
+        let overview = console.overview(OverviewRequest {}).await.unwrap();
+        let problems = overview.into_inner().problems;
+        let found = problems.iter().filter(|problem| problem.title == title);
+        wait::require(found.count() == wanted, problems)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,15 +1,12 @@
 //! A client of the JSON gateway.
 
-use std::time::Instant;
-
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::support::load::LOOK;
 use crate::support::pages::http;
-use crate::support::{PATIENCE, Process};
+use crate::support::{Process, wait};
 
 pub struct Client<'a> {
     node: &'a Process,
@@ -44,19 +41,15 @@ impl<'a> Client<'a> {
             "POST /v3/{path} HTTP/1.0\r\nHost: localhost{}",
             self.headers
         );
-        let began = Instant::now();
-        loop {
+        wait::until_blocking(path, || {
             let text = http(self.node, &head, request.to_string().as_bytes());
             let response: Value =
                 serde_json::from_str(text.split_once("\r\n\r\n").unwrap().1).expect(&text);
             let found = Code::from_i32(response["code"].as_i64().unwrap_or(0).try_into().unwrap());
-            if found == code {
-                return response;
-            }
-            let is_early = [Code::Unavailable, Code::DeadlineExceeded].contains(&found);
-            assert!(is_early && began.elapsed() < PATIENCE, "{path}: {text}");
-            std::thread::sleep(LOOK);
-        }
+            let expected = [code, Code::Unavailable, Code::DeadlineExceeded];
+            assert!(expected.contains(&found), "{path}: {text}");
+            wait::require(found == code, response)
+        })
     }
 
     /// The keys below `folder/`. Revision 0 is the newest.

@@ -8,6 +8,7 @@ use tonic::Code;
 
 use super::client::{Client, encode};
 use super::{assert_nothing_set_aside, recorded, sets_with, unpack};
+use crate::support::process::program;
 use crate::support::running::Running;
 use crate::support::{Process, cli};
 
@@ -89,9 +90,9 @@ async fn a_released_etcd_member_opens() {
     for set in sets_with("etcd.tar.xz") {
         let dir = tempfile::tempdir().unwrap();
         unpack(&set.join("etcd.tar.xz"), dir.path());
-        let node = Process::new(1, dir.path().join("one.etcd"), Vec::new());
-        let _member = Running::spawn(
-            Command::new(env!("CARGO_BIN_EXE_multiraft"))
+        let mut node = Process::new(1, dir.path().join("one.etcd"), Vec::new());
+        node.launch_with(
+            program()
                 .current_dir(dir.path())
                 .args(["etcd", "--name=one"])
                 .arg(format!(
@@ -101,8 +102,7 @@ async fn a_released_etcd_member_opens() {
                 .arg(format!(
                     "--listen-peer-urls=http://127.0.0.1:{}",
                     node.raft_port
-                ))
-                .stderr(File::create(dir.path().join("one.log")).unwrap()),
+                )),
         );
         node.channel().await;
         let anybody = Client::new(&node, None);

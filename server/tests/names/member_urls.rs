@@ -1,24 +1,17 @@
 //! The client URLs of `MemberList`.
 
-use std::time::Instant;
-
 use super::*;
-use crate::support::PATIENCE;
-use crate::support::load::LOOK;
+use crate::support::wait;
 
 async fn until_urls(host: &str, node: &Process, want: &[String]) {
-    let began = Instant::now();
-    loop {
+    wait::until(host, async || {
         let mut cluster = ClusterClient::new(under(host, node).await);
         let listed = cluster.member_list(MemberListRequest::default()).await;
         let members = listed.into_iter().flat_map(|l| l.into_inner().members);
         let urls: Vec<String> = members.flat_map(|member| member.client_ur_ls).collect();
-        if urls == want {
-            return;
-        }
-        assert!(began.elapsed() < PATIENCE, "{host}: {urls:?}");
-        tokio::time::sleep(LOOK).await;
-    }
+        wait::require(urls == want, urls)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,13 +12,13 @@ use multiraft_proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderRespon
 use multiraft_proto::v3lockpb::LockRequest;
 use multiraft_proto::v3lockpb::lock_client::LockClient;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::{Status, Streaming};
 
 use super::*;
 use crate::support::PATIENCE;
-use crate::support::load::LOOK;
+use crate::support::wait;
 
 /// One open call of each kind that waits.
 struct Streams {
@@ -43,11 +43,10 @@ async fn watch(channel: Channel) -> Streaming<WatchResponse> {
 
 impl Streams {
     async fn open(channel: Channel) -> Self {
-        let began = std::time::Instant::now();
-        while keys(channel.clone()).await.is_err() {
-            assert!(began.elapsed() < PATIENCE, "the node learns the name");
-            sleep(LOOK).await;
-        }
+        wait::until("the node learns the name", async || {
+            keys(channel.clone()).await
+        })
+        .await;
         let mut leases = LeaseClient::new(channel.clone());
         for id in [1, 2] {
             let grant = LeaseGrantRequest { id, ttl: 600 };
@@ -78,10 +77,11 @@ impl Streams {
         let mut waiters = JoinSet::new();
         waiters.spawn(async move { elections.campaign(campaign(2)).await.unwrap_err() });
         waiters.spawn(async move { locks.lock(lock(2)).await.unwrap_err() });
-        while keys(channel.clone()).await.unwrap() < 4 {
-            assert!(began.elapsed() < PATIENCE, "both wait in line");
-            sleep(LOOK).await;
-        }
+        wait::until("both wait in line", async || {
+            let count = keys(channel.clone()).await.unwrap();
+            wait::require(count >= 4, count)
+        })
+        .await;
         Self {
             watch: watch(channel).await,
             renewals,
@@ -111,7 +111,6 @@ impl Streams {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_end_when_their_name_leads_to_another_group_or_to_none() {
     let cluster = Cluster::start(2);
-    cluster.ready().await;
     let [a, b] = &cluster.nodes[..] else {
         unreachable!()
     };

@@ -1,7 +1,6 @@
 //! Calls at a node that cannot serve their group.
 
 use std::path::Path;
-use std::time::Instant;
 
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
@@ -14,8 +13,8 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
 use tonic::{Code, Request, Status};
 
 use super::{Secure, done};
-use crate::support::load::{LOOK, put_soon};
-use crate::support::{Cluster, PATIENCE, all, bootstrap, cli};
+use crate::support::load::put_soon;
+use crate::support::{Cluster, all, bootstrap, cli, wait};
 
 const AGENT: &str = "program/1.0 grpc-go/1.77.0";
 
@@ -45,14 +44,10 @@ async fn put(channel: Channel, request: Request<PutRequest>) -> Result<u64, Stat
 
 /// Repeats a put until it succeeds: a node may be starting, or a group electing.
 async fn put_eventually(channel: &Channel, group: &str) -> u64 {
-    let began = Instant::now();
-    loop {
-        match put(channel.clone(), request(group, "k", 1)).await {
-            Ok(member) => return member,
-            Err(status) => assert!(began.elapsed() < PATIENCE, "{group}: {status}"),
-        }
-        tokio::time::sleep(LOOK).await;
-    }
+    wait::until(&format!("{group} takes a put"), async || {
+        put(channel.clone(), request(group, "k", 1)).await
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -131,8 +126,8 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
         done(&[&sign[..], name].concat());
     }
     for (node, client) in cluster.nodes.iter_mut().zip(["far", "far", "near"]) {
-        node.running = None;
-        node.flags.push(format!("--client={client}"));
+        node.kill();
+        node.arguments.push(format!("--client={client}"));
         node.start();
     }
     for node in 0..3 {
@@ -192,13 +187,13 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
 
     // Members whose API has no authority cannot check a certificate.
     for node in &mut cluster.nodes[..2] {
-        node.running = None;
-        node.flags.retain(|flag| flag != "--client=far");
+        node.kill();
+        node.arguments.retain(|flag| flag != "--client=far");
         let at = node
-            .flags
+            .arguments
             .iter()
             .position(|flag| flag == "--trusted-ca-file");
-        node.flags.drain(at.unwrap()..at.unwrap() + 2);
+        node.arguments.drain(at.unwrap()..at.unwrap() + 2);
         node.start();
     }
     for node in 0..2 {

@@ -1,8 +1,7 @@
 //! What a node needs in order to start, and when it reports ready.
 
-use crate::support::cli::done;
+use crate::support::cli::make_leader;
 use crate::support::pages::{page, until_page};
-use crate::support::running::Running;
 use crate::support::{Cluster, Process, group_status, put};
 
 #[tokio::test]
@@ -10,7 +9,7 @@ async fn a_restarted_node_is_ready_when_its_groups_have_caught_up() {
     let mut cluster = Cluster::start(3);
     cluster.bootstrap(1).await;
     cluster.bootstrap_on(&[3], [2].into_iter()).await;
-    done(&[&cluster.nodes[0]], &["group", "transfer", "1", "--to=1"]);
+    make_leader(&cluster.nodes[0], 1);
     cluster.nodes[2].kill();
     let channel = cluster.nodes[0].channel().await;
     for key in 0..20 {
@@ -46,7 +45,7 @@ async fn a_node_without_certificate_authorities_serves_without_traces() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
     node.kill();
-    let [authorities, log] = ["none", "log"].map(|end| node.data_dir.with_extension(end));
+    let authorities = node.data_dir.with_extension("none");
     std::fs::create_dir(&authorities).unwrap();
     std::fs::write(authorities.join("empty"), "").unwrap();
     let mut serve = node.command();
@@ -57,7 +56,7 @@ async fn a_node_without_certificate_authorities_serves_without_traces() {
     serve
         .env("SSL_CERT_DIR", &authorities)
         .env("SSL_CERT_FILE", authorities.join("empty"));
-    let _node = Running::spawn(serve.stderr(std::fs::File::create(log).unwrap()));
+    node.launch_with(&mut serve);
     until_page(node, "/readyz", " 200 ").await;
     assert!(node.log().contains("ca-certificates"), "{}", node.log());
 }

@@ -6,10 +6,8 @@
 )]
 
 use std::process::Command;
-use std::time::Instant;
 
-use super::load::LOOK;
-use super::{PATIENCE, Process};
+use super::{Process, wait};
 
 /// What a verb did: whether its exit code was 0, and all that it printed.
 pub fn multiraft(nodes: &[&Process], arguments: &[&str]) -> (bool, String) {
@@ -75,16 +73,20 @@ pub fn add(nodes: &[&Process], group: u32, new: &Process, role: &str) {
     );
 }
 
-/// Repeats a look until it shows what it should.
+/// Makes the node lead a group, as a test's setup. A transfer lasts one election timeout, so a stalled machine can fail it.
+pub fn make_leader(node: &Process, group: u32) {
+    let (group, to) = (group.to_string(), node.id.to_string());
+    wait::until_blocking("the leadership moves", || {
+        let (is_done, text) = multiraft(&[node], &["group", "transfer", &group, "--to", &to]);
+        wait::require(is_done, text)
+    });
+}
+
+/// [`wait::until`] for a look with the outcome of [`multiraft`].
 pub async fn until(what: &str, look: impl Fn() -> (bool, String)) {
-    let began = Instant::now();
-    loop {
-        let (is_so, text) = look();
-        if is_so {
-            return;
-        }
-        assert!(began.elapsed() < PATIENCE, "{what}: {text}");
-        // A look starts a process, so a long wait would take most of a core.
-        tokio::time::sleep((began.elapsed() / 4).clamp(LOOK, 25 * LOOK)).await;
-    }
+    wait::until(what, async || {
+        let (holds, text) = look();
+        wait::require(holds, text)
+    })
+    .await;
 }

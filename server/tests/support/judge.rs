@@ -8,14 +8,13 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use multiraft_proto::admin::group_status::Role;
 
 use super::lines::Lines;
-use super::load::LOOK;
 use super::running::Running;
-use super::{Cluster, PATIENCE, group_status};
+use super::{Cluster, group_status, wait};
 
 /// What a judge prints when it is to see the group's leader die. A line on its standard input says that it has died.
 const READY: &str = "a node may go now";
@@ -116,15 +115,14 @@ pub fn end(judge: Running, said: &[String]) {
 }
 
 async fn leader(cluster: &Cluster, group: u32) -> usize {
-    let began = Instant::now();
-    loop {
+    wait::until("a node leads", async || {
         for (at, node) in cluster.nodes.iter().enumerate() {
             let status = group_status(node, group).await;
             if status.is_some_and(|status| status.role() == Role::Leader) {
-                return at;
+                return Ok(at);
             }
         }
-        assert!(began.elapsed() < PATIENCE, "nobody leads");
-        tokio::time::sleep(LOOK).await;
-    }
+        Err(group)
+    })
+    .await
 }

@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::{PATIENCE, Process, all, put};
+use super::{Process, all, put, wait};
 
 /// Between two looks at what is to become so.
 pub const LOOK: Duration = Duration::from_millis(20);
@@ -81,14 +81,12 @@ impl Load {
 
     /// Waits until writes have been acknowledged again.
     pub async fn progress(&self) {
-        let (began, before) = (Instant::now(), self.count.load(Ordering::Relaxed));
-        while self.count.load(Ordering::Relaxed) < before + PROGRESS {
-            assert!(
-                began.elapsed() < PATIENCE,
-                "no write is acknowledged any more"
-            );
-            tokio::time::sleep(LOOK).await;
-        }
+        let before = self.count.load(Ordering::Relaxed);
+        wait::until("writes are acknowledged", async || {
+            let count = self.count.load(Ordering::Relaxed);
+            wait::require(count >= before + PROGRESS, count)
+        })
+        .await;
     }
 
     /// How many writes were acknowledged so far.
@@ -141,33 +139,18 @@ pub fn holds(data: &BTreeMap<String, String>, expected: &BTreeMap<String, String
 
 /// A group's data as one node gives it, as soon as it does.
 pub async fn read(node: &Process, group: u32) -> BTreeMap<String, String> {
-    let began = Instant::now();
-    loop {
-        match all(node.channel().await, group).await {
-            Ok(data) => return data.into_iter().collect(),
-            Err(error) => {
-                let (id, log) = (node.id, node.log());
-                assert!(
-                    began.elapsed() < PATIENCE,
-                    "group {group} through node {id}: {error}; its log:\n{log}"
-                );
-            }
-        }
-        tokio::time::sleep(LOOK).await;
-    }
+    let what = format!("node {} reads group {group}", node.id);
+    let data = wait::until(&what, async || all(node.channel().await, group).await).await;
+    data.into_iter().collect()
 }
 
 /// Writes until it is acknowledged.
 pub async fn put_soon(node: &Process, group: u32, key: &str, value: &str) {
-    let began = Instant::now();
-    while let Err(error) = put(node.channel().await, group, key, value).await {
-        let (id, log) = (node.id, node.log());
-        assert!(
-            began.elapsed() < PATIENCE,
-            "group {group} through node {id}: {error}; its log:\n{log}"
-        );
-        tokio::time::sleep(LOOK).await;
-    }
+    let what = format!("node {} writes to group {group}", node.id);
+    wait::until(&what, async || {
+        put(node.channel().await, group, key, value).await
+    })
+    .await;
 }
 
 /// Writes unique keys through one node after the other; an error says nothing about the write.

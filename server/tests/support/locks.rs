@@ -1,7 +1,5 @@
 //! Many clients that wait for one lock.
 
-use std::time::Instant;
-
 use multiraft_proto::etcdserverpb::RangeRequest;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::v3lockpb::LockRequest;
@@ -9,7 +7,7 @@ use multiraft_proto::v3lockpb::lock_client::LockClient;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::{PATIENCE, to_group};
+use super::{to_group, wait};
 
 /// All of them want the same lock, which somebody holds.
 pub async fn wait_for_lock(channel: &Channel, group: u32) -> JoinSet<()> {
@@ -32,10 +30,11 @@ pub async fn wait_for_lock(channel: &Channel, group: u32) -> JoinSet<()> {
         count_only: true,
         ..RangeRequest::default()
     };
-    let began = Instant::now();
-    while count(channel, group, places.clone()).await <= i64::try_from(WAITING).unwrap() {
-        assert!(began.elapsed() < PATIENCE, "not all wait");
-    }
+    wait::until("all clients wait", async || {
+        let keys = count(channel, group, places.clone()).await;
+        wait::require(keys > i64::try_from(WAITING).unwrap(), keys)
+    })
+    .await;
     waiting
 }
 

@@ -15,13 +15,14 @@ pub mod load;
 pub mod locks;
 pub mod pages;
 pub mod ports;
+pub mod process;
 pub mod proxy;
 pub mod running;
+pub mod wait;
 pub mod watching;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::admin::{BootstrapGroupsRequest, GroupStatus, StatusRequest};
@@ -33,26 +34,12 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{BootstrapRequest, GroupConfig, MemberConfig};
 pub use ports::free_ports;
-use running::Running;
+pub use process::Process;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 /// Long beyond anything that works.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-
-/// One node's process, or the place where it was.
-pub struct Process {
-    pub id: u32,
-    pub api_port: u16,
-    pub raft_port: u16,
-    pub metrics_port: u16,
-    pub data_dir: PathBuf,
-    /// Where the others reach it for Raft.
-    pub advertised_port: u16,
-    /// Of `serve`, beside those of every node.
-    pub arguments: Vec<String>,
-    child: Option<Running>,
-}
 
 pub struct Cluster {
     pub nodes: Vec<Process>,
@@ -62,20 +49,39 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// Returns when all nodes are ready.
     pub fn start(size: u32) -> Self {
-        Self::start_at(size, |dir, id| dir.join(format!("node-{id}")))
+        Self::new(size).started()
     }
 
-    /// The same with data directories of the caller's choice; he is told a directory for all of them, which goes with
-    /// the cluster.
+    /// The same on disks of the caller's choice, with segments of the default size. `data_dir` gets a directory that is
+    /// deleted with the cluster.
     pub fn start_at(size: u32, data_dir: impl Fn(&Path, u32) -> PathBuf) -> Self {
+        let mut cluster = Self::new(size);
+        for node in &mut cluster.nodes {
+            node.data_dir = data_dir(cluster.dir.path(), node.id);
+            node.has_default_segments = true;
+        }
+        cluster.started()
+    }
+
+    /// A cluster whose nodes have not started.
+    pub fn new(size: u32) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let nodes = (1..=size).map(|id| Process::spawn(id, data_dir(dir.path(), id), Vec::new()));
+        let node = |id| Process::new(id, dir.path().join(format!("node-{id}")), Vec::new());
         Self {
-            nodes: nodes.collect(),
+            nodes: (1..=size).map(node).collect(),
             router: None,
             dir,
         }
+    }
+
+    fn started(mut self) -> Self {
+        self.nodes.iter_mut().for_each(Process::launch);
+        for node in &self.nodes {
+            wait::until_blocking("the node is ready", || pages::readiness(node));
+        }
+        self
     }
 
     /// Gives the cluster a directory and a router. Groups that are bootstrapped stay on their nodes.
@@ -92,10 +98,10 @@ impl Cluster {
         self.router = Some(router);
     }
 
-    /// Returns when all nodes serve.
+    /// Returns when all nodes are ready, which needs a quorum of each of their groups.
     pub async fn ready(&self) {
         for node in &self.nodes {
-            node.channel().await;
+            wait::until("the node is ready", async || pages::readiness(node)).await;
         }
     }
 
@@ -121,10 +127,9 @@ impl Cluster {
             .collect();
         let request = BootstrapGroupsRequest { groups };
         for node in self.nodes.iter().filter(|node| nodes.contains(&node.id)) {
-            let begun = AdminClient::new(node.channel().await)
-                .bootstrap_groups(request.clone())
-                .await;
-            assert_eq!(begun.unwrap().into_inner().refused, []);
+            let mut admin = AdminClient::new(node.channel().await);
+            let begun = retried(async || admin.bootstrap_groups(request.clone()).await).await;
+            assert_eq!(begun.into_inner().refused, []);
         }
     }
 
@@ -134,156 +139,20 @@ impl Cluster {
                 group_id,
                 members: self.members(),
             };
-            bootstrap(node, group).await.unwrap();
+            retried(async || bootstrap(node, group.clone()).await).await;
         }
     }
 }
 
-impl Process {
-    fn spawn(id: u32, data_dir: PathBuf, arguments: Vec<String>) -> Self {
-        let mut node = Self::new(id, data_dir, arguments);
-        node.start();
-        node
-    }
-
-    /// A node that has not started yet.
-    pub fn new(id: u32, data_dir: PathBuf, arguments: Vec<String>) -> Self {
-        let ports = free_ports(3);
-        Self {
-            id,
-            api_port: ports[0],
-            raft_port: ports[1],
-            metrics_port: ports[2],
-            data_dir,
-            advertised_port: ports[1],
-            arguments,
-            child: None,
-        }
-    }
-
-    pub fn start(&mut self) {
-        let log = std::fs::File::create(self.data_dir.with_extension("log")).unwrap();
-        self.child = Some(Running::spawn(self.command().stderr(log)));
-    }
-
-    pub fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_multiraft"));
-        let is_seat = self
-            .arguments
-            .iter()
-            .any(|flag| flag == "--wait-for-cluster");
-        command
-            .arg("serve")
-            .args([
-                if is_seat { "--seat" } else { "--node" },
-                &self.id.to_string(),
-            ])
-            .args(["--api-port", &self.api_port.to_string()])
-            .args(["--raft-port", &self.raft_port.to_string()])
-            .args(["--metrics-port", &self.metrics_port.to_string()])
-            .arg("--data-dir")
-            .arg(&self.data_dir)
-            .args(&self.arguments)
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped());
-        command
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().0.id()
-    }
-
-    /// Starts it anew with these arguments.
-    pub fn restart_with(&mut self, arguments: &[&str]) {
-        self.kill();
-        self.arguments = arguments.iter().map(ToString::to_string).collect();
-        self.start();
-    }
-
-    /// SIGKILL: nothing is flushed, nothing is said.
-    pub fn kill(&mut self) {
-        drop(self.child.take().unwrap());
-    }
-
-    /// SIGSTOP: it accepts connections, and answers nothing.
-    pub fn freeze(&self) {
-        self.signal("-STOP");
-        // All threads run on until the one that takes the signal is scheduled.
-        let (stat, end) = (
-            format!("/proc/{}/stat", self.pid()),
-            std::time::Instant::now() + PATIENCE,
-        );
-        while !std::fs::read_to_string(&stat)
-            .unwrap()
-            .to_lowercase()
-            .contains(") t ")
-        {
-            assert!(std::time::Instant::now() < end, "the node does not stop");
-            std::thread::yield_now();
-        }
-    }
-
-    /// The most memory that it has had since its start.
-    pub fn peak_mib(&self) -> u64 {
-        let id = self.pid();
-        let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
-        let mut words = status
-            .split_whitespace()
-            .skip_while(|word| *word != "VmHWM:");
-        words.nth(1).unwrap().parse::<u64>().unwrap() >> 10
-    }
-
-    /// Starts it anew, and lets it open only so many files.
-    pub fn restart_with_files(&mut self, files: u32) {
-        self.kill();
-        let (node, mut shell) = (self.command(), Command::new("sh"));
-        shell
-            .arg("-c")
-            .arg(format!("ulimit -n {files} && exec \"$@\""))
-            .arg("sh");
-        shell.arg(node.get_program()).args(node.get_args());
-        let log = std::fs::File::create(self.data_dir.with_extension("log")).unwrap();
-        self.child = Some(Running::spawn(shell.stderr(log)));
-    }
-
-    pub fn signal(&self, signal: &str) {
-        let id = self.pid().to_string();
-        let sent = Command::new("kill").args([signal, &id]).status();
-        assert!(sent.unwrap().success());
-    }
-
-    /// SIGTERM, and what its exit code was.
-    pub fn stop(&mut self) -> Option<i32> {
-        self.signal("-TERM");
-        let child = self.child.take().unwrap();
-        let Some(status) = child.ended() else {
-            panic!("node {} does not stop; its log:\n{}", self.id, self.log());
-        };
-        status.code()
-    }
-
-    /// A connection, as soon as the node serves.
-    pub async fn channel(&self) -> Channel {
-        let endpoint = Channel::from_shared(format!("http://127.0.0.1:{}", self.api_port)).unwrap();
-        let began = Instant::now();
-        loop {
-            match endpoint.connect().await {
-                Ok(channel) => return channel,
-                Err(error) => assert!(
-                    began.elapsed() < PATIENCE,
-                    "node {}: {error}; its log:\n{}",
-                    self.id,
-                    self.log()
-                ),
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    /// What it has written to standard error since its start.
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(self.data_dir.with_extension("log")).unwrap()
-    }
+/// Repeats an idempotent call of a test's setup while a stalled machine fails it. Any other error fails the test.
+pub async fn retried<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
+    wait::until("the call succeeds", async || {
+        call().await.inspect_err(|status| {
+            let transient = [Code::Unavailable, Code::DeadlineExceeded];
+            assert!(transient.contains(&status.code()), "{status}");
+        })
+    })
+    .await
 }
 
 pub async fn bootstrap(node: &Process, group: GroupConfig) -> Result<(), Status> {

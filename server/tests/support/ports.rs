@@ -39,9 +39,9 @@ impl Taken {
     }
 }
 
-/// The port below a block that belongs to this process.
+/// The first of 199 consecutive ports that belong to this process.
 pub fn free_base() -> u16 {
-    TAKEN.lock().take_block()
+    TAKEN.lock().take_block() + 1
 }
 
 /// Ports that are free, and that nobody takes while a node is down: each is given only once.

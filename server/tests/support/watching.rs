@@ -6,7 +6,7 @@
 )]
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::node_client::NodeClient;
@@ -14,8 +14,7 @@ use multiraft_proto::node::{Event, WatchRequest};
 use parking_lot::Mutex;
 use tonic::{Status, Streaming};
 
-use super::load::LOOK;
-use super::{PATIENCE, Process};
+use super::{PATIENCE, Process, wait};
 
 /// What a watch tells next, or how it ends.
 ///
@@ -67,18 +66,10 @@ impl Watcher {
 
     /// The first that `pick` finds, as soon as there is one.
     pub async fn first<T>(&self, what: &str, pick: impl Fn(&Kind) -> Option<T>) -> T {
-        let began = Instant::now();
-        loop {
-            if let Some(found) = self.all(&pick).into_iter().next() {
-                return found;
-            }
-            assert!(
-                began.elapsed() < PATIENCE,
-                "node {} does not tell of {what}: {:?}",
-                self.node,
-                self.events()
-            );
-            tokio::time::sleep(LOOK).await;
-        }
+        wait::until(&format!("node {} reports {what}", self.node), async || {
+            let first = self.all(&pick).into_iter().next();
+            first.ok_or_else(|| self.events())
+        })
+        .await
     }
 }

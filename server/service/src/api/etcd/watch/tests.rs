@@ -139,8 +139,8 @@ async fn each_watcher_gets_its_events_once_and_progress_passes_none() {
     write(gate.clone(), 2..=LAST_REVISION / 2).await;
     let channel = connect(WatchService::new(gate.clone()), None).await;
     let mut tasks = JoinSet::new();
-    for _ in 0..8 {
-        tasks.spawn(watch(channel.clone(), rand::random()));
+    for seed in 0..8 {
+        tasks.spawn(watch(channel.clone(), seed));
     }
     tasks.spawn(write(gate, LAST_REVISION / 2 + 1..=LAST_REVISION));
     tokio::time::timeout(Duration::from_secs(120), tasks.join_all())

@@ -1,17 +1,13 @@
-//! An abusive group is throttled, and the others are served. The benchmark `ratios` measures their latency.
+//! An abusive group is throttled, and the others are served. The load must saturate the machine.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use crate::MACHINE;
 use crate::support::abuse::{ABUSER, Abuse, abuse, hundred_groups, others};
 use crate::support::{PATIENCE, overview};
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a machine that its load saturates"]
-async fn one_group_at_full_load_is_throttled_for_the_sake_of_the_others() {
-    let _alone = MACHINE.write().await;
+pub async fn run() {
     let cluster = hundred_groups().await;
     let node = &cluster.nodes[0];
     let (channel, served) = (node.channel().await, Arc::default());
@@ -30,4 +26,8 @@ async fn one_group_at_full_load_is_throttled_for_the_sake_of_the_others() {
     }
     assert_eq!(throttled, [ABUSER]);
     assert!(served.load(Relaxed) > 0);
+    println!(
+        "the abuser alone is throttled, after {:.1?}",
+        begin.elapsed()
+    );
 }
