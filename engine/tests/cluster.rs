@@ -1,12 +1,7 @@
 //! Clusters of the real core over a lossy network and disks that finish late, all drawn from one
 //! seed: crashes lose what was not durable, and what was committed must never change.
 //!
-//! `MULTIRAFT_SEED=N cargo test -p multiraft-engine --test cluster` replays one seed.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
+//! `MULTIRAFT_SEED=N cargo test --workspace --test raft cluster::` replays one seed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -383,7 +378,7 @@ fn what_is_committed_never_changes_and_healed_clusters_settle() {
     for seed in 0..SEEDS {
         let result = std::panic::catch_unwind(|| run(seed));
         let committed = result.unwrap_or_else(|_| {
-            panic!("replay: MULTIRAFT_SEED={seed} cargo test -p multiraft-engine --test cluster")
+            panic!("replay: MULTIRAFT_SEED={seed} cargo test --workspace --test raft cluster::")
         });
         entries += committed.len();
     }

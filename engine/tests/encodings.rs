@@ -1,9 +1,4 @@
 //! What is stored and sent comes back as it was, and damage is refused, whatever it holds.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
 use std::collections::{BTreeMap, BTreeSet};
 

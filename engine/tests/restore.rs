@@ -1,9 +1,4 @@
 //! One replica by itself: what it knows when it comes back, and what it forwards.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test fails by panicking"
-)]
 
 use std::collections::BTreeMap;
 

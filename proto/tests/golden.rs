@@ -1,5 +1,4 @@
 //! The wire vectors of the Node API: every one in the three ways that make two programs agree.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
 

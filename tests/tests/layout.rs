@@ -8,6 +8,9 @@ fn every_test_file_is_part_of_an_executable() {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     for (package, roots) in [
         ("server", &["main", "quiet"][..]),
+        ("engine", &["main"]),
+        ("engine/node", &["main"]),
+        ("proto", &["main"]),
         ("tests", &["main"]),
         ("tests/judges", &["main"]),
         ("transport", &["main"]),

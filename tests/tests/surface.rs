@@ -197,7 +197,7 @@ fn every_public_item_is_listed() {
     let folders = manifest["workspace"]["members"].as_array().unwrap().iter();
     let folders = folders.map(|folder| folder.as_str().unwrap());
     let mut differences = Vec::new();
-    for folder in folders.filter(|folder| !folder.starts_with("tests")) {
+    for folder in folders.filter(|folder| !folder.contains("tests")) {
         let dir = tests.join("..").join(folder).join("src");
         let found = surface(&dir, &parse(&dir.join("lib.rs")));
         let file = tests.join(format!("surface/{}.txt", folder.replace('/', "-")));

@@ -1,9 +1,4 @@
 //! Nodes in this process, as a service that embeds them has them.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,9 +1,4 @@
 //! Commands that take effect once, also where leaders die and answers are lost.
-#![allow(
-    missing_docs,
-    clippy::unwrap_used,
-    reason = "a test may stop where it stands"
-)]
 
 use multiraft::engine::types::{GroupId, NodeId};
 use multiraft::testkit::check_state_machine;

@@ -1,5 +1,4 @@
 //! The testkit passes a sound machine, and names the bug of each faulty one.
-#![allow(clippy::unwrap_used, reason = "a test may stop where it stands")]
 
 use std::collections::BTreeMap;
 use std::io;

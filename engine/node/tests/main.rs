@@ -1,0 +1,10 @@
+//! Tests of the embedded node and the testkit, in one executable.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod node;
+mod once;
+mod testkit;

@@ -1,0 +1,10 @@
+//! Tests of the Raft core and its encodings, in one executable.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod cluster;
+mod encodings;
+mod restore;

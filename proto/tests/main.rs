@@ -1,0 +1,9 @@
+//! Tests of the protobuf definitions, in one executable.
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    reason = "a test may stop where it stands"
+)]
+
+mod etcd;
+mod golden;
