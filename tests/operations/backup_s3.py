@@ -4,6 +4,7 @@
 import base64
 import json
 import os
+import random
 import re
 import signal
 from pathlib import Path
@@ -74,7 +75,7 @@ def outage(server, nodes, orders):
 def multipart(node, orders):
     """Returns the name of a base in several parts, whose ETag ends with their number."""
     for number in range(LARGE_VALUES):
-        pair = {"key": b64(f"large/{number}"), "value": base64.b64encode(os.urandom(LARGE_BYTES)).decode()}
+        pair = {"key": b64(f"large/{number}"), "value": base64.b64encode(random.randbytes(LARGE_BYTES)).decode()}
         until("a large put", lambda pair=pair: orders.call("kv/put", **pair))
     node.ask("backup", "now", "orders", "--base")
     group = backup("list", "orders")[0]["groupId"]

@@ -2,6 +2,7 @@
 
 import json
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -42,7 +43,8 @@ class Member:
 
     def launch(self, *flags):
         self.log = Path(f"{self.data}.log")
-        self.log.write_text("")
+        if self.log.exists():
+            self.log.rename(f"{self.data}.before-{time.monotonic_ns()}.log")
         self.process = spawn(self.data, self.program, "etcd", *flags)
 
     def start(self, cluster=(), *flags):

@@ -79,7 +79,7 @@ def start_nodes():
     os.environ |= {"MULTIRAFT_CACERT": ca, "MULTIRAFT_CERT": certificate, "MULTIRAFT_KEY": key}
     for number, days in [(1, 5), (2, 365)]:
         flags = re.findall(r"(--\S+-file) (\S+)", run(PROGRAM, "certs", "node", "--node", number, "--days", days))
-        yield Node(number, "--segment-size", "1MiB", *map("=".join, flags)).start()
+        yield Node(number, *map("=".join, flags)).start()
 
 
 def ask(path, **parameters):

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import random
 import re
 import shutil
 import subprocess
@@ -20,10 +21,13 @@ if len(sys.argv) < 3:
 PROGRAM, BASE_PORT = Path(sys.argv[1]).resolve(), int(sys.argv[2])
 PATIENCE_SECONDS = 120
 SKIPPED = 77
+# A node fills three segments with zeros when it starts.
+SMALL_SEGMENTS = {"MULTIRAFT_SEGMENT_SIZE": "1MiB"}
 # The pages whose commands are run, in that order.
 RUNBOOKS = ("install", "monitoring", "backup", "recovery", "upgrade")
 
 cleanup = contextlib.ExitStack()
+random.seed(1)
 
 
 def skip(reason):
@@ -49,8 +53,9 @@ def run(*command, **options):
 
 def spawn(name, *command):
     """Starts a process that ends with the test. Its output goes to NAME.log."""
+    environment = SMALL_SEGMENTS | os.environ
     with open(f"{name}.log", "a") as log:
-        process = subprocess.Popen(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = subprocess.Popen(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
     cleanup.callback(process.wait)
     cleanup.callback(process.kill)
     return process

@@ -36,6 +36,9 @@ use std::time::Duration;
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
 use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use rand::seq::IteratorRandom;
 use tokio::time::Instant;
 
 pub use disk::check_small_disks;
@@ -65,6 +68,8 @@ struct Cluster {
     away: Mutex<BTreeSet<(u32, u32)>>,
     /// The longest time that this process had to wait for the machine. The nodes had to as well.
     stall: Mutex<Duration>,
+    /// For choices that belong to no client or fault.
+    rng: Mutex<SmallRng>,
 }
 
 /// Something that must not happen.
@@ -82,6 +87,12 @@ impl Cluster {
         let cluster = Self::prepare(plan, program, dir).await?;
         cluster.start_nodes()?;
         Ok(cluster)
+    }
+
+    fn choose(&self, nodes: impl Iterator<Item = u32>) -> u32 {
+        nodes
+            .choose(&mut *self.rng.lock())
+            .expect("a cluster has nodes")
     }
 
     /// Starts the nodes that are down.
@@ -113,6 +124,7 @@ impl Cluster {
             disks.insert(node, disk);
         }
         Ok(Self {
+            rng: Mutex::new(SmallRng::seed_from_u64(plan.seed)),
             plan,
             nodes,
             network,

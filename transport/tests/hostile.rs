@@ -26,12 +26,12 @@ struct End {
     seen: mpsc::Receiver<Seen>,
 }
 
-/// Node 5 of cluster 1, which gives up quickly.
+/// Node 5 of cluster 1, whose timeouts never fire unless a test shortens them.
 async fn five(change: impl FnOnce(&mut Config)) -> End {
     let mut config = Config {
-        handshake_timeout: Duration::from_millis(300),
+        handshake_timeout: 10 * PATIENCE,
         ping_period: Duration::from_millis(50),
-        silence_timeout: Duration::from_millis(400),
+        silence_timeout: 10 * PATIENCE,
         ..Config::new(1, id(5), 1)
     };
     change(&mut config);
@@ -84,6 +84,17 @@ impl End {
         stream
     }
 
+    async fn refuses_each(&self, hellos: impl IntoIterator<Item = (&str, Vec<u8>)>) {
+        for (count, (what, bytes)) in (1..).zip(hellos) {
+            let mut stream = self.call().await;
+            stream.write_all(&bytes).await.unwrap();
+            self.wait_refused(count).await;
+            let mut rest = Vec::new();
+            let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
+            assert!(ended.is_ok(), "{what}: still connected");
+        }
+    }
+
     async fn wait_refused(&self, count: u64) {
         let began = Instant::now();
         while self.transport.metrics().refused.get() < count {
@@ -127,6 +138,15 @@ async fn a_wrong_hello_is_refused_and_the_next_good_one_is_served() {
         ("a kind of connection that is none", hello(2, 1, 2, 5, 5)),
         ("our own id, with snapshots", hello(2, 1, 5, 5, SNAPSHOTS)),
         ("a changed byte", torn),
+    ];
+    five.refuses_each(wrong).await;
+    five.met(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unfinished_hello_is_given_up_and_a_good_one_is_served() {
+    let five = five(|config| config.handshake_timeout = Duration::from_millis(300)).await;
+    let unfinished = [
         (
             "another protocol",
             b"GET / HTTP/1.1\r\nHost: multiraft\r\n\r\n".to_vec(),
@@ -134,15 +154,19 @@ async fn a_wrong_hello_is_refused_and_the_next_good_one_is_served() {
         ("nothing at all", vec![]),
         ("half a hello", hello(2, 1, 2, 5, MESSAGES)[..20].to_vec()),
     ];
-    for (count, (what, bytes)) in (1..).zip(wrong) {
-        let mut stream = five.call().await;
-        stream.write_all(&bytes).await.unwrap();
-        five.wait_refused(count).await;
-        let mut rest = Vec::new();
-        let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await;
-        assert!(ended.is_ok(), "{what}: still connected");
-    }
-    five.met(2).await;
+    five.refuses_each(unfinished).await;
+    // A stalled machine makes a good hello late too.
+    let served = async {
+        loop {
+            let mut stream = five.call().await;
+            let sent = stream.write_all(&hello(2, 1, 2, 5, MESSAGES)).await;
+            if sent.is_ok() && stream.read_exact(&mut [0; HELLO_BYTES]).await.is_ok() {
+                return stream;
+            }
+        }
+    };
+    let _open = tokio::time::timeout(PATIENCE, served).await.unwrap();
+    five.next_is(2, ConnectionState::Established);
 }
 
 /// A connection from this address of the machine that says nothing.
@@ -155,8 +179,6 @@ async fn silent(from: [u8; 4], to: SocketAddr) -> TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_with_many_silent_connections_keeps_no_peer_out() {
     let five = five(|config| {
-        config.handshake_timeout = 10 * PATIENCE;
-        config.silence_timeout = 10 * PATIENCE;
         config.pending_handshakes = 8;
     })
     .await;
@@ -175,7 +197,7 @@ async fn a_stranger_with_many_silent_connections_keeps_no_peer_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_falls_silent_is_given_up_and_reported() {
-    let five = five(|_| {}).await;
+    let five = five(|config| config.silence_timeout = Duration::from_millis(400)).await;
     let _held_open = five.met(2).await;
     five.next_is(2, ConnectionState::Broken);
     assert_eq!(five.next(), Seen::Down(id(2)));
@@ -199,7 +221,7 @@ async fn bytes_that_are_no_frame_end_the_connection_and_wake_the_groups() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_newer_of_two_connections_of_a_node_stays() {
-    let five = five(|config| config.silence_timeout = PATIENCE).await;
+    let five = five(|_| {}).await;
     let older = five.met(2).await;
     let mut newer = five.met(2).await;
     rest(older).await;
@@ -211,7 +233,6 @@ async fn a_peer_that_does_not_read_fills_a_bounded_queue() {
     let limit = 1 << 20;
     let five = five(|config| {
         config.queue_bytes = limit;
-        config.silence_timeout = PATIENCE;
     })
     .await;
     let _deaf = five.met(2).await;
@@ -255,7 +276,12 @@ async fn failing_connections_are_tried_ever_less_often() {
     let host = "127.0.0.1".to_owned();
     five.transport
         .set_peer(id(6), vec![PeerAddress { host, port }]);
-    let mut calls = 0;
+    drop(
+        tokio::time::timeout(PATIENCE, listener.accept())
+            .await
+            .unwrap(),
+    );
+    let mut calls = 1;
     let calling = async {
         loop {
             drop(listener.accept().await.unwrap());
@@ -264,15 +290,13 @@ async fn failing_connections_are_tried_ever_less_often() {
     };
     // Pauses of at least 100, 200, 400 and 800 ms: a slow machine can only make it fewer calls.
     let _elapsed = tokio::time::timeout(Duration::from_millis(1400), calling).await;
-    assert!((1..=4).contains(&calls), "{calls} calls");
+    assert!(calls <= 4, "{calls} calls");
     five.next_is(6, ConnectionState::Failed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_connections_from_many_addresses_do_not_displace_a_known_peer() {
     let five = five(|config| {
-        config.handshake_timeout = 10 * PATIENCE;
-        config.silence_timeout = 10 * PATIENCE;
         config.pending_handshakes = 8;
     })
     .await;
@@ -318,8 +342,6 @@ async fn a_frame_that_trickles_in_is_given_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_frames_of_all_peers_share_one_budget() {
     let five = five(|config| {
-        config.silence_timeout = 10 * PATIENCE;
-        config.handshake_timeout = PATIENCE;
         config.receive_bytes = 80 << 20;
     })
     .await;
@@ -339,7 +361,7 @@ async fn unfinished_frames_of_all_peers_share_one_budget() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forged_frame_with_a_good_checksum_delivers_nothing() {
-    let five = five(|config| config.silence_timeout = 10 * PATIENCE).await;
+    let five = five(|_| {}).await;
     // Before any hello, a frame is no proof of anything.
     let mut stranger = five.call().await;
     stranger.write_all(&frame(&every_item())).await.unwrap();
@@ -362,9 +384,7 @@ async fn a_forged_frame_with_a_good_checksum_delivers_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_so_many_peers_connect_that_no_group_names() {
     let five = five(|config| {
-        config.silence_timeout = 10 * PATIENCE;
         config.introduce_after = 10 * PATIENCE;
-        config.handshake_timeout = PATIENCE;
         config.unnamed_peers = 2;
     })
     .await;

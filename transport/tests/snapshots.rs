@@ -245,15 +245,17 @@ async fn what_cannot_be_sent_is_aborted_without_a_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_check_of_the_file_is_waited_for() {
+    // This timeout is the subject, and must be longer than a stall of the machine.
+    const STALL: Duration = Duration::from_secs(3);
     let change = |config: &mut Config| {
         config.ping_period = Duration::from_millis(20);
-        config.snapshots.stall_timeout = Duration::from_millis(500);
+        config.snapshots.stall_timeout = STALL;
     };
     let (sender, receiver) = two_nodes(1, CHUNK, change, change).await;
     receiver.store.hang(Hangs::Syncs);
     sender.transport.send_snapshot(install(1, 2, 1, 7));
     wait_until("it is synced", || receiver.store.inner().hanging == 1).await;
-    tokio::time::sleep(Duration::from_millis(1200)).await;
+    tokio::time::sleep(STALL * 3 / 2).await;
     receiver.store.hang(Hangs::Nothing);
     assert_eq!(sender.wait_ended(1), [Started, Completed]);
 }

@@ -13,7 +13,6 @@ use multiraft_proto::cluster::{
     CreateGroupsRequest, GroupRecord, InitRequest, ListGroupsRequest, SurveyRequest,
     SurveyResponse, UpdateGroupRequest,
 };
-use rand::seq::IteratorRandom;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -58,8 +57,11 @@ pub fn require(holds: bool, state: &impl std::fmt::Debug) -> Result<(), Status> 
 impl Cluster {
     /// The directory's service at any node.
     pub fn directory(&self) -> Directory {
-        let node = self.nodes.values().choose(&mut rand::rng());
-        Directory::new(node.expect("a cluster has nodes").channel.clone())
+        Directory::new(
+            self.node(self.choose(self.nodes.keys().copied()))
+                .channel
+                .clone(),
+        )
     }
 
     /// The cluster as the directory's leader sees it.

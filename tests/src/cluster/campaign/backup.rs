@@ -113,7 +113,7 @@ impl Campaign {
         let (name, flags) = (&ledger.name, ledger.past.lock().flags(point));
         let copy = format!("{name}-at-{}", self.now().as_millis());
         let line = format!("group restore {name} {flags} --as {copy} --config {CONFIG}");
-        let outcome = self.command(any_node(), &line).await;
+        let outcome = self.command(self.any_node(), &line).await;
         let outcome = outcome.map_err(|it| it.message().to_owned());
         self.cluster.note(format!("{line}: {outcome:?}"));
         let keys = match outcome {
@@ -155,7 +155,10 @@ impl Campaign {
 
     /// Repeats a command until it succeeds.
     async fn insist(&self, line: &str) -> Result<String, Problem> {
-        persist(line, self.patience(), || self.command(any_node(), line)).await
+        persist(line, self.patience(), || {
+            self.command(self.any_node(), line)
+        })
+        .await
     }
 
     /// Waits until the bucket has all acknowledged writes of a ledger.
@@ -184,10 +187,10 @@ impl Campaign {
         self.report.lock().count("deleted objects", deleted);
         *known = present;
     }
-}
 
-fn any_node() -> u32 {
-    rand::random_range(NODES)
+    fn any_node(&self) -> u32 {
+        self.cluster.choose(NODES)
+    }
 }
 
 /// The files below a folder, without unfinished uploads.

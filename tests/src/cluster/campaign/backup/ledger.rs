@@ -22,7 +22,6 @@ use tonic::{Code, Request, Status};
 use super::super::Campaign;
 use super::super::clients::LONG_BYTES;
 use super::super::operations::done_if;
-use super::any_node;
 use super::judge::{Keys, Past, Version};
 use crate::cluster::Problem;
 use crate::cluster::directory::{persist, require};
@@ -103,7 +102,7 @@ fn draw(keys: &mut Keys, revision: i64, rng: &mut SmallRng) -> TxnRequest {
 
 impl Campaign {
     fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.cluster.node(any_node()).channel.clone())
+        KvClient::new(self.cluster.node(self.any_node()).channel.clone())
     }
 
     pub async fn open_ledgers(self: &Arc<Self>, tasks: &mut JoinSet<()>) -> Result<(), Problem> {

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::super::{Campaign, NODES, name_of};
 use super::judge::Point;
-use super::{BUCKET, CONFIG, Ledger, any_node};
+use super::{BUCKET, CONFIG, Ledger};
 use crate::cluster::Problem;
 use crate::cluster::directory::{persist, require};
 
@@ -84,7 +84,7 @@ impl Campaign {
 
     async fn kill_leader(&self, ledger: &Ledger) -> Result<usize, Problem> {
         let find = || async {
-            let mut admin = AdminClient::new(self.cluster.node(any_node()).channel.clone());
+            let mut admin = AdminClient::new(self.cluster.node(self.any_node()).channel.clone());
             let groups = admin
                 .status(StatusRequest::default())
                 .await?
@@ -141,7 +141,7 @@ impl Campaign {
         std::fs::write(&aside, "")?;
         swap()?;
         let version = self.compact_early(ledger).await?;
-        self.await_top(any_node(), LATE, |problems| problems.contains(LATE))
+        self.await_top(self.any_node(), LATE, |problems| problems.contains(LATE))
             .await?;
         self.check_served(self.slots(), NODES).await?;
         // A replica can still ship compacted changes from its memory or its log. A gap needs them gone from both.
@@ -169,7 +169,7 @@ impl Campaign {
         let line =
             format!("group restore {name} {flags} --replace --confirm {name} --config {CONFIG}");
         let began = SystemTime::now();
-        self.command(any_node(), &line).await?;
+        self.command(self.any_node(), &line).await?;
         let (revision, keys) = self.read_all(name).await?;
         let mut past = ledger.past.lock();
         let is_right = keys == past.versions[good].keys && revision > past.present().revision;
