@@ -32,7 +32,7 @@ fn sets_with(file: &str) -> Vec<PathBuf> {
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let sets: Vec<_> = sets.filter(|set| set.join(file).exists()).collect();
-    assert!(sets.contains(&set("a51012b")), "{file}");
+    assert!(sets.contains(&set("e2537ba")), "{file}");
     sets
 }
 

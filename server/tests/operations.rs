@@ -1,4 +1,6 @@
 //! Upgrades, packages, monitoring and the manual. Each test is a program in `tests/operations`.
+//!
+//! Tests start in the order of their names. The longest have early names, so that they do not run alone at the end.
 
 // A change that keeps one of these modules from compiling breaks the public API of that release.
 #[rustfmt::skip]
@@ -57,13 +59,13 @@ fn tenants_come_and_go_during_a_rolling_upgrade_with_a_directory() {
 
 #[test]
 #[ignore = "needs Python 3.11, root and Debian with systemd"]
-fn the_manual_mends_each_fault_on_machines_with_the_package() {
+fn a_cluster_of_packaged_machines_is_mended_by_the_manual() {
     passes("runbook");
 }
 
 #[test]
 #[ignore = "needs Python 3.11, root, Go, buildah, Helm, seaweedfs and the programs of Kubernetes"]
-fn the_manifest_and_the_chart_run_a_cluster_that_heals_and_serves_kamaji() {
+fn a_cluster_from_the_manifest_or_the_chart_heals_and_serves_kamaji() {
     let clients = crate::support::judge::build_go("etcd_clients").unwrap();
     passes_with("kubernetes", &[clients.to_str().unwrap()]);
 }
@@ -154,7 +156,25 @@ fn an_etcd_member_serves_each_url() {
 #[test]
 #[ignore = "needs Python 3.11 and the git history"]
 fn etcd_members_of_a51012b_are_upgraded_and_rolled_back() {
-    passes("etcd_upgrade");
+    passes_with("etcd_upgrade", &["a51012b"]);
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn etcd_members_of_e2537ba_are_upgraded_and_rolled_back() {
+    passes_with("etcd_upgrade", &["e2537ba"]);
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn a_rolling_upgrade_from_e2537ba_keeps_writes_leaders_and_bootstraps() {
+    passes_with("upgrade", &["e2537ba"]);
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn a_rolling_upgrade_from_e2537ba_with_a_directory_serves_tenants() {
+    passes_with("upgrade_directory", &["e2537ba"]);
 }
 
 #[test]

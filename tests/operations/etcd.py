@@ -45,7 +45,8 @@ def frame(kind, flags, stream, payload):
 
 def call(node, group, method, *message, **metadata):
     """Request and answer must each fit one frame of HTTP/2. A call that ends without a message raises OSError."""
-    headers = {":method": "POST", ":scheme": "http", ":authority": node.api, ":path": f"/etcdserverpb.{method}"}
+    path = f"/{method}" if "." in method else f"/etcdserverpb.{method}"
+    headers = {":method": "POST", ":scheme": "http", ":authority": node.api, ":path": path}
     headers |= {"content-type": "application/grpc", "multiraft-group": group, **metadata}
 
     def literal(text):

@@ -1,14 +1,16 @@
 #!/usr/bin/env python3
-"""Members of `multiraft etcd` are upgraded from a51012b one by one, and one is rolled back with the manual's commands."""
-
-import sys
+"""Members of `multiraft etcd` are upgraded one by one, and one is rolled back. The arguments are those of upgrade.py."""
 
 from etcd_members import Member
-from support import HERE, PROGRAM, REPOSITORY, main, run, shell_blocks
+from support import PROGRAM, REPOSITORY, main, run, shell_blocks
+from upgrade import RELEASE, previous
 
 
-def test():
-    previous = run(HERE / "build-previous", sys.argv[3], "a51012b", timeout=None).strip()
+def certificates(member):
+    return {path.read_text() for path in member.data.glob("fixtures/**/*.pem") if path.stem != "key"}
+
+
+def test(older):
     cluster, written = [Member("multiraft", number) for number in (1, 2, 3)], []
 
     def switch(member, program):
@@ -19,31 +21,33 @@ def test():
         assert all(one.client.get(key) == "v" for one in cluster for key in written)
 
     for member in cluster:
-        member.program, member.peers, member.flags = previous, [member.url(1, "https")], ["--peer-auto-tls"]
+        member.program, member.peers, member.flags = older, [member.url(1, "https")], ["--peer-auto-tls"]
     for member in cluster:
         member.start(cluster)
     for member in cluster:
         member.client.put("first", "v")
     first = cluster[0]
-    certificate = (first.data / "fixtures/peer-auto-tls.pem").read_text()
+    (certificate,) = certificates(first)
     first.kill()
     switch(first, PROGRAM)
     first.kill()
-    first.program = previous
-    first.start(cluster)
-    assert first.ends("data directory of an etcd") == 1
-    section = (REPOSITORY / "docs/drop-in.md").read_text().split("### Directories of release 0.1.2")[1]
-    run("sh", "-ec", shell_blocks(section)[0], cwd=first.data)
-    switch(first, previous)
+    if RELEASE == "a51012b":
+        first.program = older
+        first.start(cluster)
+        assert first.ends("data directory of an etcd") == 1
+        section = (REPOSITORY / "docs/drop-in.md").read_text().split("### Directories of release 0.1.2")[1]
+        run("sh", "-ec", shell_blocks(section)[0], cwd=first.data)
+    switch(first, older)
     for member in cluster:
         member.kill()
         switch(member, PROGRAM)
         assert sorted(path.name for path in member.data.iterdir()) == ["fixtures", "member"]
     first.process.terminate()
     assert first.ends("stopping") == 0
-    assert {path.read_text() for path in first.data.glob("fixtures/**/*.pem") if path.stem != "key"} == {certificate}
+    assert certificates(first) == {certificate}
     run(PROGRAM, "log", "inspect", first.data)
     run(PROGRAM, "store", "salvage", first.data, 1, "salvaged.db")
 
 
-main(test)
+older_program = previous()
+main(lambda: test(older_program))

@@ -24,6 +24,9 @@ ROUTES = [
     *(f"api POST /console/multiraft.console.v1.Console/{call}" for call in "Overview Group Upkeep".split()),
     *(f"api POST /console/multiraft.admin.v1.Admin/{call}" for call in "PromoteMember RemoveMember Export".split()),
     *(f"api POST /console/etcdserverpb.{call}" for call in ["KV/Range", "Auth/Authenticate"]),
+    *(f"api GET /{page}" for page in "livez/serializable_read readyz/linearizable_read".split()),
+    "api POST /console/tenants",
+    "api POST /v3beta/kv/range",
 ]
 GATEWAY = """kv/range kv/rangestream kv/put kv/deleterange kv/txn kv/compaction watch lease/grant lease/revoke
     kv/lease/revoke lease/keepalive lease/timetolive kv/lease/timetolive lease/leases kv/lease/leases lock/lock lock/unlock

@@ -7,15 +7,23 @@ Usage: upgrade.py PROGRAM BASE-PORT [CACHE [RELEASE]]. `build-previous` provides
 import itertools
 import sys
 import threading
+import time
 from pathlib import Path
 
 from etcd import call
 from support import HERE, PROGRAM, REPOSITORY, SKIPPED, Node, attempt, cleanup, main, metric, run, skip, until
 
 GROUPS = ["orders", "bills"]
-RELEASE = sys.argv[4] if len(sys.argv) > 4 else "a51012b"
+RELEASE = sys.argv[4] if len(sys.argv) > 4 else "e2537ba"
 # The puts take most of the processor time. The release whose store is migrated gets the higher rate.
 WRITE_PAUSE_SECONDS = 0.02 if RELEASE == "09a7341" else 0.1
+# The groups of a controller. The releases prefer different leaders for most of these ids.
+FOUNDED = range(102, 138, 3) if RELEASE == "e2537ba" else ()
+# A preferred leader requests its leadership after ten seconds.
+STABLE_SECONDS = 15
+
+# The writers wait while this is held.
+pause = threading.Lock()
 
 
 def previous():
@@ -40,7 +48,8 @@ class Writer(threading.Thread):
         for number in itertools.count():
             if self.ended.wait(WRITE_PAUSE_SECONDS):
                 return
-            key, value = f"{self.node.id}/{number}", f"{self.group} {number}"
+            with pause:
+                key, value = f"{self.node.id}/{number}", f"{self.group} {number}"
             try:
                 call(self.node, self.group, "KV/Put", (1, key), (2, value))
             except OSError:
@@ -83,12 +92,44 @@ def version(node):
     return status["version"], status.get("peerProtocol"), status.get("commandFormat", 1)
 
 
+def bootstrap(nodes):
+    members = [(2, [(1, node.id), (2, "127.0.0.1"), (3, node.port + 1), (4, 1)]) for node in nodes]
+    for group, node in itertools.product(FOUNDED, nodes):
+        call(node, str(group), "atomix.multiraft.v1.Node/Bootstrap", (1, [(1, group), *members]))
+
+
+def founded(node, *fields):
+    return [[group.get(field) for field in fields] for group in node.status(*FOUNDED)["groups"]]
+
+
+def await_stable_leaders(node):
+    """A stalled machine may cause elections, but only a fight between the releases causes them without end."""
+    first_seen = {}
+
+    def is_stable():
+        leaders = founded(node, "leaderId", "term")
+        since = first_seen.setdefault(str(leaders), time.monotonic())
+        assert all(leader for leader, _ in leaders) and time.monotonic() - since > STABLE_SECONDS, leaders
+        return leaders
+
+    print("leaders and terms:", until("the leaders stay", is_stable))
+
+
+def check_repeated_bootstrap(nodes):
+    before = [founded(node, "members") for node in nodes]
+    bootstrap(nodes)
+    assert [founded(node, "members") for node in nodes] == before
+    for group, node in itertools.product(FOUNDED, nodes):
+        until(f"group {group} serves", lambda: call(node, str(group), "KV/Put", (1, "key"), (2, "value")))
+
+
 def test(older):
     Path("secret").write_text("the secret of this cluster")
-    nodes = [Node(n, "--segment-size", "1MiB", "--cluster-secret-file", "secret").start(older) for n in (1, 2, 3)]
+    nodes = [Node(n, "--cluster-secret-file", "secret").start(older) for n in (1, 2, 3)]
     one, two, three = nodes
     for group in GROUPS:
         run(older, "group", "create", group, "--endpoint", ",".join(node.api for node in nodes))
+    bootstrap(nodes)
     writers = [Writer(node, group) for node in nodes for group in GROUPS]
     progress(writers)
 
@@ -113,7 +154,14 @@ def test(older):
     rest = [two, three] if version(one)[2] == version(two)[2] else [two]
     roll(PROGRAM, *rest)
     roll(older, one, *rest)
-    roll(PROGRAM, *nodes)
+    for node in one, two:
+        roll(PROGRAM, node)
+        if FOUNDED:
+            with pause:
+                await_stable_leaders(node)
+    roll(PROGRAM, three)
+    if FOUNDED:
+        check_repeated_bootstrap(nodes)
     print(sum(len(writer.acknowledged) for writer in writers), "writes were acknowledged")
 
 

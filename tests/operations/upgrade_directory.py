@@ -34,7 +34,7 @@ def life_of_a_tenant(nodes, entry):
 
 def test(older):
     def start(number, *flags):
-        return Node(number, "--segment-size", "1MiB", "--zone", "abc"[number % 3], *flags).start(older)
+        return Node(number, "--zone", "abc"[number % 3], *flags).start(older)
 
     one = start(1)
     order(one, "cluster", "init")

@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Adds a cluster with a directory and a `multiraft etcd` member to golden/NAME, with MULTIRAFT_RELEASE=NAME."""
+"""Adds a cluster with a directory, a `multiraft etcd` member and a bucket to golden/NAME, with MULTIRAFT_RELEASE=NAME."""
 
 import json
 import os
 
+import bucket
 from json_calls import Endpoint, b64
 from support import BASE_PORT, HERE, PROGRAM, Node, main, run, spawn, until
 
@@ -105,8 +106,37 @@ class Member:
         self.process.wait()
 
 
+class Bucket:
+    """The first writes are in a base, and the later ones in changes."""
+
+    name, directories = "bucket", (bucket.FOLDER, "backup.key")
+
+    def __init__(self):
+        self.node = Node(5, bucket.CONFIG)
+        self.client = Endpoint(self.node.port, multiraft_group="orders")
+
+    def fill(self):
+        bucket.configure()
+        ask = self.node.start().ask
+        ask("cluster", "init", "--voters", 1)
+        ask("group", "create", "orders")
+        self.client.put("key", "first")
+        self.client.put("deleted", "soon")
+        until("the base is shipped", lambda: ask("backup", "now", "orders", "--base"))
+        self.client.put("key", "second")
+        self.client.call("kv/deleterange", key=b64("deleted"))
+        self.client.put("added", "later")
+        ask("backup", "now")
+
+    def answers(self):
+        return {revision: contents(self.client, revision=revision)[2] for revision in (3, 4, 6)}
+
+    def end(self):
+        self.node.stop()
+
+
 def record(release):
-    for mode in Cluster(FIRST_HOST), Member(FIRST_HOST):
+    for mode in Cluster(FIRST_HOST), Member(FIRST_HOST), Bucket():
         archive = HERE / "golden" / release / f"{mode.name}.tar.xz"
         assert not archive.exists(), f"{archive} exists, and never changes"
         mode.fill()

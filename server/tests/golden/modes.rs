@@ -1,15 +1,11 @@
-//! The stored data of a cluster with a directory, and of `multiraft etcd`. All nodes start at new addresses.
-
-use std::fs::File;
-use std::process::Command;
+//! The stored data of a cluster with a directory, of `multiraft etcd`, and of a bucket. All nodes start at new addresses.
 
 use serde_json::{Value, json};
 use tonic::Code;
 
 use super::client::{Client, encode};
-use super::{assert_nothing_set_aside, recorded, sets_with, unpack};
+use super::{assert_nothing_set_aside, empty_node, printed, recorded, sets_with, unpack};
 use crate::support::process::program;
-use crate::support::running::Running;
 use crate::support::{Process, cli};
 
 const TENANTS: [&str; 4] = ["adopted", "managed", "pinned", "renamed"];
@@ -124,5 +120,36 @@ async fn a_released_etcd_member_opens() {
         assert_eq!(found, recorded(&set.join("etcd.json")));
         write(&root);
         assert_nothing_set_aside(dir.path());
+    }
+}
+
+#[test]
+fn a_released_bucket_gives_each_revision() {
+    for set in sets_with("bucket.tar.xz") {
+        let (dir, mut node) = empty_node();
+        unpack(&set.join("bucket.tar.xz"), dir.path());
+        let (config, root) = (dir.path().join("backup.toml"), dir.path().display());
+        let settings =
+            format!("backup-url = 'file://{root}/bucket'\nbackup-key-file = '{root}/backup.key'");
+        std::fs::write(&config, settings).unwrap();
+        printed(&["backup", "verify", "--all", "--config"], &config);
+        node.start();
+        for (revision, expected) in recorded(&set.join("bucket.json")).as_object().unwrap() {
+            let (name, file) = (format!("at-{revision}"), format!("{root}/{revision}.db"));
+            printed(
+                &[
+                    "backup",
+                    "export",
+                    "orders",
+                    &file,
+                    "--revision",
+                    revision,
+                    "--config",
+                ],
+                &config,
+            );
+            cli::done(&[&node], &["group", "import", &name, &file]);
+            assert_eq!(&contents(&Client::new(&node, Some(&name)), 0)[2], expected);
+        }
     }
 }
