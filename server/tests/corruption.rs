@@ -69,7 +69,7 @@ fn damage(cluster: &mut Cluster, damage: impl FnOnce(&Process)) {
         assert_eq!(node.stop(), Some(0));
     }
     damage(cluster.nodes.last().unwrap());
-    cluster.nodes.iter_mut().for_each(Process::start);
+    cluster.nodes.iter_mut().for_each(Process::launch);
 }
 
 /// The last node has another value than the others, and a digest that fits it. The group is not written again.

@@ -6,12 +6,14 @@ mod client;
 mod modes;
 mod responses;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use lzma_rust2::XzReader;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -45,7 +47,15 @@ fn decompress(file: &Path) -> impl Read + use<> {
 }
 
 fn unpack(archive: &Path, to: &Path) {
-    tar::Archive::new(decompress(archive)).unpack(to).unwrap();
+    // Decompression is slow in this build, and several cases use each archive.
+    static ARCHIVES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+    let mut archives = ARCHIVES.lock();
+    let bytes = archives.entry(archive.to_owned()).or_insert_with(|| {
+        let mut bytes = Vec::new();
+        decompress(archive).read_to_end(&mut bytes).unwrap();
+        bytes
+    });
+    tar::Archive::new(&bytes[..]).unpack(to).unwrap();
 }
 
 /// The files and folders below `dir` whose names contain `part`.

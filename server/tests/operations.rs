@@ -7,6 +7,8 @@
 mod api_09a7341;
 #[rustfmt::skip]
 mod api_a51012b;
+#[rustfmt::skip]
+mod api_e2537ba;
 
 use std::process::Command;
 

@@ -17,7 +17,7 @@ GROUPS = ["orders", "bills"]
 RELEASE = sys.argv[4] if len(sys.argv) > 4 else "e2537ba"
 # The puts take most of the processor time. The release whose store is migrated gets the higher rate.
 WRITE_PAUSE_SECONDS = 0.02 if RELEASE == "09a7341" else 0.1
-# The groups of a controller. The releases prefer different leaders for most of these ids.
+# The groups of a controller. These ids all prefer node 1, which this version finds too many.
 FOUNDED = range(102, 138, 3) if RELEASE == "e2537ba" else ()
 # A preferred leader requests its leadership after ten seconds.
 STABLE_SECONDS = 15
