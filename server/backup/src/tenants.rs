@@ -17,6 +17,8 @@ pub struct Tenants {
     pub archive: Archive,
     /// All copies of the records, in order; at least one.
     pub copies: Vec<Listed<RecordsName>>,
+    /// The id of the directory's next group, by the newest copy.
+    pub next_group_id: u32,
     /// The groups of each tenant in the newest copy, by rising id.
     by_tenant: BTreeMap<(u64, u32), Vec<GroupRecord>>,
 }
@@ -24,9 +26,8 @@ pub struct Tenants {
 impl Tenants {
     pub fn read(archive: Archive) -> Result<Self, Error> {
         let (copies, directory) = (archive.list_records(None)?, archive.directory);
-        let mut groups = archive
-            .records(copies.last().ok_or(Error::NoRecords { directory })?)?
-            .groups;
+        let newest = archive.records(copies.last().ok_or(Error::NoRecords { directory })?)?;
+        let mut groups = newest.groups;
         groups.sort_by_key(|group| group.group_id);
         let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
         for group in groups
@@ -41,6 +42,7 @@ impl Tenants {
         Ok(Self {
             archive,
             copies,
+            next_group_id: newest.cluster.unwrap_or_default().next_group_id,
             by_tenant,
         })
     }

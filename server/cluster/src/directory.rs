@@ -29,7 +29,7 @@ use self::moves::Progress;
 use self::nodes::Observed;
 pub use self::nodes::reused_id;
 pub(crate) use self::nodes::with_cell;
-use crate::{Catalog, Change, position};
+use crate::{Catalog, Change, is_directory, position};
 
 /// Nodes report each second, and a directory elects a leader in about two.
 const LEAST_DEAD_AFTER_MILLIS: u64 = 5000;
@@ -199,8 +199,15 @@ impl Directory {
 
     /// Changes the cluster's settings.
     pub fn update_cluster(&self, request: &UpdateClusterRequest) -> Result<Change, Status> {
+        if is_directory(request.least_group_id) {
+            return Err(Status::invalid_argument(format!(
+                "no group id is left from {} on",
+                request.least_group_id
+            )));
+        }
         let old = self.cluster();
         let cluster = ClusterRecord {
+            next_group_id: old.next_group_id.max(request.least_group_id),
             is_paused: request.is_paused.unwrap_or(old.is_paused),
             dead_after_millis: check_dead_after(request.dead_after_millis, old.dead_after_millis)?,
             default_voters: check_voters(request.default_voters, old.default_voters)?,

@@ -3,6 +3,7 @@
 mod args;
 mod bucket_verbs;
 pub(super) mod cluster_restore;
+mod former_ids;
 pub(super) mod group_restore;
 mod list_verb;
 mod now_verb;

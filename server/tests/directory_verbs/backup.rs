@@ -326,6 +326,7 @@ async fn certificates_and_revocations_outlast_deletions_and_the_cluster() {
     shell.done("group create billing");
     shell.says(&get("valid"), 1, "another cluster");
     shell.says("cluster restore --dry-run", 0, "would get revision");
+    shell.says("cluster restore --dry-run", 0, "group ids 1000000000 too");
     assert_eq!(shell.group("orders"), Value::Null);
     shell.says(
         &format!("cluster restore --at {before_revocation}"),
@@ -341,4 +342,37 @@ async fn certificates_and_revocations_outlast_deletions_and_the_cluster() {
     shell.done("group credentials orders --out later");
     assert_eq!(shell.done(&get("later")), "of-orders");
     shell.says("backup list", 1, "--directory");
+}
+
+#[tokio::test]
+async fn no_group_id_is_given_out_again_after_restores_in_a_row() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut shell = with_bucket(dir.path());
+    let (mut highest, mut source) = (0, String::new());
+    for (round, line) in [
+        "group create orders",
+        "cluster restore",
+        "group restore orders --as orders",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let _nodes = shell
+            .found(
+                &format!("site{round}"),
+                1,
+                &["--backup-interval=1h".to_owned()],
+            )
+            .await;
+        shell.done(&format!("{line} {source}"));
+        shell.done("group create purged");
+        let id = |name| shell.group(name)["groupId"].as_u64().unwrap();
+        assert!(id("orders").min(id("purged")) > highest, "{line}");
+        shell.done("group delete purged --confirm purged --now");
+        shell.done("backup now");
+        let own = shell.json("node list")["cluster"]["directoryId"].to_string();
+        source = format!("--directory {}", own.trim_matches('"'));
+        shell.done("group create unrecorded");
+        highest = id("unrecorded");
+    }
 }

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::args::{BucketArgs, PointArgs, parse_time};
+use super::former_ids;
 use super::group_restore::{all_groups, directory_id, identity, restored_json, send};
 use super::source::{Fallback, Source, TOGETHER, print_either, with_progress};
 use crate::cli::group::backup_verbs::Importer;
@@ -94,11 +95,12 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
     if importers.is_empty() {
         return Err(source.refusal("no active node is up: see `multiraft node list`".to_owned()));
     }
-    let present = all_groups(&directory)
-        .await?
-        .iter()
-        .map(|group| tenant_of(group, own))
-        .collect();
+    let present = all_groups(&directory).await?;
+    former_ids::warn_of_taken(&source, &directory, &present);
+    if !args.dry_run {
+        former_ids::skip(&source, &directory).await?;
+    }
+    let present = present.iter().map(|group| tenant_of(group, own)).collect();
     Restore {
         args,
         source,

@@ -17,6 +17,7 @@ use multiraft_server_service::config::values::parse_group;
 use serde_json::Value;
 
 use super::args::{BucketArgs, PointArgs};
+use super::former_ids;
 use super::now_verb::Uploads;
 use super::source::{Choice, Fallback, Source, blocking, print_either, with_progress};
 use crate::cli::group::backup_verbs::{Importer, Parts};
@@ -142,6 +143,8 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
         check_uploaded(&args, &target, uploaded, choice.highest)?;
     }
     let snapshot = with_progress(|| source.progress(), source.fetch(&mut choice)).await?;
+    former_ids::warn_of_taken(&source, &directory, &present);
+    former_ids::skip(&source, &directory).await?;
     print_note(&format!("restoring {}", choice.text()));
     let takeover = Takeover {
         what: WHAT,

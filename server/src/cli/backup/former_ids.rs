@@ -1,0 +1,66 @@
+//! A cluster that restores from another one gives out none of that cluster's group ids.
+//!
+//! Otherwise: 1. each directory counts from the same id; 2. a restored or later group gets the id of another tenant; 3. that
+//! tenant's certificate for `gID` opens it.
+
+use std::collections::BTreeSet;
+
+use multiraft_proto::cluster::{GroupRecord, UpdateClusterRequest};
+use multiraft_server_backup::tenants::is_live;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::ids_text;
+
+use super::group_restore::directory_id;
+use super::source::Source;
+use crate::cli::Failure;
+use crate::cli::record_text::print_warnings;
+
+/// The ids that the source may have given out after its last upload.
+const UNRECORDED_IDS: u32 = 1_000_000;
+/// The range over which the random ids of directories spread the clusters that restore from one source.
+const SPREAD_IDS: u64 = 10_000_000;
+
+/// Raises the cluster's next group id above those of the source. A repetition changes nothing.
+pub(super) async fn skip(source: &Source, directory: &Directory) -> Result<(), Failure> {
+    let own = directory_id(directory);
+    if own == source.directory() {
+        return Ok(());
+    }
+    let spread = u32::try_from(own % SPREAD_IDS).expect("the remainder is small");
+    let least_group_id = source
+        .tenants
+        .next_group_id
+        .saturating_add(UNRECORDED_IDS + spread);
+    let request = UpdateClusterRequest {
+        least_group_id,
+        ..UpdateClusterRequest::default()
+    };
+    let changed = directory.update_cluster(request).await?;
+    if changed.cluster.unwrap_or_default().next_group_id < least_group_id {
+        return Err(source.refusal(
+            "the directory's leader would give the old group ids to other tenants: upgrade the nodes".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Warns of the `present` groups that have an id of the source already.
+pub(super) fn warn_of_taken(source: &Source, directory: &Directory, present: &[GroupRecord]) {
+    let former: BTreeSet<u32> = source
+        .tenants
+        .groups()
+        .flat_map(|group| [group.group_id, group.tenant_id])
+        .collect();
+    let live = present.iter().filter(|group| is_live(group));
+    let taken: Vec<u32> = live
+        .map(|group| group.group_id)
+        .filter(|id| former.contains(id))
+        .collect();
+    if directory_id(directory) != source.directory() && !taken.is_empty() {
+        print_warnings(&[format!(
+            "the old cluster had the group ids {} too, so its certificates for these ids open this cluster's groups: \
+             after this restore, give each a new id with `multiraft group restore ID --replace`",
+            ids_text(&taken)
+        )]);
+    }
+}
