@@ -5,6 +5,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use multiraft_kv::backup::join::Ending;
+
 use crate::Error;
 use crate::name::{Listed, Piece, Timeline};
 use crate::object::Mark;
@@ -67,10 +69,24 @@ pub struct Plan {
     pub moment: Moment,
     /// The times of the next revisions are lost, so the group may have been further at the time that was asked for.
     pub is_rough: bool,
+    pub(crate) point: Point,
     /// A base and its slices.
     pub(crate) chain: Vec<Listed>,
     /// The number of them that end at or before the point.
     pub(crate) ended: usize,
+}
+
+impl Plan {
+    /// The end of the chain's object `at`, seen from the point.
+    pub(crate) fn ending(&self, at: usize) -> Ending {
+        if at >= self.ended {
+            Ending::After
+        } else if self.point == Point::Revision(self.chain[at].name.revision) {
+            Ending::AtRevision
+        } else {
+            Ending::Before
+        }
+    }
 }
 
 pub fn lines(history: &[Listed]) -> impl DoubleEndedIterator<Item = &[Listed]> {
@@ -169,12 +185,12 @@ pub fn plan(
                 continue;
             }
             Point::Revision(revision) => {
-                let time = line[line.partition_point(|object| object.name.revision < revision)]
-                    .name
-                    .time;
+                // Changes of users take no revision, so later objects with this one have the users of a later time.
+                let earlier = line.partition_point(|object| object.name.revision < revision);
+                let end = Moment::end_of(line[earlier].name);
                 Some((
-                    Moment { revision, time },
-                    line.partition_point(|object| object.name.revision <= revision),
+                    Moment { revision, ..end },
+                    earlier + usize::from(end.revision == revision),
                 ))
             }
             Point::At(time) => match resolve(line, time, marks)? {
@@ -184,7 +200,7 @@ pub fn plan(
                 }
                 Resolved::Found(moment, _) => return Err(gap(line, point, moment.revision)),
                 Resolved::Rough(moment, ended) => {
-                    let plan = collect(line, moment, ended)
+                    let plan = collect(line, point, moment, ended)
                         .ok_or_else(|| gap(line, point, moment.revision))?;
                     return Ok(Plan {
                         is_rough: true,
@@ -196,7 +212,8 @@ pub fn plan(
         };
         if let Some((moment, ended)) = found.filter(|(moment, _)| moment.revision >= first.revision)
         {
-            return collect(line, moment, ended).ok_or_else(|| gap(line, point, moment.revision));
+            return collect(line, point, moment, ended)
+                .ok_or_else(|| gap(line, point, moment.revision));
         }
         above = Some(first);
     }
@@ -307,7 +324,7 @@ fn resolve(line: &[Listed], time: Time, marks: ReadMarks<'_>) -> Result<Resolved
 }
 
 /// The chain from the newest base before the point. Failing that, a later base whose history has the revision.
-fn collect(line: &[Listed], moment: Moment, ended: usize) -> Option<Plan> {
+fn collect(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
     let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended));
     if let Some(base) = before.iter().rposition(|object| object.name.is_base()) {
         let mut objects: Vec<Listed> = chain(&before[base..]).copied().collect();
@@ -324,6 +341,7 @@ fn collect(line: &[Listed], moment: Moment, ended: usize) -> Option<Plan> {
                 timeline,
                 moment,
                 is_rough: false,
+                point,
                 chain: objects,
                 ended,
             });
@@ -336,6 +354,7 @@ fn collect(line: &[Listed], moment: Moment, ended: usize) -> Option<Plan> {
         timeline,
         moment,
         is_rough: false,
+        point,
         chain: vec![*base],
         ended: 0,
     })

@@ -4,13 +4,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use multiraft_kv::backup::join::{Ending, Join, Joined};
+use multiraft_kv::backup::join::{Join, Joined, Users};
 use sha2::{Digest, Sha256};
 
 use crate::archive::Archive;
 use crate::error::{Error, invalid};
 use crate::name::Listed;
 use crate::plan::{self, Moment, Plan, Point, chain, lines, reach, runs};
+use crate::time::Time;
 
 /// The objects whose first ranges are fetched together. A chain may have a thousand small slices.
 const OBJECTS_AHEAD: usize = 16;
@@ -19,6 +20,8 @@ const OBJECTS_AHEAD: usize = 16;
 pub struct Snapshot {
     joined: Joined,
     pub moment: Moment,
+    /// The end of an object that has both the point and a change of users. Their order is unknown.
+    pub users_changed_by: Option<Time>,
 }
 
 impl Snapshot {
@@ -79,30 +82,29 @@ impl Archive {
             plan.moment.revision,
             Some(tempfile::tempfile().map_err(Error::Scratch)?),
         );
-        let moment = self.join(plan, &mut join, &mut Verdict::default(), progress)?;
+        let (moment, users_changed_by) =
+            self.join(plan, &mut join, &mut Verdict::default(), progress)?;
         Ok(Snapshot {
             joined: join.finish().map_err(Error::Scratch)?,
             moment,
+            users_changed_by,
         })
     }
 
-    /// Returns the plan's moment, with the earliest time that the marks have for it.
+    /// Returns the plan's moment, with the earliest time that had its keys and users, and [`Snapshot::users_changed_by`].
     fn join(
         &self,
         plan: &Plan,
         join: &mut Join,
         verdict: &mut Verdict,
         progress: &AtomicU64,
-    ) -> Result<Moment, Error> {
+    ) -> Result<(Moment, Option<Time>), Error> {
+        let (mut users_since, mut users_changed_by) = (0, None);
         let (mut moment, mut ahead) = (plan.moment, VecDeque::new());
         let mut downloads = plan.chain.iter().map(|object| self.download(object));
         for (at, object) in plan.chain.iter().enumerate() {
             ahead.extend(downloads.by_ref().take(OBJECTS_AHEAD - ahead.len()));
-            let ending = if at < plan.ended {
-                Ending::Before
-            } else {
-                Ending::After
-            };
+            let ending = plan.ending(at);
             self.read(
                 ahead.pop_front().expect("each object has a download"),
                 |opened| {
@@ -128,8 +130,14 @@ impl Archive {
                     }
                 },
             )?;
+            match join.users() {
+                Users::Unchanged => {}
+                Users::Changed => users_since = object.name.time.0,
+                Users::Uncertain => users_changed_by = Some(object.name.time),
+            }
         }
-        Ok(moment)
+        moment.time.0 = moment.time.0.max(users_since);
+        Ok((moment, users_changed_by))
     }
 
     /// Joins the objects of a group, and keeps nothing. A failed check is repeated if retention has deleted objects meanwhile.
@@ -189,6 +197,7 @@ impl Archive {
             timeline: last.timeline,
             moment: Moment::end_of(last),
             is_rough: false,
+            point: Point::Newest,
             ended: objects.len(),
             chain: objects,
         };

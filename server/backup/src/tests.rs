@@ -4,6 +4,7 @@
 mod format;
 mod model;
 mod rules;
+mod users;
 
 use std::fs::File;
 use std::io::{self, Cursor, Read, Write};
@@ -15,9 +16,10 @@ use std::time::{Duration, SystemTime};
 use multiraft_engine::block::{Entry, EntryKind};
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut};
 use multiraft_engine::types::{GroupId, Index, Term};
+use multiraft_kv::auth::Caller;
 use multiraft_kv::backup::slice::Streams;
 use multiraft_kv::backup::{BEGINNING, import};
-use multiraft_kv::command::{Request, encode_command};
+use multiraft_kv::command::{Request, encode_command_of};
 use multiraft_kv::{KvConfig, KvMachine};
 use multiraft_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
@@ -114,9 +116,13 @@ impl Bench {
     }
 
     fn apply(&mut self, request: Request) {
+        let root = Caller {
+            user: "root".to_owned(),
+            revision: u64::MAX,
+        };
         let (index, payload) = (
             Index(self.log.len() as u64 + 1),
-            encode_command(request).unwrap(),
+            encode_command_of(root, request).unwrap(),
         );
         self.log.push((
             GROUP,

@@ -31,8 +31,21 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub enum Ending {
     /// At or before the point. The stream's settings replace the earlier ones.
     Before,
+    /// At the point's revision, but perhaps long after its write. As `Before`, unless the stream turns authentication off.
+    AtRevision,
     /// After the point.
     After,
+}
+
+/// The effect of a stream on the users, roles and authentication of the point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Users {
+    /// Both ends of the stream have the same.
+    Unchanged,
+    /// The point has those of the stream's end.
+    Changed,
+    /// The stream has changed them, before or after the point.
+    Uncertain,
 }
 
 /// A change in the scratch file.
@@ -50,6 +63,7 @@ pub struct Join {
     state: Option<GroupState>,
     keys: Keys,
     settings: Rows,
+    users: Users,
     /// The compacted revision of the last stream with a digest, and the sum of the changes that this compaction must drop.
     check: Option<(i64, Sum)>,
     scratch: Option<BufWriter<File>>,
@@ -60,19 +74,25 @@ fn invalid(text: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text.into())
 }
 
+fn has_auth(rows: &Rows) -> bool {
+    rows.iter().any(|(key, value)| {
+        matches!(
+            Setting::decode(key, value),
+            Some(Setting::Auth(AuthRow::Rules { key: Some(_), .. }))
+        )
+    })
+}
+
+fn auth_rows(rows: &Rows) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
+    rows.iter()
+        .filter(|(key, value)| matches!(Setting::decode(key, value), Some(Setting::Auth(_))))
+}
+
 /// The settings of a point within a slice: the leases of both its ends, and the users of its beginning.
 ///
 /// The users of its end count if it has turned authentication on. Otherwise: 1. a tenant runs `auth enable`; 2. it puts a secret
 /// within the same slice; 3. a restore to that revision shows the secret to everyone.
 fn between(earlier: Rows, later: Rows) -> Rows {
-    let has_auth = |rows: &Rows| {
-        rows.iter().any(|(key, value)| {
-            matches!(
-                Setting::decode(key, value),
-                Some(Setting::Auth(AuthRow::Rules { key: Some(_), .. }))
-            )
-        })
-    };
     let (chosen, mut rows) = if has_auth(&later) && !has_auth(&earlier) {
         (later, earlier)
     } else {
@@ -91,6 +111,7 @@ impl Join {
             state: None,
             keys: Keys::default(),
             settings: Rows::new(),
+            users: Users::Unchanged,
             check: None,
             scratch: scratch.map(|file| BufWriter::with_capacity(BUFFER_BYTES, file)),
             spooled: Vec::new(),
@@ -140,13 +161,35 @@ impl Join {
             dropped -= Sum(digest);
             self.check = Some((state.compacted, dropped));
         }
-        if ending == Ending::Before || known.is_none() {
-            self.settings = settings;
-        } else {
-            self.settings = between(std::mem::take(&mut self.settings), settings);
-        }
+        self.add_settings(settings, ending);
         self.state = Some(state);
         Ok((state.revision, state.applied.0))
+    }
+
+    /// The effect of the last stream.
+    pub fn users(&self) -> Users {
+        self.users
+    }
+
+    fn add_settings(&mut self, later: Rows, ending: Ending) {
+        let earlier = std::mem::take(&mut self.settings);
+        let has_ended = match ending {
+            Ending::Before => true,
+            Ending::AtRevision => has_auth(&later) || !has_auth(&earlier),
+            Ending::After => false,
+        };
+        self.users = if auth_rows(&earlier).eq(auth_rows(&later)) {
+            Users::Unchanged
+        } else if has_ended {
+            Users::Changed
+        } else {
+            Users::Uncertain
+        };
+        self.settings = if has_ended || self.state.is_none() {
+            later
+        } else {
+            between(earlier, later)
+        };
     }
 
     fn record(&mut self, revision: Revision, row: &[u8]) -> io::Result<()> {

@@ -251,6 +251,13 @@ impl Source {
                 choice.text()
             ));
         }
+        if let Some(time) = snapshot.users_changed_by {
+            print_note(&format!(
+                "warning: the upload of {time} has changed users, roles or authentication, before or after {}: check \
+                 `etcdctl auth status` and `etcdctl user list`",
+                choice.text()
+            ));
+        }
         Ok(snapshot)
     }
 }
