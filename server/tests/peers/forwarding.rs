@@ -117,8 +117,15 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
     let mut cluster = Secure::start();
     let certs = Path::new(&cluster.certs).to_owned();
     let sign = ["certs", "client", "--dir", &cluster.certs, "--name"];
+    let hosts: Vec<_> = (0..900)
+        .map(|n| format!("--host=h{n:048}.example.com"))
+        .collect();
+    let mut large = vec!["large", "--host=orders.localhost"];
+    large.extend(hosts.iter().map(String::as_str));
     for name in [
-        &["shop", "--host", "orders.localhost"][..],
+        &large[..],
+        &["bundle", "--host", "orders.localhost"],
+        &["shop", "--host", "orders.localhost"],
         &["gone", "--host", "gone.localhost"],
         &["near"],
         &["far"],
@@ -161,6 +168,20 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
         put_eventually(&connect("multiraft-operator"), "bills").await,
         3
     );
+
+    // The heads that a member takes are forwarded too.
+    let bundle = [
+        read("client-bundle.pem".to_owned()),
+        read("ca.pem".to_owned()).repeat(120),
+    ];
+    std::fs::write(certs.join("client-bundle.pem"), bundle.concat()).unwrap();
+    for (name, token_bytes) in [("bundle", 1), ("shop", 15_700), ("large", 15_700)] {
+        let mut request = request("", "k", 1);
+        request
+            .metadata_mut()
+            .insert("token", "t".repeat(token_bytes).parse().unwrap());
+        assert_ne!(put(connect(name), request).await.expect(name), 3);
+    }
 
     let operator = read("client-multiraft-operator.pem".to_owned());
     let operator = x509_parser::pem::parse_x509_pem(&operator).unwrap().1;

@@ -2,6 +2,7 @@
 
 mod audit;
 pub mod certificate;
+pub(crate) mod chain;
 mod principal;
 #[doc(hidden)]
 pub mod tenant_authority;

@@ -38,6 +38,11 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The same on [`Lane::Calls`].
 pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
+/// The largest head of a call that each release takes from a tunnel.
+pub(crate) const USUAL_HEAD_BYTES: usize = 16 << 10;
+/// The largest head on [`Lane::LargeHeads`]. It holds a client's own headers, and the 64 KiB of certificates that TLS admits.
+pub(crate) const LARGE_HEAD_BYTES: u32 = 128 << 10;
+
 /// What a connection carries. No lane waits behind another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
@@ -45,6 +50,8 @@ pub(crate) enum Lane {
     Calls,
     /// Forwarded streams.
     Streams,
+    /// Forwarded calls and streams beyond [`USUAL_HEAD_BYTES`]. A peer of an earlier release may end the connection for one.
+    LargeHeads,
     /// The nodes' own calls.
     Control,
 }
@@ -249,11 +256,13 @@ impl Links {
         builder
             .timer(TokioTimer::new())
             .keep_alive_timeout(self.election_time * PING_ELECTIONS)
+            // An error may quote its request, and a head beyond the limit would end the calls of all clients.
+            .max_header_list_size(u32::MAX)
             // A late response to a cancelled call counts as such a reset, and the count never falls.
             .max_local_error_reset_streams(None);
         let stream_window = match lane {
             Lane::Calls => CALL_WINDOW_BYTES,
-            Lane::Streams => STREAM_WINDOW_BYTES,
+            Lane::Streams | Lane::LargeHeads => STREAM_WINDOW_BYTES,
             Lane::Control => {
                 builder
                     .keep_alive_interval(PING_INTERVAL)

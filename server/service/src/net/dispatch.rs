@@ -441,6 +441,8 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     for_tunnels
         .http2()
         .max_concurrent_streams(u32::MAX)
+        // The limit also bounds the encoded head, and Huffman's code takes up to 30 bits for a byte.
+        .max_header_list_size(4 * crate::cluster::links::LARGE_HEAD_BYTES)
         .initial_connection_window_size(u32::MAX >> 1)
         .initial_stream_window_size(2 * crate::cluster::links::STREAM_WINDOW_BYTES)
         .max_local_error_reset_streams(None);

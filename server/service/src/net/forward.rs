@@ -15,6 +15,7 @@
 //! - A call is forwarded once, so there are no loops.
 //! - A call goes to a second member only if the first has done nothing for it, or if it changes nothing.
 //! - A slow client cannot stall a shared tunnel ([`relay`]).
+//! - The size of a head cannot end a shared tunnel ([`offer`]).
 
 mod envelope;
 mod hosting;
@@ -170,7 +171,7 @@ impl Forwarder {
         let (head, body) = request.into_parts();
         let (method, refusal) = (Method::of(head.uri.path()), Refusal::default());
         let upload = Upload::of(body, method, &call, &refusal).await?;
-        let mut offer = Offer::new(&self, (head, upload), method, client);
+        let mut offer = Offer::new(&self, (head, upload), method, client, &call);
         let (mut target, mut is_confirmed) = (Some(target), false);
         while let Some(present) = &target {
             match present {

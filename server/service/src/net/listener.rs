@@ -33,6 +33,7 @@ use super::authority::Escaper;
 use super::door::{Accepted, Door, Doors, Io, accept};
 use super::socket::Socket;
 use crate::access::certificate::ClientCertificate;
+use crate::access::chain::without_unrelated;
 use crate::access::tls::{Certificates, handshake_failure};
 use crate::admission::address::{ConnectionRate, FrameCredit, FrameLimiter};
 use crate::admission::pacing::{Batches, Pacer};
@@ -305,12 +306,8 @@ async fn greet(
         Some(acceptor) => {
             let stream = acceptor.accept(socket).await;
             let stream = stream.inspect_err(|error| log_refusal(from, error))?;
-            let chain = stream
-                .get_ref()
-                .1
-                .peer_certificates()
-                .unwrap_or_default()
-                .to_vec();
+            let chain =
+                without_unrelated(stream.get_ref().1.peer_certificates().unwrap_or_default());
             (Box::new(stream), chain)
         }
     };

@@ -27,6 +27,11 @@ pub(super) const DIRECTORY: &str = "multiraft-directory";
 /// The client has connected to the group's own port.
 pub(super) const OWN_PORT: &str = "multiraft-own-port";
 
+/// The size of a header beside its name and value (RFC 9113 §6.5.2).
+const FIELD_BYTES: usize = 32;
+/// Room for the pseudo-headers, and for the headers that are added as a call is sent.
+const ADDED_BYTES: usize = 512;
+
 /// What identifies a client beside the headers of its request.
 pub(crate) struct Credentials {
     pub chain: Arc<[CertificateDer<'static>]>,
@@ -84,6 +89,19 @@ impl Credentials {
         }
         Ok(metadata.into_headers())
     }
+}
+
+/// An upper bound for the size of a head, as its receiver counts it.
+pub(super) fn head_bytes(head: &Parts) -> usize {
+    let fields = head
+        .headers
+        .iter()
+        .map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len());
+    let path = head
+        .uri
+        .path_and_query()
+        .map_or(0, |path| path.as_str().len());
+    ADDED_BYTES + path + fields.sum::<usize>()
 }
 
 pub(super) fn has_token(headers: &HeaderMap) -> bool {

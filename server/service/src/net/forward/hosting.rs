@@ -24,8 +24,8 @@ use crate::methods::{Kind, Method, is_group_page};
 
 /// How long a verified chain is not verified again, unless the node's authorities or revocation lists change.
 const VERIFIED_TIME: Duration = Duration::from_secs(60);
-/// The most chains that are remembered.
-const MOST_VERIFIED: usize = 16 << 10;
+/// The most bytes of chains that are remembered.
+const MOST_VERIFIED_BYTES: usize = 32 << 20;
 
 /// How often a forwarded call that takes long checks its replica.
 const CHECK_PERIOD: Duration = Duration::from_millis(200);
@@ -36,6 +36,7 @@ pub(super) struct Verified {
     /// What they were verified with, and since when.
     by: Option<(Arc<dyn ClientCertVerifier>, Instant)>,
     chains: HashMap<Vec<HeaderValue>, ClientCertificate>,
+    bytes: usize,
 }
 
 impl Verified {
@@ -46,8 +47,11 @@ impl Verified {
         let holds = |(by, since): &(_, Instant)| {
             Arc::ptr_eq(by, verifier) && since.elapsed() < VERIFIED_TIME
         };
-        if !self.by.as_ref().is_some_and(holds) || self.chains.len() > MOST_VERIFIED {
-            (self.by, self.chains) = (Some((Arc::clone(verifier), Instant::now())), HashMap::new());
+        if !self.by.as_ref().is_some_and(holds) || self.bytes > MOST_VERIFIED_BYTES {
+            *self = Self {
+                by: Some((Arc::clone(verifier), Instant::now())),
+                ..Self::default()
+            };
         }
         &mut self.chains
     }
@@ -205,12 +209,13 @@ impl Forwarder {
         checked.map_err(|error| Status::unauthenticated(error.to_string()))?;
         let certificate = chain.first().map(|own| ClientCertificate::read(own));
         if let Some(certificate) = certificate.clone() {
+            let mut verified = self.verified.lock();
+            verified.bytes += sent.iter().map(HeaderValue::len).sum::<usize>();
             // Copies: a header would keep the tunnel's whole receive buffer.
             let sent = sent
                 .iter()
                 .flat_map(|value| HeaderValue::from_bytes(value.as_bytes()));
-            self.verified
-                .lock()
+            verified
                 .chains(&verifier)
                 .insert(sent.collect(), certificate);
         }

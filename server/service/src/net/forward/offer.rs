@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Request, Response};
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use multiraft_server_client::GroupRef;
@@ -13,7 +13,8 @@ use tonic::{Code, Status};
 
 use super::relay::Upload;
 use super::{Credentials, DECLINED, Forwarder, LAST_RESORT, ROUTE_PATIENCE, Route, SICK, envelope};
-use crate::cluster::links::{Lane, Unanswered};
+use crate::admission::connection::OpenCall;
+use crate::cluster::links::{LARGE_HEAD_BYTES, Lane, USUAL_HEAD_BYTES, Unanswered};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::condition::failures::Attempt;
 use crate::groups::gate::NEEDS_LEADER;
@@ -27,6 +28,7 @@ pub(super) struct Offer<'a> {
     upload: Upload,
     method: Method,
     client: Credentials,
+    call: &'a OpenCall,
     began: Instant,
     attempt: Option<Attempt<'a>>,
 }
@@ -53,6 +55,7 @@ impl<'a> Offer<'a> {
         (head, upload): (Parts, Upload),
         method: Method,
         client: Credentials,
+        call: &'a OpenCall,
     ) -> Self {
         Self {
             forwarder,
@@ -60,6 +63,7 @@ impl<'a> Offer<'a> {
             upload,
             method,
             client,
+            call,
             began: Instant::now(),
             attempt: None,
         }
@@ -82,10 +86,11 @@ impl<'a> Offer<'a> {
                 .then_some(Offered::Here)
                 .ok_or_else(without_tls);
         };
+        let lane = self.lane(&head)?;
         let is_last = self.began.elapsed() > ROUTE_PATIENCE;
         let (mut declined, mut is_overdue) = (Vec::new(), false);
         for member in &route.members {
-            match self.ask(route, member, &head).await? {
+            match self.ask(route, member, &head, lane).await? {
                 Reply::Taken(response) => return Ok(Offered::Taken(response)),
                 Reply::Declined(fitness) => declined.push((member.0, fitness)),
                 Reply::Overdue => is_overdue = true,
@@ -94,11 +99,7 @@ impl<'a> Offer<'a> {
         let is_electing = declined
             .iter()
             .any(|(_, fitness)| *fitness == Fitness::Waiting);
-        if is_electing
-            && !is_last
-            && self.lane() == Lane::Streams
-            && head.headers.contains_key(NEEDS_LEADER)
-        {
+        if is_electing && !is_last && self.is_stream() && head.headers.contains_key(NEEDS_LEADER) {
             return Ok(Offered::Again);
         }
         head.headers
@@ -106,7 +107,7 @@ impl<'a> Offer<'a> {
         let own = self.own_fitness(route);
         for node in last_resorts(own, declined) {
             if let Some(member) = route.members.iter().find(|member| member.0 == node)
-                && let Reply::Taken(response) = self.ask(route, member, &head).await?
+                && let Reply::Taken(response) = self.ask(route, member, &head, lane).await?
             {
                 return Ok(Offered::Taken(response));
             }
@@ -145,11 +146,26 @@ impl<'a> Offer<'a> {
             .transpose()
     }
 
-    fn lane(&self) -> Lane {
-        if self.method.has_request_stream() || self.method.has_response_stream() {
-            Lane::Streams
+    fn is_stream(&self) -> bool {
+        self.method.has_request_stream() || self.method.has_response_stream()
+    }
+
+    /// The lane for a head, which counts against its client's memory budget.
+    fn lane(&self, head: &Parts) -> Result<Lane, Status> {
+        let bytes = envelope::head_bytes(head);
+        if bytes > LARGE_HEAD_BYTES as usize {
+            Err(Status::resource_exhausted(format!(
+                "multiraft: the call's headers and certificates have {bytes} bytes, and at most {LARGE_HEAD_BYTES} are forwarded: \
+                 shorten the certificate chain"
+            )))
+        } else if !self.call.may_hold(bytes) {
+            Err(BackendError::Busy.into())
+        } else if bytes > USUAL_HEAD_BYTES {
+            Ok(Lane::LargeHeads)
+        } else if self.is_stream() {
+            Ok(Lane::Streams)
         } else {
-            Lane::Calls
+            Ok(Lane::Calls)
         }
     }
 
@@ -158,6 +174,7 @@ impl<'a> Offer<'a> {
         route: &Route,
         (peer, address): &(NodeId, PeerAddress),
         head: &Parts,
+        lane: Lane,
     ) -> Result<Reply, BackendError> {
         if let Some(group) = route.id.filter(|_| self.method.kind == Kind::Keys) {
             let failures = &self.forwarder.node.gate.backend().failures;
@@ -170,7 +187,7 @@ impl<'a> Offer<'a> {
                 .forwarder
                 .agent
                 .links
-                .connect((*peer, self.lane()), address)
+                .connect((*peer, lane), address)
                 .await?;
             let (body, start) = self.upload.offer();
             let request = Request::from_parts(head.clone(), body);
@@ -187,6 +204,9 @@ impl<'a> Offer<'a> {
             Err(Unanswered::Overdue) => return Ok(Reply::Overdue),
             Err(Unanswered::Lost) => return Err(BackendError::Timeout),
         };
+        if response.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE {
+            return Ok(Reply::Declined(Fitness::Unable)); // a member of an earlier release
+        }
         if let Some(fitness) = declined_as(response.headers(), self.method) {
             return Ok(Reply::Declined(fitness));
         }

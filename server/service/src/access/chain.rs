@@ -1,0 +1,30 @@
+//! The part of a client's certificate chain that a verification can use. Each forwarded call carries it.
+
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// The client's own certificate, and one copy of each possible issuer above it. A chain that cannot be parsed stays whole.
+pub(crate) fn without_unrelated(chain: &[CertificateDer<'static>]) -> Vec<CertificateDer<'static>> {
+    let parsed = chain
+        .iter()
+        .map(|der| Some(X509Certificate::from_der(der).ok()?.1));
+    let Some(parsed) = (chain.len() > 1)
+        .then(|| parsed.collect::<Option<Vec<_>>>())
+        .flatten()
+    else {
+        return chain.to_vec();
+    };
+    let mut others: Vec<_> = chain.iter().zip(&parsed).skip(1).collect();
+    let (mut kept, mut issuers) = (vec![chain[0].clone()], vec![parsed[0].issuer().as_raw()]);
+    while let Some(issuer) = issuers.pop() {
+        for (der, parsed) in
+            others.extract_if(.., |(_, parsed)| parsed.subject().as_raw() == issuer)
+        {
+            if !kept.contains(der) {
+                kept.push(der.clone());
+                issuers.push(parsed.issuer().as_raw());
+            }
+        }
+    }
+    kept
+}
