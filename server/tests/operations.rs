@@ -156,6 +156,12 @@ fn an_etcd_member_serves_each_url() {
 }
 
 #[test]
+#[ignore = "needs Python 3.11"]
+fn an_etcd_member_survives_a_start_script_that_replaces_it() {
+    passes("etcd_start_script");
+}
+
+#[test]
 #[ignore = "needs Python 3.11 and the git history"]
 fn etcd_members_of_a51012b_are_upgraded_and_rolled_back() {
     passes_with("etcd_upgrade", &["a51012b"]);

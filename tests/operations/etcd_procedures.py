@@ -29,6 +29,7 @@ def contents(client):
 def outcome(step, cluster):
     """Each member lists the cluster as voters, and has the same keys after a write."""
     write(cluster[-1].client, step)
+    assert all((one.data / "member/snap/db").is_file() for one in cluster), step
     expected = [(one.name, one.peers, None) for one in cluster]
     for member in cluster:
 
@@ -205,7 +206,7 @@ def directories_are_not_confused():
     ours.start((), f"--data-dir={theirs.data}")
     assert ours.ends("an etcd has run") == 1
     theirs.start((), f"--data-dir={ours.data}")
-    assert theirs.ends("is a directory") != 0
+    assert theirs.ends("invalid database") != 0
 
     # Members with different snapshots must not form a cluster.
     pair = [Member("multiraft", number) for number in (4, 5)]

@@ -18,6 +18,8 @@
 //! Both readers write the new group's snapshot through `state`. `slice` and `join` write and read the streams of the
 //! continuous backup.
 
+use std::io::{self, Read, Seek};
+
 use super::rows::Revision;
 
 mod auth;
@@ -38,6 +40,11 @@ pub use save::Backup;
 pub use state::{BEGINNING, Imported, Restored};
 #[doc(hidden)]
 pub use {restore::import_bumped, state::Bump};
+
+/// The first bytes of the file that `multiraft etcd` keeps in the place of etcd's database.
+#[doc(hidden)]
+pub const PLACEHOLDER: &str =
+    "this file is a placeholder of multiraft, and no backup: take one with `etcdctl snapshot save`";
 
 const BUCKET_KEY: &str = "key";
 const BUCKET_LEASE: &str = "lease";
@@ -81,4 +88,13 @@ fn revision_of(key: &[u8]) -> Option<(Revision, bool)> {
     };
     let is_sound = key[8] == b'_' && revision.main > 0 && matches!(mark, [] | [DELETED]);
     is_sound.then_some((revision, !mark.is_empty()))
+}
+
+/// Whether a file begins with [`PLACEHOLDER`].
+#[doc(hidden)]
+pub fn is_placeholder(mut file: impl Read + Seek) -> io::Result<bool> {
+    let mut head = Vec::new();
+    file.rewind()?;
+    file.take(PLACEHOLDER.len() as u64).read_to_end(&mut head)?;
+    Ok(head == PLACEHOLDER.as_bytes())
 }

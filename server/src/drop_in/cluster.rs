@@ -193,7 +193,7 @@ pub(super) async fn admission(setup: &Setup, begun: Option<u64>) -> Result<Admis
         ));
     }
     if cluster.exists {
-        return joining(setup).await;
+        return joining(setup, JOIN_PATIENCE).await;
     }
     let (identity, members) = founding(setup, cluster, begun).await?;
     let entry = match setup.import.clone() {
@@ -299,7 +299,17 @@ async fn founding(
     Ok((Identity { cluster_id, node }, members))
 }
 
-async fn joining(setup: &Setup) -> Result<Admission, Failure> {
+/// The new identity of a member that its cluster has removed, and then added again at the same peer URL.
+pub(super) async fn readmission(setup: &Setup, former: Identity) -> Option<Admission> {
+    let asked = joining(setup, Duration::ZERO).await;
+    let admission = asked
+        .inspect_err(|cause| tracing::debug!(%cause, "the member was not added again"))
+        .ok()?;
+    let Identity { cluster_id, node } = admission.identity;
+    (cluster_id == former.cluster_id && node != former.node).then_some(admission)
+}
+
+async fn joining(setup: &Setup, patience: Duration) -> Result<Admission, Failure> {
     let (own, began) = (&setup.cluster.own[0], Instant::now());
     loop {
         let (mut known, mut causes) = (Vec::new(), Vec::new());
@@ -335,7 +345,7 @@ async fn joining(setup: &Setup) -> Result<Admission, Failure> {
             ))
         };
         // A peer may not have applied the last change yet.
-        if began.elapsed() > JOIN_PATIENCE {
+        if began.elapsed() >= patience {
             return Err(failure);
         }
         tokio::time::sleep(ASK_PERIOD).await;

@@ -4,14 +4,17 @@
 //! fixtures/                        self-signed certificates
 //! member/log, kv, snapshots, …     the node's own data directory
 //!        restored/snap, wal        what `etcdutl snapshot restore` wrote
-//!        snap/db/, wal/            placeholders: scripts find a used directory, and an etcd fails to open it
+//!        snap/db, wal/             placeholders: scripts find a used directory, and an etcd fails to open it
+//!        removed-*/                the remains of a member that was removed and added again
 //! ```
 //! Each change of the layout is a series of durable renames, which the next start completes after a kill.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use multiraft_kv::backup;
 
 use super::wal::{self, Members};
 
@@ -22,6 +25,8 @@ const NOTICE: &str = "This directory has the data of multiraft, which etcd canno
 const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
 const RESTORED: &str = "restored";
 const DATABASE: &str = "snap/db";
+/// The size of the database's placeholder. An etcd reads two pages, and then calls it invalid.
+const PLACEHOLDER_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub(super) struct DataDir {
@@ -43,6 +48,18 @@ fn has_log(dir: &Path) -> io::Result<bool> {
         Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(false),
         found => found,
     }
+}
+
+fn is_placeholder(path: &Path) -> bool {
+    path.is_file()
+        && File::open(path)
+            .and_then(backup::is_placeholder)
+            .unwrap_or(false)
+}
+
+/// An unreadable file counts as etcd's, so that nothing replaces it.
+fn is_database(path: &Path) -> bool {
+    path.is_file() && !is_placeholder(path)
 }
 
 /// The node's own directory, for other subcommands that are given an etcd member's `--data-dir`.
@@ -97,7 +114,7 @@ impl DataDir {
             ));
         }
         if (is_old || is_new)
-            && (member.join(DATABASE).is_file() || !wal::files(&member.join("wal"))?.is_empty())
+            && (is_database(&member.join(DATABASE)) || !wal::files(&member.join("wal"))?.is_empty())
         {
             return Err(io::Error::other(
                 "both etcd and multiraft have used it: move member/snap and member/wal away to go on with multiraft's data, or \
@@ -109,6 +126,13 @@ impl DataDir {
                 "a file was copied into the placeholder member/snap/db, which restores nothing: take it out, and run `etcdutl \
                 snapshot restore` with an empty directory",
             ));
+        }
+        // A script has saved the placeholder as a backup, and restored it. The member would serve an empty store.
+        if !(is_old || is_new) && is_placeholder(&member.join(DATABASE)) {
+            return Err(io::Error::other(format!(
+                "member/snap/db: {}; delete the file to start without data",
+                backup::PLACEHOLDER
+            )));
         }
         if is_old && !self.is_movable()? {
             tracing::warn!(dir = %self.root.display(), "a part of the data is a link or a mount point, so the data stays outside `member`");
@@ -156,7 +180,7 @@ impl DataDir {
         let database = places
             .iter()
             .map(|dir| dir.join(DATABASE))
-            .find(|file| file.is_file());
+            .find(|file| is_database(file));
         let mut logs = Vec::new();
         let elsewhere = self.wal_dir.clone().filter(|_| database.is_some());
         for dir in places.iter().map(|dir| dir.join("wal")).chain(elsewhere) {
@@ -181,7 +205,7 @@ impl DataDir {
     /// Otherwise an etcd could start on them, or a script could save `member/snap/db` as a current backup.
     pub fn keep_restored(&self) -> io::Result<PathBuf> {
         let (member, kept) = (self.member(), self.member().join(RESTORED));
-        if member.join(DATABASE).is_file() {
+        if is_database(&member.join(DATABASE)) {
             create(&kept)?;
             ["wal", "snap"]
                 .iter()
@@ -190,19 +214,48 @@ impl DataDir {
         Ok(kept.join(DATABASE))
     }
 
-    /// An etcd would ignore this node's data and serve an empty cluster.
-    pub fn keep_etcd_out(&self) -> io::Result<()> {
+    /// Without the placeholders, an etcd would serve an empty cluster, and a start script would replace the member.
+    pub fn write_placeholders(&self) -> io::Result<()> {
         let (member, notice) = (self.member(), self.member().join("wal").join(PLACEHOLDER));
         if member.is_file() {
+            fs::remove_file(&member)?; // the notice of release 0.1.2
+        }
+        create(&member.join("wal"))?;
+        if !notice.exists() {
+            fs::write(notice, NOTICE)?;
+        }
+        let (snap, database) = (member.join("snap"), member.join(DATABASE));
+        if database.is_file() {
             return Ok(());
         }
-        create(&member.join(DATABASE))?;
-        create(&member.join("wal"))?;
-        if notice.exists() {
-            Ok(())
-        } else {
-            fs::write(notice, NOTICE)
+        create(&snap)?;
+        let mut file = File::create(member.join("db"))?;
+        file.write_all(format!("{:\n<PLACEHOLDER_BYTES$}", backup::PLACEHOLDER).as_bytes())?;
+        file.sync_all()?;
+        if database.is_dir() {
+            fs::remove_dir(&database)?; // the placeholder of release 0.2.0
         }
+        move_entry("db", &member, &snap)
+    }
+
+    /// Shows start scripts that the member has no data.
+    pub fn remove_placeholder(&self) -> io::Result<()> {
+        let database = self.member().join(DATABASE);
+        if is_placeholder(&database) {
+            fs::remove_file(database)?;
+            File::open(self.member().join("snap"))?.sync_all()?;
+        }
+        Ok(())
+    }
+
+    /// Empties the directory of a stopped node without a replica. Its folders may have foreign files, so they only move.
+    pub fn set_aside(&self, node_dir: &Path) -> io::Result<PathBuf> {
+        let aside = tempfile::TempDir::with_prefix_in("removed-", self.member())?.keep();
+        move_entry(RESTORED, &self.member(), &aside)?;
+        NODE_FILES
+            .iter()
+            .try_for_each(|name| move_entry(name, node_dir, &aside))?;
+        Ok(aside)
     }
 }
 

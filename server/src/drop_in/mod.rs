@@ -21,7 +21,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Args;
-use multiraft_engine::types::NodeId;
+use multiraft_logdb::Identity;
 use multiraft_server_service::api::etcd::ETCD_VERSION;
 use multiraft_server_service::node::Node;
 use sd_notify::NotifyState;
@@ -117,39 +117,102 @@ impl EtcdArgs {
             .iter()
             .try_for_each(auto_tls::SelfSigned::make)?;
         serve::raise_file_limit();
-        let (node, admission) = tokio::select! {
-            started = start(&setup) => started?,
-            () = signals.recv() => return Ok(()),
-        };
-        let ended = tokio::select! {
-            biased;
-            () = signals.recv() => Ok(()),
-            () = node.removed() => {
-                tracing::warn!("{REMOVED}");
-                if setup.forces_new_cluster {
-                    Err(refused("a removed member has no data for --force-new-cluster".to_owned()))
-                } else {
-                    Ok(())
-                }
+        let mut readmission = None;
+        loop {
+            let (node, admission) = tokio::select! {
+                started = start(&setup, readmission) => started?,
+                () = signals.recv() => return Ok(()),
+            };
+            let ended = tokio::select! {
+                biased;
+                () = signals.recv() => Ok(None),
+                ended = run_member(&node, &setup, admission) => ended,
+            };
+            readmission = match ended {
+                Ok(Some(admission)) => Some(admission),
+                ended => return serve::stop(node).await.and(ended.map(drop)),
+            };
+            node.shut_down()
+                .await
+                .map_err(|error| Failure::node(NAME, error))?;
+            let aside = in_directory(&setup, setup.directory.set_aside(&setup.config.data_dir))?;
+            tracing::warn!(remains = %aside.display(), "the member was removed and added again, and joins with its new id");
+        }
+    }
+}
+
+/// Runs a member until it is out of its cluster. Returns its new identity if a start script has replaced it while it was down.
+///
+/// Only Raft's own removal deletes a replica. The membership of a peer that is behind is no proof of one.
+async fn run_member(
+    node: &Node,
+    setup: &Setup,
+    admission: Option<Admission>,
+) -> Result<Option<Admission>, Failure> {
+    let mut is_restarting = admission.is_none();
+    let serving = async {
+        enter(node, setup, admission).await?;
+        node.serving().await;
+        is_restarting = false;
+        // Scripts and etcd's own tests wait for these words.
+        tracing::info!("ready to serve client requests");
+        serve::notify(NotifyState::Ready);
+        tokio::join!(serve::feed_watchdog(node), node.log_connections());
+        std::future::pending().await
+    };
+    let failed = tokio::select! {
+        biased;
+        () = node.removed() => None,
+        peer = node.left_out() => {
+            tracing::warn!(%peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
+            return Ok(None);
+        }
+        failed = serving => {
+            if node.knows_group() {
+                return failed;
             }
-            peer = node.left_out() => {
-                tracing::warn!(%peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
-                Ok(())
-            }
-            failure = take_part(&node, &setup, admission) => Err(failure),
-        };
-        serve::stop(node).await.and(ended)
+            Some(failed)
+        }
+    };
+    in_directory(setup, setup.directory.remove_placeholder())?;
+    if is_restarting
+        && !setup.forces_new_cluster
+        && let Some(admission) = cluster::readmission(setup, identity_of(node)).await
+    {
+        return Ok(Some(admission));
+    }
+    failed.unwrap_or_else(|| {
+        tracing::warn!("{REMOVED}");
+        if setup.forces_new_cluster {
+            return Err(refused(
+                "a removed member has no data for --force-new-cluster".to_owned(),
+            ));
+        }
+        Ok(None)
+    })
+}
+
+fn identity_of(node: &Node) -> Identity {
+    Identity {
+        cluster_id: node.about().cluster_id,
+        node: node.about().node,
     }
 }
 
 /// Starts the node. One with a new data directory has asked its peers who it is.
-async fn start(setup: &Setup) -> Result<(Node, Option<Admission>), Failure> {
+async fn start(
+    setup: &Setup,
+    readmission: Option<Admission>,
+) -> Result<(Node, Option<Admission>), Failure> {
     let stored = multiraft_logdb::stored_identity(&setup.config.log_dir());
     let stored = stored.map_err(|error| Failure::node(NAME, error))?;
     let (identity, admission) = if let Some(identity) = stored {
         (identity, None)
     } else {
-        let admission = cluster::admission(setup, None).await?;
+        let admission = match readmission {
+            Some(admission) => admission,
+            None => cluster::admission(setup, None).await?,
+        };
         (admission.identity, Some(admission))
     };
     let mut config = setup.config.clone();
@@ -160,8 +223,8 @@ async fn start(setup: &Setup) -> Result<(Node, Option<Admission>), Failure> {
     }
     let node = Node::start_tuned(&config, tuning).await;
     let node = node.map_err(|error| refused(translate::in_etcds_words(&error)))?;
-    if let Err(error) = setup.directory.keep_etcd_out() {
-        tracing::warn!(%error, "the files that keep an etcd out cannot be written");
+    if let Err(error) = setup.directory.write_placeholders() {
+        tracing::warn!(%error, "the placeholders of etcd's files cannot be written");
     }
     tracing::info!(
         "local-member-id" = format!("{:x}", identity.node.get()),
@@ -170,42 +233,31 @@ async fn start(setup: &Setup) -> Result<(Node, Option<Admission>), Failure> {
     Ok((node, admission))
 }
 
-/// Returns only if the member cannot get its group.
-async fn take_part(node: &Node, setup: &Setup, admission: Option<Admission>) -> Failure {
-    let entered = async {
-        if node.knows_group() {
-            if setup.import.is_some() {
-                tracing::warn!("--import has no effect: the data directory has its data already");
-            }
-            if setup.forces_new_cluster {
-                tracing::warn!(
-                    "--force-new-cluster removes all other members, at each start with this flag"
-                );
-                return node
-                    .force_new_cluster()
-                    .await
-                    .map_err(|status| not_entered(&status));
-            }
-            return node.resume().await.map_err(|status| not_entered(&status));
+/// Gives the member its group.
+async fn enter(node: &Node, setup: &Setup, admission: Option<Admission>) -> Result<(), Failure> {
+    if node.knows_group() {
+        if setup.import.is_some() {
+            tracing::warn!("--import has no effect: the data directory has its data already");
         }
-        let admission = match admission {
-            Some(admission) => admission,
-            None => cluster::admission(setup, Some(node.about().cluster_id)).await?, // an earlier start was interrupted
-        };
-        check_identity(node, &admission, setup)?;
-        node.enter(admission.entry)
-            .await
-            .map_err(|status| not_entered(&status))
-    };
-    if let Err(failure) = entered.await {
-        return failure;
+        if setup.forces_new_cluster {
+            tracing::warn!(
+                "--force-new-cluster removes all other members, at each start with this flag"
+            );
+            return node
+                .force_new_cluster()
+                .await
+                .map_err(|status| not_entered(&status));
+        }
+        return node.resume().await.map_err(|status| not_entered(&status));
     }
-    node.serving().await;
-    // Scripts and etcd's own tests wait for these words.
-    tracing::info!("ready to serve client requests");
-    serve::notify(NotifyState::Ready);
-    tokio::join!(serve::feed_watchdog(node), node.log_connections());
-    std::future::pending().await
+    let admission = match admission {
+        Some(admission) => admission,
+        None => cluster::admission(setup, Some(node.about().cluster_id)).await?, // an earlier start was interrupted
+    };
+    check_identity(node, &admission, setup)?;
+    node.enter(admission.entry)
+        .await
+        .map_err(|status| not_entered(&status))
 }
 
 fn not_entered(status: &tonic::Status) -> Failure {
@@ -218,11 +270,7 @@ fn not_entered(status: &tonic::Status) -> Failure {
 }
 
 fn check_identity(node: &Node, admission: &Admission, setup: &Setup) -> Result<(), Failure> {
-    let (own, wanted): ((u64, NodeId), _) = (
-        (node.about().cluster_id, node.about().node),
-        admission.identity,
-    );
-    if own == (wanted.cluster_id, wanted.node) {
+    if identity_of(node) == admission.identity {
         return Ok(());
     }
     Err(refused(format!(

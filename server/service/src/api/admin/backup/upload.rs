@@ -199,6 +199,9 @@ impl Incoming {
             (imported, checksum.bytes, checksum.sha256)
         } else {
             let (file, bytes, sha256) = self.end()?;
+            if backup::is_placeholder(&file)? {
+                return Err(io::Error::new(ErrorKind::InvalidData, backup::PLACEHOLDER));
+            }
             let imported = backup::import_bumped((file, bytes), rand::random(), bump, out)?;
             (imported, bytes, sha256)
         };
