@@ -312,7 +312,7 @@ impl Client {
 
     /// A stub of etcd's KV service.
     pub fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES)
+        KvClient::new(self.channel()).max_decoding_message_size(usize::MAX) // the node bounds a range
     }
 
     /// A stub of etcd's Auth service.

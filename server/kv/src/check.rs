@@ -29,8 +29,8 @@ pub const MAX_LARGE_TXN_OPS: usize = 8000;
 /// The highest limit of a request's size that a node can have. A follower forwards a proposal in one message.
 pub const MAX_LARGE_REQUEST_BYTES: usize = 6 << 20;
 
-/// The most keys that one request may delete. All of them go at one revision, which costs each member up to a kilobyte of
-/// memory a key, at once. Tests have few keys.
+/// The keys that one request may delete with any memory. All of them go at one revision, which costs each member up to a
+/// kilobyte of memory a key, at once. Tests have few keys.
 pub const MAX_DELETED_KEYS: u64 = if cfg!(test) { 8 } else { 250_000 };
 
 /// The most bytes that those keys may have together: each deletion is stored with its whole key.

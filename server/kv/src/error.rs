@@ -42,11 +42,11 @@ pub enum Refusal {
     /// [`MAX_NESTED_TXN_OPS`]: super::check::MAX_NESTED_TXN_OPS
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// A deletion of more than [`MAX_DELETED_KEYS`].
+    /// A deletion of more than [`MAX_DELETED_KEYS`], and of more than the memory allows.
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
-        "multiraft: at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together, can be deleted at once: delete a part of the range, then the rest"
+        "multiraft: at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together, can be deleted at once, or as many for each GiB of the node's --memory: raise that, or delete the range in parts"
     )]
     TooManyKeys,
     /// The end of the lease would delete more than [`MAX_DELETED_KEYS`].

@@ -178,6 +178,7 @@ impl KvMachine {
         let budget = Budget {
             values,
             blocks: values / 8,
+            deleted_keys: crate::check::MAX_DELETED_KEYS,
             ..Budget::of(DEFAULT_MEMORY_BYTES)
         };
         Self::open_with(dir, config.member, budget)

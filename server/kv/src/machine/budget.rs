@@ -3,8 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use super::KvMachine;
+use crate::check::MAX_DELETED_KEYS;
 
 const MIB: usize = 1 << 20;
+/// The machine's memory for each [`MAX_DELETED_KEYS`] of a deletion: its half of a GiB of `--memory`.
+const DELETION_BYTES: u64 = 512 << 20;
 
 /// Shares of the machine's memory, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -21,11 +24,15 @@ pub(super) struct Budget {
     pub scans: usize,
     /// The store's block cache.
     pub blocks: usize,
+    /// The number of keys that one request may delete.
+    pub deleted_keys: u64,
 }
 
 impl Budget {
     /// Unstored changes can take their share twice while checkpoints lag.
     pub fn of(memory: u64) -> Self {
+        let deleted_keys =
+            memory.max(DELETION_BYTES).saturating_mul(MAX_DELETED_KEYS) / DELETION_BYTES;
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         Self {
             indexes: memory / 2,
@@ -34,6 +41,7 @@ impl Budget {
             recent: (memory / 32).min(16 * MIB),
             scans: (memory / 32).min(32 * MIB),
             blocks: (memory / 16).min(4 * MIB + memory / 1024),
+            deleted_keys,
         }
     }
 

@@ -137,7 +137,9 @@ impl KvMachine {
     /// Counts the work of a request by the group's present state, and refuses too much.
     pub fn work(&self, id: GroupId, reach: &Reach) -> Result<Work, KvError> {
         let _pin = self.pin(id);
-        reach.count(&|step| self.inner.look(id, step))
+        reach.count(self.inner.budget.deleted_keys, &|step| {
+            self.inner.look(id, step)
+        })
     }
 
     /// As [`Self::work`], but never waits: `None` if it would have to, or would take long.
@@ -149,7 +151,7 @@ impl KvMachine {
             return None;
         };
         let steps = Cell::new(0);
-        let counted = reach.count(&|step| {
+        let counted = reach.count(self.inner.budget.deleted_keys, &|step| {
             if steps.replace(steps.get() + 1) == MOST_STEPS_NOW {
                 return Err(KvError::Interrupted);
             }
@@ -236,7 +238,7 @@ impl Reach {
         }
     }
 
-    fn count(&self, look: Look<'_>) -> Result<Work, KvError> {
+    fn count(&self, most_deleted: u64, look: Look<'_>) -> Result<Work, KvError> {
         let mut begun = Ok(Count::default());
         look(&mut |group| begun = self.count_beside_keys(group))?;
         let mut count = begun?;
@@ -247,7 +249,7 @@ impl Reach {
                 let start = next.take();
                 let rest = start.as_deref().map_or(span, |start| span.rest(start));
                 look(&mut |group| next = count.step(group, rest, range.at, &mut usage))?;
-                count.check()?;
+                count.check(most_deleted)?;
                 if next.is_none() {
                     break;
                 }
@@ -338,11 +340,11 @@ impl Count {
         keys.next().map(|(name, _)| name.into())
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self, most_deleted: u64) -> Result<(), Refusal> {
         if self.work.looks > self.most_looks || self.fetched_bytes > MAX_ANSWER_BYTES as u64 {
             Err(Refusal::TooManyOps)
-        } else if self.work.deleted > MAX_DELETED_KEYS
-            || self.work.deleted_bytes > MAX_DELETED_BYTES
+        } else if self.work.deleted > most_deleted
+            || self.work.deleted_bytes > most_deleted * SHORT_KEY_BYTES
         {
             Err(Refusal::TooManyKeys)
         } else if self.work.copied_bytes > MAX_COPIED_BYTES {

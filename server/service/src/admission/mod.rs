@@ -68,6 +68,7 @@ use self::budget::{Budget, Reservation};
 use self::concurrency::ConcurrencyLimit;
 use self::connection::ConnectionBudgets;
 use self::responses::ResponseBudget;
+use crate::config::memory::MemoryShares;
 use crate::config::{ClientLimits, NodeSettings};
 use crate::telemetry::counts::CountsByGroup;
 use crate::telemetry::process;
@@ -124,6 +125,13 @@ impl Admission {
                 .calls
                 .max(usize::try_from(by_memory).unwrap_or(usize::MAX))
         });
+        let shares = MemoryShares::of(&settings, process::memory_limit());
+        // A gate without a node may have limits that are not those of its settings.
+        let large_response = if shares.clients == *limits {
+            shares.large_response
+        } else {
+            0
+        };
         Arc::new(Self {
             limits: *limits,
             // `--request-memory` sizes two pools: bytes on the wire by address, and decoded requests by group.
@@ -137,7 +145,7 @@ impl Admission {
             counts: CountsByGroup::default(),
             tenants: Arc::new(Tenants::new(limits.request_bytes)),
             audited_calls: ConcurrencyLimit::new(MOST_AUDITED_CALLS),
-            responses: ResponseBudget::new(limits.answer_bytes),
+            responses: ResponseBudget::with_large(limits.answer_bytes, large_response),
             identity_lookups: ConcurrencyLimit::new(MOST_IDENTITY_LOOKUPS),
             expensive_writes: ConcurrencyLimit::new(MOST_EXPENSIVE_WRITES),
             store_reads: ConcurrencyLimit::new(MOST_STORE_READS),

@@ -3,6 +3,9 @@
 //! A client that asks for all it has and reads nothing holds each answer here, as a whole. In an etcd that hurts its tenant
 //! alone, here everybody. So all answers together have a bound, and beyond it a read waits in a queue in which groups take turns.
 //! No single group gets all of it.
+//!
+//! A read that exceeds its group's whole share moves to a second budget, which grows with the node's memory. Smaller responses
+//! never use that one, so unread ones keep a node small on any machine.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,6 +41,8 @@ pub struct ResponseBudget {
     all: Arc<Budget<GroupId>>,
     /// For answers to writes, which cannot be asked for again.
     reserve: Arc<Budget<GroupId>>,
+    /// For reads that exceed a group's share of `all`.
+    large: Arc<Budget<GroupId>>,
     /// One read of each group is in the node's queue, `None`. The others wait in that of their group.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
     /// When a large read of a group last got room. Responses of one size replace each other without a change of the amount held.
@@ -52,13 +57,22 @@ pub struct ResponseReservation(#[expect(dead_code, reason = "it lives")] Arc<Res
 pub struct PartialResponse {
     share: Reservation<GroupId>,
     bytes: usize,
+    /// The limit of `share`.
     most: usize,
+    /// The empty share that replaces it beyond that limit, and its higher limit.
+    large: Option<(Reservation<GroupId>, usize)>,
 }
 
 impl ResponseBudget {
     /// With so many bytes for all.
     pub fn new(bytes: usize) -> Self {
+        Self::with_large(bytes, 0)
+    }
+
+    /// The same, with further room for one read of `large_bytes`.
+    pub(crate) fn with_large(bytes: usize, large_bytes: usize) -> Self {
         Self {
+            large: Budget::new(large_bytes + large_bytes / 3),
             all: Budget::with_floor(bytes, FLOOR_BYTES),
             reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
             queues: Arc::new(ConcurrencyLimit::new(1)),
@@ -72,6 +86,16 @@ impl ResponseBudget {
             share: self.all.nothing(group),
             bytes: 0,
             most: self.all.most(),
+            large: None,
+        }
+    }
+
+    /// The same for a read, which may exceed [`Self::most`].
+    pub(crate) fn begin_read(&self, group: GroupId) -> PartialResponse {
+        let most = self.large.most();
+        PartialResponse {
+            large: (most > self.most()).then(|| (self.large.nothing(group), most)),
+            ..self.begin(group)
         }
     }
 
@@ -89,12 +113,12 @@ impl ResponseBudget {
         if let Some(&admission) = self.admissions.lock().get(&group) {
             progress = progress.max(admission);
         }
-        let mut answer = self.begin(group);
+        let mut answer = self.begin_read(group);
         loop {
             let _first = queue(None).await;
             let began = Instant::now();
             while began.elapsed() < TURN {
-                if answer.reserve(bytes.min(self.most())) {
+                if answer.reserve(bytes.min(answer.limit())) {
                     if bytes > WRITE_BYTES {
                         let mut admissions = self.admissions.lock();
                         admissions.retain(|_, at| at.elapsed() <= STUCK_TIME);
@@ -179,11 +203,21 @@ impl PartialResponse {
     /// Whether there is room for so many more bytes.
     pub fn add(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
-        self.bytes <= self.most && self.reserve(self.bytes / UNIT_BYTES * UNIT_BYTES)
+        self.bytes <= self.limit() && self.reserve(self.bytes / UNIT_BYTES * UNIT_BYTES)
+    }
+
+    fn limit(&self) -> usize {
+        self.large.as_ref().map_or(self.most, |(_, most)| *most)
     }
 
     /// Large answers leave room for their group's gets.
     fn reserve(&mut self, bytes: usize) -> bool {
+        if bytes > self.most {
+            let Some(large) = self.large.take_if(|(share, _)| share.grow_to(bytes)) else {
+                return false;
+            };
+            (self.share, self.most) = large;
+        }
         let headroom = if bytes > WRITE_BYTES {
             (self.most - bytes).min(self.most / 64)
         } else {
@@ -196,17 +230,21 @@ impl PartialResponse {
     pub(crate) fn wanted(&self) -> Option<usize> {
         // An answer that grew step by step may grow further.
         let wanted = self.bytes + self.bytes / 8 + self.share.amount();
-        (self.bytes <= self.most).then_some(wanted)
+        let most = [self.most, self.limit()]
+            .into_iter()
+            .find(|most| self.bytes <= *most)?;
+        Some(wanted.min(most))
     }
 
     /// Why there was none.
     pub fn refusal(&self) -> Status {
-        if self.bytes <= self.most {
+        if self.bytes <= self.limit() {
             return BackendError::Busy.into();
         }
         Status::resource_exhausted(format!(
-            "multiraft: the answer would have more than {}: read it in pages with a limit, or raise `serve --answer-memory`",
-            ByteSize(self.most as u64)
+            "multiraft: the answer would have more than {}: read it in pages with a lower limit, or set the node's --answer-memory to \
+             four thirds of its size",
+            ByteSize(self.limit() as u64)
         ))
     }
 
@@ -303,5 +341,22 @@ mod tests {
         assert!(answers.room_for(GROUP, 1).is_none());
         drop(part);
         assert!(answers.room_for(GROUP, 1).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_read_beyond_its_share_waits_for_the_room_of_large_ones() -> Result<(), Status> {
+        let answers = ResponseBudget::with_large(16 * MIB, 30 * MIB);
+        let [mut first, mut second, mut small] = [(); 3].map(|()| answers.begin_read(GROUP));
+        assert!((0..30).all(|_| first.add(MIB)));
+        assert!(!first.add(1) && first.wanted().is_none());
+        assert!(first.refusal().message().contains("--answer-memory"));
+        let _unread = answers.hold(GROUP, MIB)?;
+        assert!(!small.add(12 * MIB) && small.wanted() == Some(12 * MIB));
+        assert!(!second.add(20 * MIB));
+        let mut waiting = Box::pin(answers.wait_for(GROUP, second.wanted().unwrap()));
+        assert!((&mut waiting).now_or_never().is_none());
+        drop(first);
+        assert!(waiting.await?.add(20 * MIB));
+        Ok(())
     }
 }

@@ -123,7 +123,8 @@ pub struct LimitArgs {
     pub request_memory: ByteSize,
     /// The memory budget for responses that clients have not read yet.
     ///
-    /// One group, and therefore one response, can take at most three quarters of the budget.
+    /// One group, and therefore one response, can take at most three quarters of the budget. With the default, one larger
+    /// range can take an eighth of --memory.
     #[arg(
         long,
         env = "MULTIRAFT_ANSWER_MEMORY",

@@ -8,6 +8,8 @@ pub(super) const LEAST_BYTES: u64 = 128 << 20;
 const LEAST_BUFFER_BYTES: u64 = 16 << 20;
 /// The default of each buffer that has a flag of its own.
 const DEFAULT_BUFFER_BYTES: u64 = 256 << 20;
+/// The largest message that gRPC's libraries take.
+const MOST_RESPONSE_BYTES: u64 = (2 << 30) - 1;
 
 /// Bytes for each consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +21,8 @@ pub(crate) struct MemoryShares {
     pub applying: usize,
     pub proposals: usize,
     pub clients: ClientLimits,
+    /// One response that is too large for the budget in `clients`. It takes twice its size while it is encoded.
+    pub large_response: usize,
 }
 
 impl MemoryShares {
@@ -35,7 +39,14 @@ impl MemoryShares {
             Some(_) | None => size(bytes),
         };
         let limits = config.limits;
+        let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
+            && total / 8 > DEFAULT_BUFFER_BYTES * 3 / 4;
         Self {
+            large_response: if has_spare {
+                size((total / 8).min(MOST_RESPONSE_BYTES))
+            } else {
+                0
+            },
             machine: total / 2,
             entry_cache: size((total / 512).clamp(2 << 20, 64 << 20)),
             applying: size((total / 32).min(64 << 20)),
@@ -68,15 +79,21 @@ mod tests {
                 Some(1 << 30),
             )
         };
-        for total in [256 << 20, 1 << 30, 64 << 30] {
+        for total in [256 << 20, 1 << 30, 2 << 30, 64 << 30] {
             let all = shares(&config, Some(total));
             let (requests, answers) = (all.clients.request_bytes, all.clients.answer_bytes);
-            let buffers =
-                all.entry_cache + all.applying + all.proposals + 2 * requests + answers * 5 / 4;
+            let buffers = all.entry_cache
+                + all.applying
+                + all.proposals
+                + 2 * requests
+                + answers * 5 / 4
+                + all.large_response;
             assert!(all.machine + buffers as u64 <= total, "{all:?}");
         }
         assert_eq!(shares(&config, None).clients, config.limits);
+        assert_eq!(shares(&config, Some(4 << 30)).large_response, 512 << 20);
         config.limits.answer_bytes = 1 << 30;
+        assert_eq!(shares(&config, Some(64 << 30)).large_response, 0);
         assert_eq!(
             shares(&config, Some(256 << 20)).clients.answer_bytes,
             1 << 30

@@ -501,7 +501,7 @@ impl<B: Backend> Gate<B> {
             let (read, budget, waiting) = (read.clone(), answers.clone(), Arc::downgrade(&client));
             let asked = self.ask_about_on(lane, group, from, move |machine, from| {
                 let reserved = waiting.upgrade().and_then(|client| client.lock().take());
-                let mut answer = reserved.unwrap_or_else(|| budget.begin(group));
+                let mut answer = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
                     waiting.strong_count() > 0 && answer.add(bytes)
                 }) {

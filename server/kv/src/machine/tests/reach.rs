@@ -200,6 +200,22 @@ fn a_request_deletes_so_many_keys_and_no_more() {
     work(&machine, &Request::Txn(txn([first]))).unwrap();
 }
 
+#[test]
+fn more_memory_admits_a_larger_deletion_and_each_replica_applies_it() {
+    let (mut small, dir) = (Bench::new(), tempfile::tempdir().unwrap());
+    for key in 'a'..='q' {
+        small.set(key.to_string().leak(), "v");
+    }
+    let large = KvMachine::open_within(dir.path(), 0, 1 << 30).unwrap();
+    large.apply(&small.log).unwrap();
+    let from = |key| Request::DeleteRange(delete(key, "\0"));
+    let error = work(&large, &from("a")).unwrap_err();
+    assert!(error.to_string().contains("--memory"), "{error}");
+    assert_eq!(work(&large, &from("b")).unwrap().unwrap().deleted, 16);
+    assert_eq!(work(&small.machine, &from("b")), Err(Refusal::TooManyKeys));
+    assert_eq!(small.delete(delete("b", "\0")).unwrap().deleted, 16);
+}
+
 /// Four values of 300 KiB. Tests allow a MiB to be copied, and a MiB to be compared.
 fn large_values() -> Bench {
     let mut bench = Bench::new();

@@ -212,7 +212,7 @@ impl<B: Backend> Session<B> {
         } else if id != 0 && self.watchers.contains(id) {
             "mvcc: duplicate watch ID provided on the WatchStream"
         } else if watcher.counted.is_none() {
-            "multiraft: the group has too many watches: end some, or raise `serve --request-memory`"
+            "multiraft: the group has too many watches: end some, or raise the node's --request-memory"
         } else {
             return Ok(());
         };

@@ -228,7 +228,7 @@ impl<B: Backend> Session<B> {
         };
         if slice.bytes > self.gate.answers().most() / 2 && filter.prev_kv {
             return Err(Status::resource_exhausted(
-                "multiraft: the previous values of one revision are too large: watch without them, or raise `serve --answer-memory`",
+                "multiraft: the previous values of one revision are too large: watch without them, or raise the node's --answer-memory",
             ));
         }
         Ok(has_room.then_some(slice))
