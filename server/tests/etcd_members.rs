@@ -1,6 +1,7 @@
 //! Who belongs to a group, as an operator of an etcd changes it; and where clients are sent that a group has left behind.
 
 mod leases;
+mod series;
 
 use multiraft_proto::etcdserverpb::cluster_client::ClusterClient;
 use multiraft_proto::etcdserverpb::{

@@ -447,6 +447,7 @@ impl Link {
             }
             up.show_queue();
         } else {
+            self.traffic.on_unsent(&envelopes);
             unsent.extend(envelopes.iter().filter_map(Unsent::of));
         }
         drop(state);

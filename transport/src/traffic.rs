@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use multiraft_engine::raft::message::Envelope;
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::types::{GroupId, NodeId};
 use parking_lot::Mutex;
 
@@ -13,7 +13,14 @@ use crate::codec::weight;
 #[derive(Debug, Default)]
 pub struct Traffic {
     is_used: AtomicBool,
-    groups: Mutex<HashMap<GroupId, BTreeMap<NodeId, PeerTraffic>>>,
+    groups: Mutex<HashMap<GroupId, GroupTraffic>>,
+}
+
+#[derive(Debug, Default)]
+struct GroupTraffic {
+    peers: BTreeMap<NodeId, PeerTraffic>,
+    /// One count for all peers, so that it does not fall when a peer is removed.
+    unsent_heartbeats: u64,
 }
 
 /// One group's messages to and from one peer. Bytes include an estimate for each message's header.
@@ -33,10 +40,33 @@ impl Traffic {
     pub fn of(&self, group: GroupId, peers: &[NodeId]) -> BTreeMap<NodeId, PeerTraffic> {
         self.is_used.store(true, Ordering::Relaxed);
         let mut groups = self.groups.lock();
-        let known = groups.entry(group).or_default();
+        let known = &mut groups.entry(group).or_default().peers;
         let counted = |peer: &NodeId| (*peer, known.get(peer).copied().unwrap_or_default());
         *known = peers.iter().map(counted).collect();
         known.clone()
+    }
+
+    /// A group's heartbeats for which there was no connection, since its first [`Self::of`].
+    #[doc(hidden)]
+    pub fn unsent_heartbeats(&self, group: GroupId) -> u64 {
+        self.groups
+            .lock()
+            .get(&group)
+            .map_or(0, |group| group.unsent_heartbeats)
+    }
+
+    /// These messages have found no connection.
+    pub(crate) fn on_unsent(&self, envelopes: &[Envelope]) {
+        let mut groups = self.groups.lock();
+        for envelope in envelopes {
+            if matches!(
+                envelope.message,
+                Message::Heartbeat { .. } | Message::Rest { .. }
+            ) && let Some(group) = groups.get_mut(&envelope.group)
+            {
+                group.unsent_heartbeats += 1;
+            }
+        }
     }
 
     /// Stops counting for all other groups.
@@ -60,7 +90,7 @@ impl Traffic {
         let mut groups = self.groups.lock();
         for envelope in envelopes {
             let group = groups.get_mut(&envelope.group);
-            if let Some(counters) = group.and_then(|peers| peers.get_mut(&peer)) {
+            if let Some(counters) = group.and_then(|group| group.peers.get_mut(&peer)) {
                 add(counters, weight(&envelope.message) as u64);
             }
         }

@@ -1,5 +1,6 @@
 //! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
 
+mod counting;
 mod fence;
 mod identity;
 mod opening;
@@ -8,7 +9,6 @@ mod serving;
 mod work;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use multiraft_engine::host::Stage;
@@ -27,6 +27,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
+use self::counting::PendingWrite;
 use super::backend::Backend;
 use super::outage::OutageMonitor;
 use super::outcome::Answer;
@@ -235,7 +236,14 @@ impl<B: Backend> Gate<B> {
         let heavy = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_rights(group, from, &request)).await?;
-                Box::pin(self.pay_for(group, &ticket, &reach)).await?
+                let pending = PendingWrite::begin(self, group); // the count of its work needs a quorum
+                let paid = Box::pin(self.pay_for(group, &ticket, &reach)).await;
+                pending.end(
+                    paid.as_ref()
+                        .err()
+                        .filter(|status| status.code() == Code::Unavailable),
+                );
+                paid?
             }
             None => None,
         };
@@ -249,12 +257,11 @@ impl<B: Backend> Gate<B> {
         let command = encode_within(caller, request, most_bytes).map_err(refused)?;
         ticket.stamp(&[Stage::Admission]);
         let propose = async |command| {
+            let pending = PendingWrite::begin(self, group);
             let outcome = self
                 .propose_command(group, self.addressed(command), &ticket, &heavy)
                 .await;
-            if let Some(counts) = outcome.is_err().then(|| self.counts(group)).flatten() {
-                counts.failed_proposals.fetch_add(1, Ordering::Relaxed);
-            }
+            pending.end(outcome.as_ref().err());
             outcome
         };
         let mut outcome = propose(command.clone()).await?;

@@ -59,6 +59,8 @@ pub(crate) struct GroupCounts {
     pub received_bytes: AtomicU64,
     pub sent_bytes: AtomicU64,
     pub failed_proposals: AtomicU64,
+    pub slow_read_indexes: AtomicU64,
+    pub promotions: AtomicU64,
     pub health_successes: AtomicU64,
     pub health_failures: AtomicU64,
 }

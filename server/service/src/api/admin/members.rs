@@ -1,6 +1,7 @@
 //! Who belongs to a group, as operators change it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use multiraft_engine::error::ChangeMembershipError;
@@ -38,7 +39,8 @@ impl AdminService {
         node: NodeId,
         on_refusal: OnRefusal,
     ) -> Result<Vec<MemberConfig>, Status> {
-        match self.role(group, node).await? {
+        let role = self.role(group, node).await?;
+        match role {
             Some(MemberRole::Learner | MemberRole::Voter) => {}
             Some(MemberRole::Witness) => {
                 return Err(Status::failed_precondition(format!(
@@ -50,7 +52,13 @@ impl AdminService {
         }
         let is_voter = |m: &Membership| role_of(m, node) == Some(MemberRole::Voter);
         let change = one(Change::Voter(node));
-        self.try_change(group, change, is_voter, on_refusal).await
+        let members = self.try_change(group, change, is_voter, on_refusal).await?;
+        if role == Some(MemberRole::Learner)
+            && let Some(counts) = self.node.gate.counts(group)
+        {
+            counts.promotions.fetch_add(1, Relaxed);
+        }
+        Ok(members)
     }
 
     pub(super) async fn demote(

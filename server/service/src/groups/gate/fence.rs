@@ -8,6 +8,7 @@ use multiraft_kv::{ApplyOutcome, Credentials, Refusal, fence};
 use tonic::{Request, Status};
 
 use super::Gate;
+use super::counting::PendingRead;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 
@@ -58,7 +59,9 @@ impl<B: Backend> Gate<B> {
 
     /// A read barrier, behind which the group still admits this call.
     pub(super) async fn fenced_barrier(&self, group: GroupId) -> Result<Index, Status> {
+        let pending = PendingRead::begin(self, group);
         let needed = self.backend.read_barrier(group).await?;
+        drop(pending);
         if self.backend.machine().is_loading(group) {
             Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
         }

@@ -148,7 +148,7 @@ pub(super) fn registry(
         ),
         (
             "server_proposals_failed",
-            "Proposals that were refused or timed out",
+            "Proposals that were refused, timed out or lost their client",
             counts.failed_proposals.load(Relaxed),
         ),
         (
@@ -232,6 +232,12 @@ fn register_peers(
     let label = |name, peer: &NodeId| -> PeerLabel { [(name, format!("{:x}", peer.get()))] };
     let ids: Vec<NodeId> = peers.keys().copied().collect();
     let traffic = node.transport.traffic().of(replica.group, &ids);
+    let unsent = node.transport.traffic().unsent_heartbeats(replica.group);
+    registry.register(
+        "server_heartbeat_send_failures",
+        "Heartbeats that found no connection",
+        ConstCounter::new(unsent),
+    );
     let mut count = |name, help, direction, of: fn(&PeerTraffic) -> u64| {
         let family = Family::<PeerLabel, Counter>::default();
         for (peer, counted) in &traffic {

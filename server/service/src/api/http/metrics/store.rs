@@ -26,10 +26,20 @@ pub(super) async fn register(
             started("Range") + started("RangeStream"),
         ),
         ("mvcc_txn", "Txn calls at this member", started("Txn")),
+        (
+            "server_slow_read_indexes",
+            "Reads that waited half a second for their read index",
+            counts.slow_read_indexes.load(Relaxed),
+        ),
     ];
     let (opened, closed) = counts.calls.started_and_ended("Watch");
-    // A counter's name would get `_total`, which etcd's health series lack.
+    // A counter's name would get `_total`, which these series of etcd lack.
     let mut gauges = vec![
+        (
+            "server_learner_promote_successes",
+            "Learners that calls at this member have promoted",
+            counts.promotions.load(Relaxed),
+        ),
         (
             "server_health_success",
             "Requests of /health that passed",

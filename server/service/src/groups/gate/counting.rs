@@ -1,0 +1,71 @@
+//! The counts of failed proposals and slow read indexes. A client that gives up drops its call, so both are counted on drop.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::GroupId;
+
+use super::Gate;
+use crate::groups::backend::Backend;
+
+/// The time after which etcd repeats its request for a read index.
+const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
+
+/// A write that waits for its group.
+pub(super) struct PendingWrite<'a, B: Backend> {
+    gate: &'a Gate<B>,
+    group: GroupId,
+    is_failed: bool,
+}
+
+impl<'a, B: Backend> PendingWrite<'a, B> {
+    pub fn begin(gate: &'a Gate<B>, group: GroupId) -> Self {
+        Self {
+            gate,
+            group,
+            is_failed: true,
+        }
+    }
+
+    /// The wait has ended. `failure` is its error, unless that only refuses the request.
+    pub fn end(mut self, failure: Option<&tonic::Status>) {
+        self.is_failed = failure.is_some();
+    }
+}
+
+impl<B: Backend> Drop for PendingWrite<'_, B> {
+    fn drop(&mut self) {
+        if self.is_failed
+            && let Some(counts) = self.gate.counts(self.group)
+        {
+            counts.failed_proposals.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+/// A read that waits for its read index.
+pub(super) struct PendingRead<'a, B: Backend> {
+    gate: &'a Gate<B>,
+    group: GroupId,
+    began: Instant,
+}
+
+impl<'a, B: Backend> PendingRead<'a, B> {
+    pub fn begin(gate: &'a Gate<B>, group: GroupId) -> Self {
+        Self {
+            gate,
+            group,
+            began: Instant::now(),
+        }
+    }
+}
+
+impl<B: Backend> Drop for PendingRead<'_, B> {
+    fn drop(&mut self) {
+        if self.began.elapsed() >= SLOW_READ_INDEX
+            && let Some(counts) = self.gate.counts(self.group)
+        {
+            counts.slow_read_indexes.fetch_add(1, Relaxed);
+        }
+    }
+}
