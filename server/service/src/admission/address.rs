@@ -8,6 +8,7 @@
 //! address can hold up a sound connection only for a moment. A new connection is paid for before its handshake ([`ConnectionRate`]).
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -40,6 +41,10 @@ const MOST_PAID: u32 = 64 * UNIT_FRAMES;
 const DECODED_BYTES: usize = 8 << 10;
 /// So many bytes of headers, of settings or of HTTP/1 count as one more frame.
 const CONTROL_BYTES: usize = 256;
+/// So many bytes of a body in HTTP/1 count as one frame, as in HTTP/2.
+const BODY_BYTES: usize = 16 << 10;
+/// A group's payment for so many bytes covers one frame of their decoding. That is half of what the group pays.
+const COVERED_BYTES: usize = 128;
 /// Data that is served covers one frame for so many bytes.
 const DATA_BYTES: usize = 4 << 10;
 /// A thread's time that is one unit, as in [`Cost::of_time`].
@@ -47,6 +52,11 @@ const UNIT_TIME: Duration = Duration::from_micros(100);
 
 fn signed(count: usize) -> i64 {
     i32::try_from(count).unwrap_or(i32::MAX).into()
+}
+
+fn frames_of(time: Duration) -> i64 {
+    let frames = (time * UNIT_FRAMES).as_micros() / UNIT_TIME.as_micros();
+    signed(usize::try_from(frames).unwrap_or(usize::MAX))
 }
 
 /// What an address pays for a new connection.
@@ -119,8 +129,18 @@ impl FrameCredit {
 
     /// A thread has worked so long on a request before it reached a group.
     pub fn on_work(&self, time: Duration) {
-        let frames = (time * UNIT_FRAMES).as_micros() / UNIT_TIME.as_micros();
-        self.add(-signed(usize::try_from(frames).unwrap_or(usize::MAX)));
+        self.add(-frames_of(time));
+    }
+
+    /// A group has paid for a message of so many bytes, whose decoding took this time.
+    pub fn on_paid_work(&self, time: Duration, bytes: usize) {
+        self.add(frames_of(time).min(signed(bytes / COVERED_BYTES)));
+    }
+
+    /// These bytes of a body have arrived in HTTP/1. The socket's count has taken them for headers.
+    pub fn on_http1_body(&self, bytes: Range<usize>) {
+        let frames = |size| signed(bytes.end / size - bytes.start / size);
+        self.add(frames(CONTROL_BYTES) - frames(BODY_BYTES));
     }
 
     /// So many bytes of an answer leave. A client acknowledges them by frames.
@@ -158,14 +178,20 @@ impl Outcome {
 /// Counts the frames in a connection's bytes.
 #[derive(Debug)]
 enum Frames {
-    Http1,
+    /// With the bytes that are not counted yet.
+    Http1(usize),
     Http2(Scanner),
 }
 
 impl Frames {
     fn count(&mut self, mut bytes: &[u8]) -> usize {
-        let Self::Http2(scanner) = self else {
-            return bytes.len().div_ceil(CONTROL_BYTES);
+        let scanner = match self {
+            Self::Http2(scanner) => scanner,
+            Self::Http1(rest) => {
+                let all = *rest + bytes.len();
+                *rest = all % CONTROL_BYTES;
+                return (all / CONTROL_BYTES).max((!bytes.is_empty()).into());
+            }
         };
         let heads = std::iter::from_fn(|| scanner.next(&mut bytes));
         heads
@@ -194,7 +220,9 @@ impl FrameLimiter {
         from: IpAddr,
         tenants: Arc<Tenants>,
     ) -> Self {
-        let frames = preface.map_or(Frames::Http1, |bytes| Frames::Http2(Scanner::after(bytes)));
+        let frames = preface.map_or(Frames::Http1(0), |bytes| {
+            Frames::Http2(Scanner::after(bytes))
+        });
         Self {
             balance,
             frames,
@@ -266,6 +294,8 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
+    use crate::admission::connection::ConnectionBudgets;
+    use crate::methods::Method;
 
     const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0opaque!!";
     const FROM: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -369,5 +399,32 @@ mod tests {
         (0..100_000).for_each(|_| meter.balance.on_call(0, Outcome::Paid));
         meter.count(&PING.repeat(20_000));
         assert!(meter.deficit().is_some());
+    }
+
+    #[test]
+    fn an_address_pays_only_for_the_json_that_no_group_pays_for() {
+        const VALUE_BYTES: usize = 512 << 10;
+        for (outcome, decoded, is_free) in [
+            (Outcome::Paid, VALUE_BYTES, true),
+            (Outcome::Paid, 10, false), // the rest is padding
+            (Outcome::Rejected, VALUE_BYTES, false),
+        ] {
+            let account = ConnectionBudgets::new(8, 8, 8 << 20, 4 << 20).account(FROM);
+            let mut meter =
+                FrameLimiter::new(Arc::clone(&account.balance), None, FROM, Arc::default());
+            let (packet, mut lowest) = ([b'x'; 1300], 0);
+            for _ in 0..10 {
+                let call = account.open(Method::of("/etcdserverpb.KV/Put"));
+                for at in (0..VALUE_BYTES * 4 / 3).step_by(packet.len()) {
+                    meter.count(&packet);
+                    call.balance().on_http1_body(at..at + packet.len());
+                    assert!(call.may_hold(at));
+                }
+                call.on_decoding(Duration::from_millis(4), decoded);
+                lowest = lowest.min(meter.balance.0.load(Relaxed));
+                call.settle(outcome);
+            }
+            assert_eq!(lowest == 0, is_free, "{outcome:?}, {decoded}: {lowest}");
+        }
     }
 }

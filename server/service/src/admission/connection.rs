@@ -81,6 +81,8 @@ pub(crate) struct OpenCall {
     request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
     /// The most that the request has wanted to take.
     bytes: AtomicUsize,
+    /// The time spent on JSON or gzip, and the bytes of messages that it gave.
+    decoding: Mutex<(Duration, usize)>,
     outcome: Mutex<Outcome>,
     /// The counters of its group, once that is known.
     pub group: OnceLock<Arc<GroupCounts>>,
@@ -139,6 +141,7 @@ impl ConnectionUsage {
             place,
             request: Mutex::default(),
             bytes: AtomicUsize::new(0),
+            decoding: Mutex::default(),
             outcome: Mutex::new(Outcome::Failed),
             group: OnceLock::new(),
         })
@@ -207,6 +210,13 @@ impl OpenCall {
         own.grow_to(bytes) && shared.grow_to(bytes)
     }
 
+    /// A thread has decoded so many bytes from JSON or gzip. The connection pays for the time until the call's group has paid.
+    pub fn on_decoding(&self, time: Duration, bytes: usize) {
+        self.balance().on_work(time);
+        let mut sum = self.decoding.lock();
+        *sum = (sum.0 + time, sum.1 + bytes);
+    }
+
     /// The call is answered so.
     pub fn settle(&self, outcome: Outcome) {
         *self.outcome.lock() = outcome;
@@ -252,6 +262,9 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let (bytes, outcome) = (*self.bytes.get_mut(), *self.outcome.get_mut());
         self.balance().on_call(bytes, outcome);
+        if let (Outcome::Paid, (time, decoded @ 1..)) = (outcome, *self.decoding.get_mut()) {
+            self.balance().on_paid_work(time, decoded);
+        }
     }
 }
 

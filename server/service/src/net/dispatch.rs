@@ -94,11 +94,11 @@ where
             Future = BoxFuture<Response<Body>, Infallible>,
         > + Clone,
 {
-    /// `json` is the gateway's endpoint, if the request has come there.
+    /// `json` is the gateway's endpoint and the client's version of HTTP, if the request has come there.
     fn answer(
         &self,
         mut request: Request<Incoming>,
-        json: Option<&Endpoint>,
+        json: Option<(&Endpoint, hyper::Version)>,
         client: &Client<K>,
     ) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
@@ -124,7 +124,9 @@ where
         let admitted = known.and_then(|()| {
             let way = self.way(&mut request, method, json.is_some(), client);
             let request = request.map(|body| match json {
-                Some(endpoint) => Either::Right(endpoint.requests(body, Arc::clone(&open))),
+                Some((endpoint, version)) => {
+                    Either::Right(endpoint.requests(body, version, Arc::clone(&open)))
+                }
                 None => Either::Left(body),
             });
             Ok((RequestBody::of(request, method, Arc::clone(&open))?, way))
@@ -400,6 +402,7 @@ where
                 Ok(response.map(Body::new))
             }));
         }
+        let version = request.version();
         let endpoint = if self.protocols.refuse(&request) {
             Some(Err(Status::not_found("Not Found")))
         } else {
@@ -408,7 +411,9 @@ where
         future::Either::Right(match endpoint {
             None => return future::Either::Left(self.dispatcher.answer(request, None, self)),
             Some(Ok(endpoint)) => {
-                let answer = self.dispatcher.answer(request, Some(endpoint), self);
+                let answer = self
+                    .dispatcher
+                    .answer(request, Some((endpoint, version)), self);
                 Box::pin(async { Ok(endpoint.respond(answer.await?).await) })
             }
             Some(Err(status)) => {

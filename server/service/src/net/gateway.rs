@@ -94,11 +94,12 @@ impl Endpoint {
     }
 
     /// The gRPC messages of a body. An empty body of a call with one message stands for `{}`.
-    pub fn requests(&self, body: Incoming, call: Arc<OpenCall>) -> Body {
+    pub fn requests(&self, body: Incoming, version: Version, call: Arc<OpenCall>) -> Body {
         let upload = Upload {
             body: Some(body),
             requests: Requests::new(self.method.input(), call.message_bytes()),
             needs_message: !self.method.is_client_streaming(),
+            http1_bytes: (version < Version::HTTP_2).then_some(0),
             call,
         };
         Body::new(StreamBody::new(try_unfold(upload, async |mut upload| {
@@ -188,6 +189,8 @@ struct Upload {
     body: Option<Incoming>,
     requests: Requests,
     needs_message: bool,
+    /// The bytes so far, if the body comes in HTTP/1.
+    http1_bytes: Option<usize>,
     call: Arc<OpenCall>,
 }
 
@@ -197,7 +200,8 @@ impl Upload {
         while let Some(body) = &mut self.body {
             let began = Instant::now();
             let message = self.requests.next_message();
-            self.call.balance().on_work(began.elapsed());
+            let decoded = message.iter().flatten().map(Bytes::len).sum();
+            self.call.on_decoding(began.elapsed(), decoded);
             if let Some(message) = message? {
                 self.needs_message = false;
                 return Ok(Some(message));
@@ -216,7 +220,14 @@ impl Upload {
                 break;
             };
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-            let held = self.requests.feed(&frame.into_data().unwrap_or_default());
+            let data = frame.into_data().unwrap_or_default();
+            if let Some(bytes) = &mut self.http1_bytes {
+                self.call
+                    .balance()
+                    .on_http1_body(*bytes..*bytes + data.len());
+                *bytes += data.len();
+            }
+            let held = self.requests.feed(&data);
             if !self.call.may_hold(held) {
                 return Err(BackendError::Busy.into());
             }

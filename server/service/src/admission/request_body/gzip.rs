@@ -88,9 +88,10 @@ impl Messages {
                 self.check_size(decoder.get_ref(), compressed.len() + DECODER_BYTES)?;
                 tokio::task::yield_now().await;
             }
-            let begin = Instant::now();
+            let (begin, before) = (Instant::now(), decoder.get_ref().len());
             let written = decoder.write(&rest[..rest.len().min(STEP_BYTES)]);
-            self.call.balance().on_work(begin.elapsed());
+            self.call
+                .on_decoding(begin.elapsed(), decoder.get_ref().len() - before);
             match written.map_err(|error| invalid(&error))? {
                 0 => return Err(invalid(&io::ErrorKind::WriteZero.into())),
                 taken => rest.advance(taken),
