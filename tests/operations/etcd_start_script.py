@@ -20,9 +20,9 @@ def test():
     until("the removal", lambda: one.client.call("cluster/member/remove", ID=3))
     until("the addition", lambda: one.client.call("cluster/member/add", peerURLs=three.peers))
     three.start(cluster, "--initial-cluster-state=existing")
-    three.ready()
+    three.client.put("later", "v")
+    assert three.client.page("/readyz/non_learner")[0] == 200, "the script would stop the next member now"
     assert three.client.get("k") == "v" and database.is_file()
-    assert [member.get("isLearner") for member in three.client.members()] == [None] * 3
     three.restart(cluster)
 
     imported, restored = Member("multiraft", 4), Member("multiraft", 5)

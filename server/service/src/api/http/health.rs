@@ -157,6 +157,9 @@ async fn check_quorum<B: Backend>(gate: &Gate<B>, group: GroupId) -> Result<(), 
     if gate.mode().member().is_some() && !gate.backend().has_leader(group) {
         return Err(Status::unavailable("RAFT NO LEADER"));
     }
+    if gate.awaits_vote() {
+        return Err(Status::unavailable("the member has no vote yet"));
+    }
     gate.barrier(group, false).await.map(drop)
 }
 

@@ -9,6 +9,7 @@ use multiraft_kv::{Credentials, command};
 use multiraft_proto::etcdserverpb::AuthEnableResponse;
 use multiraft_proto::kv_command::auth_change::Change;
 use multiraft_proto::kv_command::{AuthChange, AuthEnabling};
+use multiraft_server_client::groups::Invitation;
 use tonic::Status;
 
 use super::Gate;
@@ -23,11 +24,28 @@ impl<B: Backend> Gate<B> {
         if self.mode().member().is_none() || self.opened.initialized() {
             return false;
         }
-        let is_current = self.backend.is_current(EtcdMember::GROUP);
+        let is_current = self.backend.is_current(EtcdMember::GROUP) && !self.awaits_vote();
         if is_current {
             self.opened.set(()).ok(); // a waiting call may be setting it
         }
         !is_current
+    }
+
+    /// Whether a starting etcd member was added as a voter, and is still a learner.
+    ///
+    /// It must not serve yet. Otherwise: 1. a rolling replacement takes it for a voter, as in etcd; 2. it stops the next
+    /// member; 3. the group has no quorum.
+    pub(crate) fn awaits_vote(&self) -> bool {
+        let is_waiting = |node: u32| {
+            Invitation::of(node) == Some(Invitation::Voter)
+                && !self
+                    .backend
+                    .voters(EtcdMember::GROUP)
+                    .contains(&u64::from(node))
+        };
+        self.mode().member().is_some()
+            && !self.opened.initialized()
+            && self.node().is_some_and(|node| is_waiting(node.get()))
     }
 
     /// Gives a restored group a secret key for its tokens, unless it has one after the entry `needed`.
@@ -54,10 +72,11 @@ impl<B: Backend> Gate<B> {
         Ok(())
     }
 
-    /// Returns when the member has caught up once.
+    /// Returns when the member has caught up once, and has the vote that it was invited to.
     pub(crate) async fn opened(&self) {
         let caught_up = async || {
-            while self.backend.read_barrier(EtcdMember::GROUP).await.is_err() {
+            while self.backend.read_barrier(EtcdMember::GROUP).await.is_err() || self.awaits_vote()
+            {
                 tokio::time::sleep(RETRY_PERIOD).await;
             }
         };
