@@ -24,7 +24,6 @@ fn series(node: &Process, name: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promotions_and_calls_whose_clients_give_up_are_counted() {
     let mut cluster = Cluster::start(2);
-    cluster.ready().await;
     let [one, two] = &mut cluster.nodes[..] else {
         panic!("two nodes");
     };
