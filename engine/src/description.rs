@@ -6,7 +6,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::raft::membership::{Membership, MembershipError};
+use crate::raft::membership::notes::Note;
+use crate::raft::membership::{Member, Membership, MembershipError};
 use crate::types::NodeId;
 
 /// Not that of a bare membership, which logs held before there were descriptions: taken for one, it could
@@ -71,6 +72,21 @@ impl Description {
 
     /// The bytes that the log stores: a version, one for the standing, then the membership.
     pub fn encode(&self) -> Bytes {
+        self.encode_rejoining(None)
+    }
+
+    /// The place that [`Self::encode_rejoining`] has noted.
+    pub(crate) fn rejoins_as(bytes: &[u8]) -> Option<Member> {
+        let [_, _, membership @ ..] = bytes else {
+            return None;
+        };
+        Note::Rejoin.find(membership)
+    }
+
+    /// [`Self::encode`] with the place to which the replica returns by itself.
+    pub(crate) fn encode_rejoining(&self, place: Option<&Member>) -> Bytes {
+        let plain = self.membership.encode();
+        let noted = place.and_then(|place| Note::Rejoin.add(&plain, place.clone()));
         let mut out = BytesMut::new();
         out.put_u8(ENCODING_VERSION);
         let standing = match self.standing {
@@ -84,7 +100,7 @@ impl Description {
         } else {
             standing
         });
-        out.put_slice(&self.membership.encode());
+        out.put_slice(&noted.unwrap_or(plain));
         out.freeze()
     }
 

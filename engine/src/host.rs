@@ -53,7 +53,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
-use crate::shard::{Fetch, Shard, ShardInput, TurnEffects};
+use crate::shard::{Fetch, Shard, ShardInput, TurnEffects, Uncounted};
 use crate::snapshot::{SnapshotStore, forget};
 use crate::start::{forget_left, load};
 use crate::state_machine::{GroupError, StateMachine};
@@ -147,6 +147,20 @@ struct Inner<M: StateMachine> {
 impl<M: StateMachine> Host<M> {
     /// Starts all groups that the log holds, and the threads that run them.
     pub fn start(config: Config, parts: Parts<M>) -> Result<Self, StartError> {
+        Self::start_with(config, parts, Uncounted::Rejoins)
+    }
+
+    /// The same for a node whose wiped replicas wait for an operator.
+    #[doc(hidden)]
+    pub fn start_without_rejoins(config: Config, parts: Parts<M>) -> Result<Self, StartError> {
+        Self::start_with(config, parts, Uncounted::Stays)
+    }
+
+    fn start_with(
+        config: Config,
+        parts: Parts<M>,
+        uncounted: Uncounted,
+    ) -> Result<Self, StartError> {
         config.validate()?;
         let seed = config.seed.unwrap_or_else(rand::random);
         let count = config.shards as usize;
@@ -183,9 +197,11 @@ impl<M: StateMachine> Host<M> {
             let keeps_state = inner.parts.machine.keeps_state();
             let machine = Arc::clone(&inner.parts.machine);
             Shard::new(id, inner.config.clone(), log, keeps_state, seed)
+                .with_uncounted(uncounted)
                 .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
         };
         let mut shards: Vec<_> = (0..inner.config.shards).map(new_shard).collect();
+        Shard::form_node(&mut shards);
         let stored_groups = inner.parts.log.take_stored_groups();
         let known: BTreeSet<GroupId> = stored_groups.iter().map(|stored| stored.group).collect();
         let snapshots = inner.parts.snapshots.newest().into_iter();
@@ -398,7 +414,7 @@ impl<M: StateMachine> Inner<M> {
         &self,
         at: usize,
         shard: &Shard<Proposal<M>, Read>,
-        effects: TurnEffects<Proposal<M>, Read>,
+        mut effects: TurnEffects<Proposal<M>, Read>,
     ) -> Vec<Unsent> {
         if let Some(batch) = effects.write
             && let Err(error) = self.parts.log.append(batch)
@@ -417,6 +433,10 @@ impl<M: StateMachine> Inner<M> {
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
+        effects.send.retain(|envelope| {
+            let displaced = shard.displaced_by(envelope);
+            displaced.is_none_or(|address| transport.may_displace(address))
+        });
         let unsent = if effects.send.is_empty() {
             Vec::new()
         } else if effects.send.len() > MOST_DEFERRED || self.turns[at].is_busy() {

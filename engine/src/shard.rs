@@ -19,12 +19,14 @@ mod membership;
 mod moving;
 mod preferred;
 mod refill;
+mod rejoining;
 mod removal;
 mod replica;
 mod replicas;
 mod requests;
 mod run_queue;
 mod snapshots;
+mod spread;
 mod status;
 mod turn;
 
@@ -38,6 +40,7 @@ pub use self::effects::{
 pub use self::fetches::{Fetch, Fetched};
 pub use self::moving::Moved;
 use self::moving::Moving;
+pub(crate) use self::rejoining::Uncounted;
 use self::removal::{Forgetting, Removing};
 use self::replica::Replica;
 use self::replicas::Replicas;
@@ -148,6 +151,14 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Checks each replica's invariants after each of its steps, for simulators.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn checking_invariants(mut self) -> Self {
+        self.turn.checks_invariants = true;
+        self
+    }
+
     /// Has a replica do something, if it is here.
     fn with(&mut self, group: GroupId, act: impl FnOnce(&mut Replica<P, R>, &mut Turn<P, R>)) {
         if let Some(replica) = self.groups.get_mut(&group) {
@@ -192,6 +203,9 @@ impl<P, R> Shard<P, R> {
         let is_missing = raft.log().is_state_missing();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
+        if let Some(place) = Description::rejoins_as(&stored.meta) {
+            replica.resume_rejoin(turn, place);
+        }
         if is_renewed {
             replica.describe(turn);
         }
@@ -317,6 +331,7 @@ impl<P, R> Shard<P, R> {
 
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
+        turn.spread.lock().release(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
                 replica.give_up_forwarded(turn, node);

@@ -149,6 +149,18 @@ pub enum GroupError {
     NewerVersion(String),
 }
 
+impl GroupError {
+    /// The cause in [`Self::uncounted`].
+    #[doc(hidden)]
+    pub const UNCOUNTED: &str = "the group does not count this replica, because the node's data directory was wiped or replaced";
+
+    /// The error of a replica whose group has recorded another incarnation of its node.
+    #[doc(hidden)]
+    pub fn uncounted() -> Self {
+        Self::Damaged(Self::UNCOUNTED.to_owned())
+    }
+}
+
 /// Why a call about one group failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError<E: std::error::Error> {

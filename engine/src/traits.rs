@@ -252,6 +252,12 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
+    /// Whether no other process with this node's id runs at `address`. Never blocks: the caller asks again.
+    #[doc(hidden)]
+    fn may_displace(&self, _address: &PeerAddress) -> bool {
+        true
+    }
+
     /// Sends the file of the snapshot that this [`crate::raft::message::Message::InstallSnapshot`]
     /// names, on a connection of its own, and with it the message; never blocks. Always ends with
     /// one [`TransportObserver::on_snapshot_sending`] that is not `Started`.

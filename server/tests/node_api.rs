@@ -122,7 +122,10 @@ async fn a_repeated_bootstrap_corrects_addresses_and_takes_no_wrong_one() {
     assert!(node.log().contains("lists this node's API address"));
     let mut demoted = right.clone();
     demoted[2].role = Role::Observer.into();
-    for members in [api_ports, swapped, demoted] {
+    bootstrap(node, group(1, &api_ports))
+        .await
+        .expect("the founding call changes nothing");
+    for members in [swapped, demoted] {
         let refusal = bootstrap(node, group(1, &members)).await.unwrap_err();
         assert_eq!(refusal.code(), Code::AlreadyExists, "{refusal}");
     }

@@ -21,6 +21,7 @@ use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::ports::Dialler;
 use crate::standby::Standbys;
+use crate::twin::Twin;
 
 /// How often the dates of a connection's certificates are checked. A timer for their expiry would miss a step of the clock.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,6 +37,7 @@ pub struct Admission {
     pub(crate) book: AddressBook,
     pub(crate) dialler: Dialler,
     pub(crate) standbys: Standbys,
+    pub(crate) twin: Twin,
     /// All nodes are refused.
     pub(crate) is_isolated: AtomicBool,
 }
@@ -48,6 +50,7 @@ impl Admission {
             roster: watch::Sender::default(),
             book: AddressBook::default(),
             dialler: Dialler::default(),
+            twin: Twin::default(),
             standbys: Standbys::default(),
             is_isolated: false.into(),
         }

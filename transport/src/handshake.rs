@@ -299,7 +299,12 @@ async fn greet(
     check(config, theirs)?;
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
-        (None, Some(peer)) if peer == config.node => return Err(Error::Duplicate(peer)),
+        (None, Some(peer)) if peer == config.node => {
+            if theirs.incarnation != config.incarnation {
+                common.admission.twin.on_seen();
+            }
+            return Err(Error::Duplicate(peer));
+        }
         (None, Some(_)) if theirs.minor < TELLS_DIRECTORY => {
             return Err(Error::Refused("its version knows no directory"));
         }
@@ -326,7 +331,11 @@ async fn greet(
     if theirs.minor >= TELLS_PROCESS {
         tell_process(&mut stream, common, &theirs).await?;
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
-        theirs.process = Some(process.ok_or(Error::Duplicate(config.node))?);
+        if process.is_none() {
+            common.admission.twin.on_seen();
+            return Err(Error::Duplicate(config.node));
+        }
+        theirs.process = process;
     }
     let directory = read_directory(&mut stream, &theirs).await?;
     if kind != INQUIRY {
@@ -397,6 +406,9 @@ pub(crate) async fn respond(
         stream.writer.send(&answer).await?;
     }
     check(config, theirs)?;
+    if (theirs.from, theirs.to, theirs.incarnation) == (ours.from, 0, ours.incarnation) {
+        return Err(Error::Closed); // this node asks who listens at an address
+    }
     let node = check_dialler(config, theirs)?;
     common.admission.check(node)?;
     stream.check_identity(config.cluster_id, node)?;

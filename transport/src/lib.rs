@@ -62,6 +62,7 @@ pub mod tcp;
 pub mod throttle;
 pub mod traffic;
 pub mod tunnel;
+mod twin;
 pub mod verifier;
 #[doc(hidden)]
 pub mod woken;

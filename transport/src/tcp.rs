@@ -34,6 +34,7 @@ use crate::stream::Stream;
 use crate::throttle::Throttle;
 use crate::traffic::Traffic;
 use crate::tunnel::{self, Tunnel, Tunnels};
+use crate::twin;
 
 /// The way to the other nodes, over TCP.
 pub struct TcpTransport {
@@ -119,6 +120,12 @@ impl TcpTransport {
             .admission
             .is_isolated
             .store(false, Ordering::Relaxed);
+    }
+
+    /// Whether another process with this node's id was seen in the last seconds.
+    #[doc(hidden)]
+    pub fn has_twin(&self) -> bool {
+        twin::is_seen(&self.shared.common)
     }
 
     /// Where it listens.
@@ -272,6 +279,10 @@ impl Transport for TcpTransport {
         may_defer: &dyn Fn(&Envelope) -> bool,
     ) -> Vec<Unsent> {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
+    }
+
+    fn may_displace(&self, address: &PeerAddress) -> bool {
+        twin::is_ruled_out(&self.shared.common, &self.shared.links, address)
     }
 
     fn send_snapshot(&self, envelope: Envelope) {

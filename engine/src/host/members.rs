@@ -52,11 +52,12 @@ impl<M: StateMachine> Drop for Waiting<'_, M> {
 type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 impl<M: StateMachine> Host<M> {
-    /// Starts a new group here. Every member's node gets the same call; calling again is the same
-    /// as calling once. Returns when this node would remember it after a crash.
+    /// Starts a new group here. Every member's node gets the same call. Returns when this node would remember it after a crash.
+    /// A repeated call changes nothing while this node is a member, whatever has joined or left since.
     ///
-    /// Never call it again on a node that has lost its data: with other empty members it would found a
-    /// second group, and committed entries would be lost. Replace such a node under a new id.
+    /// On a node that has lost its data, the replica learns from the members that it is not counted, and rejoins. Committed
+    /// entries can be lost if wiped nodes and members that never recorded their incarnations form a majority, and elect a leader
+    /// before another member reaches them. A new node id is always safe.
     pub async fn bootstrap(
         &self,
         group: GroupId,

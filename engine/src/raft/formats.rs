@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 
 use super::conf_change::{Change, ConfChange, Transition};
+use super::membership::founders::Founders;
 use super::membership::{MemberRole, Membership};
 use super::{Group, Role};
 use crate::types::NodeId;
@@ -41,6 +42,8 @@ pub struct Formats {
     pub(super) risen_to: u32,
     /// The newest that members know, of those that know more than the first.
     pub(super) known: BTreeMap<NodeId, u32>,
+    /// The founding call. [`Membership`] itself was released without private fields.
+    pub(super) founders: Founders,
 }
 
 impl Formats {
@@ -48,7 +51,7 @@ impl Formats {
     pub fn founding(format: u32) -> Self {
         Self {
             risen_to: pack(0, format),
-            known: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
@@ -90,7 +93,11 @@ impl Formats {
         let risen_to = pack(risen_to, founded_in);
         let is_newer = |known: &(NodeId, u32)| known.1 > FIRST_FORMAT;
         let known = all.into_iter().filter(is_newer).collect();
-        Self { risen_to, known }
+        Self {
+            risen_to,
+            known,
+            founders: self.founders,
+        }
     }
 }
 

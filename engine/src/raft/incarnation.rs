@@ -7,7 +7,7 @@
 //! So a node's data directory draws an incarnation when it is made, and each connection names it. A
 //! leader logs, as a change of the configuration, which incarnation of each member it has met. From
 //! then on every replica counts answers of that one only, and votes only for that one. The wiped node
-//! has to leave the group and join it again, best as a learner without a vote at first.
+//! is told so, and joins the group again (`uncounted.rs`).
 //!
 //! A replica that lags behind may hold the old life for the member when the new one has long joined.
 //! So it follows any life of a leader: the others elected it. And where a candidate has applied a newer
@@ -82,6 +82,10 @@ impl Group {
             | Message::ReadIndex { .. }
             | Message::ReadIndexResponse { .. } => false,
         };
+        let is_question = matches!(envelope.message, Message::AmIMember);
+        if (is_question || !is_trusted) && self.membership.disowns(from, incarnation) {
+            self.tell_membership(from);
+        }
         if incarnation == 0 || is_trusted {
             return true;
         }
@@ -100,7 +104,8 @@ impl Group {
     /// the candidate knows a newer one.
     pub(super) fn has_vote_for(&self, request: VoteRequest) -> bool {
         let has_vote = !self.is_amnesiac() && !self.is_joining();
-        has_vote || request.configuration > self.membership.index
+        let known = self.disowned_by().unwrap_or(&self.membership);
+        has_vote || request.configuration > known.index
     }
 
     /// Whether the group knows that this life of our data is the member, as far as is applied here.
@@ -110,11 +115,9 @@ impl Group {
     }
 
     /// Whether the group knows another life of this node's data than this one, as far as is applied
-    /// here.
+    /// here or was told.
     pub(super) fn is_amnesiac(&self) -> bool {
-        let known = self.membership.incarnations.get(&self.node);
-        let is_other = known.is_some_and(|&known| known != self.incarnation);
-        self.incarnation != 0 && is_other
+        self.membership.disowns(self.node, self.incarnation) || self.disowned_by().is_some()
     }
 
     /// Whether the group knows the life of each member, or nobody asks for it.

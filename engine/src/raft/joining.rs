@@ -70,6 +70,16 @@ impl Group {
         self.pursue();
     }
 
+    /// Renews a refused wish. The next request waits for an election timeout.
+    pub(crate) fn wish_later(&mut self, wish: Wish) {
+        self.life.set_pursuit(Some(Pursuit {
+            wish,
+            wait: self.limits.election_ticks,
+            asked: None,
+            has_offered: false,
+        }));
+    }
+
     /// The place that this node wants to have, if it wants one.
     pub fn wished_place(&self) -> Option<Member> {
         match &self.life.pursuit()?.wish {

@@ -44,6 +44,8 @@ pub struct Leader {
     pub(super) transferee: Option<NodeId>,
     /// The transferee, if it has asked for the place, which is its own.
     pub(super) claimant: Option<NodeId>,
+    /// The voter that was offered the leadership, and may ask for it.
+    pub(super) offered: Option<NodeId>,
     /// A change that takes our vote is logged: nothing may come behind it. Else: 1. we commit and
     /// apply it with more entries behind it, and step down; 2. those who stay do not know that it is
     /// committed and need our vote; 3. we refuse it, because our log is longer: the group is dead. The
@@ -176,6 +178,7 @@ impl Group {
             survivors: None,
             transferee: None,
             claimant: None,
+            offered: None,
             is_leaving: false,
             timeout_now_due: false,
             timeout_now_sent: false,
@@ -406,7 +409,8 @@ impl Group {
     }
 
     /// Follows a new configuration: other quorums, other peers.
-    pub(super) fn set_membership(&mut self, membership: super::membership::Membership) {
+    pub(super) fn set_membership(&mut self, mut membership: super::membership::Membership) {
+        membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
         self.judged = self.judged.max(membership.index);
         self.membership = Arc::new(membership);

@@ -31,7 +31,8 @@
 //!    that a leader has spoken to stays: the group may need its vote.
 //! 6. A quorum of a configuration without the replica has applied that configuration (`raft/removal.rs`). The
 //!    replica has asked to leave, or an operator has removed it. The last member needs no quorum. Until then a
-//!    removed replica answers as before.
+//!    removed replica answers as before. A replica that its group does not count takes steps 6, 7 and 2 by itself
+//!    (`raft/uncounted.rs`).
 //! 7. The log forgets the entries, then state and snapshots are deleted (`Removing` in `shard/removal.rs`).
 //!    Of a replica that has promised nothing, nothing is left.
 //!

@@ -6,10 +6,15 @@
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
 )]
 
+pub(super) mod founders;
+pub(crate) mod notes;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use self::founders::Founders;
 use super::formats::Formats;
 use crate::interner::Interner;
 use crate::traits::PeerAddress;
@@ -24,33 +29,44 @@ const WITH_FORMATS: u8 = 4;
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 fn put_members(out: &mut BytesMut, members: &BTreeMap<NodeId, Member>) {
     out.put_u16_le(u16::try_from(members.len()).expect("checked: few members"));
-    for (id, member) in members {
-        out.put_u32_le(id.get());
-        out.put_u8(match member.role {
-            MemberRole::Voter => 1,
-            MemberRole::Learner => 2,
-            MemberRole::Witness => 3,
-        });
-        put_address(out, &member.address);
+    for (&id, member) in members {
+        put_member(out, id, member);
     }
 }
 
+fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
+    out.put_u32_le(id.get());
+    out.put_u8(match member.role {
+        MemberRole::Voter => 1,
+        MemberRole::Learner => 2,
+        MemberRole::Witness => 3,
+    });
+    put_address(out, &member.address);
+}
+
+/// A record replaces an earlier one with the same id: see [`notes`].
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
     let bad = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();
     for _ in 0..bytes.try_get_u16_le().map_err(bad)? {
-        let id = bytes.try_get_u32_le().map_err(bad)?;
-        let id = NodeId::new(id).ok_or(MembershipError::Malformed)?;
-        let role = match bytes.try_get_u8().map_err(bad)? {
-            1 => MemberRole::Voter,
-            2 => MemberRole::Learner,
-            3 => MemberRole::Witness,
-            _ => return Err(MembershipError::Malformed),
-        };
-        let address = take_address(bytes)?;
-        members.insert(id, Member { role, address });
+        let (id, member) = take_member(bytes)?;
+        members.insert(id, member);
     }
     Ok(members)
+}
+
+fn take_member(bytes: &mut &[u8]) -> Result<(NodeId, Member), MembershipError> {
+    let bad = |_| MembershipError::Malformed;
+    let id = bytes.try_get_u32_le().map_err(bad)?;
+    let id = NodeId::new(id).ok_or(MembershipError::Malformed)?;
+    let role = match bytes.try_get_u8().map_err(bad)? {
+        1 => MemberRole::Voter,
+        2 => MemberRole::Learner,
+        3 => MemberRole::Witness,
+        _ => return Err(MembershipError::Malformed),
+    };
+    let address = take_address(bytes)?;
+    Ok((id, Member { role, address }))
 }
 
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
@@ -244,12 +260,16 @@ impl Membership {
             out.put_u32_le(self.formats.risen_to);
             put_formats(&mut out, &self.formats.known);
         }
-        out.freeze()
+        self.formats.founders.write(out.freeze())
     }
 
     /// Reads what [`Membership::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let bad = |_| MembershipError::Malformed;
+        let mut formats = Formats {
+            founders: Founders::read(bytes),
+            ..Formats::default()
+        };
         let version = bytes.try_get_u8().map_err(bad)?;
         if !matches!(version, ENCODING_VERSION | WITH_FORMATS) {
             return Err(MembershipError::Malformed);
@@ -265,14 +285,10 @@ impl Membership {
             _ => return Err(MembershipError::Malformed),
         };
         let incarnations = take_incarnations(&mut bytes)?;
-        let formats = if version == WITH_FORMATS {
-            Formats {
-                risen_to: bytes.try_get_u32_le().map_err(bad)?,
-                known: take_formats(&mut bytes)?,
-            }
-        } else {
-            Formats::default()
-        };
+        if version == WITH_FORMATS {
+            formats.risen_to = bytes.try_get_u32_le().map_err(bad)?;
+            formats.known = take_formats(&mut bytes)?;
+        }
         if bytes.is_empty() {
             Ok(Self {
                 members,
@@ -432,7 +448,11 @@ pub(crate) struct SharedMemberships {
 impl SharedMemberships {
     /// The replica gives up its own copy of its membership, if another one has the same.
     pub(crate) fn share(&mut self, replica: &mut super::Group) {
-        self.memberships.intern(&mut replica.membership);
+        let mut shared = Arc::clone(&replica.membership);
+        self.memberships.intern(&mut shared);
+        if shared.formats.founders.0 == replica.membership.formats.founders.0 {
+            replica.membership = shared;
+        }
         self.configurations.intern(&mut replica.configuration);
     }
 }

@@ -17,6 +17,7 @@ pub mod effects;
 pub mod follower;
 pub mod formats;
 pub mod incarnation;
+mod invariants;
 pub mod joining;
 pub mod leader;
 pub mod life;
@@ -40,6 +41,7 @@ mod spare;
 pub mod stateless;
 mod strangers;
 mod terms;
+mod uncounted;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -134,7 +136,7 @@ pub struct Group {
     /// The leader's node is known to be gone: stickiness does not protect it.
     leader_lost: bool,
     first_candidate: bool,
-    /// It is to lead the group, and has given leadership away in this term; zero: it has not.
+    /// It has given leadership away in this term; zero: it has not.
     handed_over_in: Term,
     /// Up to where the leader of this term has found our log to agree, last time.
     agreed: (Term, Index),
@@ -144,6 +146,8 @@ pub struct Group {
     age: u32,
     /// Ticks since a leader was heard.
     silence: u32,
+    /// Ticks since it asked whether the group counts it.
+    doubt: u32,
     now: Moment,
     /// What the newest message of forwarded proposals counts for.
     forwarding: usize,
@@ -233,6 +237,7 @@ impl Group {
                 0
             },
             silence: 0,
+            doubt: 0,
             now: Moment::UNKNOWN,
             forwarding: 0,
             room: Room::Free,
@@ -499,7 +504,7 @@ impl Group {
         for reader in leader.reads.take_all() {
             self.answer_read(reader, Err(Refusal::NoLeader));
         }
-        if has_handed_over && self.is_preferred(self.node) && !self.is_stateless() {
+        if has_handed_over && !self.is_stateless() {
             self.handed_over_in = self.hard_state.term;
         }
     }

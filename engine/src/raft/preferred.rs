@@ -5,6 +5,11 @@
 //! would lead nothing for good, and the others would lead all. So it asks for its place when it is back, and is given it once it
 //! keeps up: before, nobody could write until it has everything. It does not ask for what it has given away: an operator wants it
 //! so, or its disk is full.
+//!
+//! A node that leads too many groups offers some to other voters (`shard/spread.rs`). The offer is a
+//! [`Message::WantLeadership`] from the leader, and the voter accepts it with the same message.
+
+use rand::seq::IndexedRandom;
 
 use super::leader::WITNESS_PATIENCE;
 #[expect(unused_imports, reason = "for the documentation")]
@@ -24,7 +29,7 @@ impl Group {
             && self.handed_over_in == Term::ZERO
     }
 
-    pub(super) fn is_preferred(&self, node: NodeId) -> bool {
+    pub(crate) fn is_preferred(&self, node: NodeId) -> bool {
         self.membership.first_candidate(self.id.0) == Some(node)
     }
 
@@ -33,11 +38,42 @@ impl Group {
         self.handed_over_in = Term::ZERO;
     }
 
+    /// Whether this replica has given the leadership away since its start.
+    pub(crate) fn has_handed_over(&self) -> bool {
+        self.handed_over_in != Term::ZERO
+    }
+
+    /// Offers the leadership to a random voter. A group with an absent voter stays, because the others stand in for that one.
+    pub(crate) fn offer_leadership(&mut self) {
+        let Role::Leader(leader) = &mut self.role else {
+            return;
+        };
+        let voters = leader.peers.iter();
+        let voters: Vec<_> = voters
+            .filter(|(id, _)| self.configuration.may_lead(**id))
+            .collect();
+        if voters.iter().any(|(_, peer)| peer.is_cut_off()) {
+            return;
+        }
+        leader.offered = voters.choose(&mut self.rng).map(|(id, _)| **id);
+        if let Some(to) = leader.offered {
+            self.wake(None);
+            self.send(to, Message::WantLeadership);
+        }
+    }
+
     pub(super) fn want_leadership(&mut self) {
+        if self.misses_leadership() {
+            self.request_leadership();
+        }
+    }
+
+    /// Asks for the leadership, if this replica could serve at once.
+    pub(crate) fn request_leadership(&mut self) {
         // The leader sees how much of the log is here, but not how much is applied.
         let is_ready =
             self.may_campaign() && self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
-        if let Some(leader) = self.leader.filter(|_| is_ready && self.misses_leadership()) {
+        if let Some(leader) = self.leader.filter(|_| is_ready) {
             self.send(leader, Message::WantLeadership);
         }
     }
@@ -52,12 +88,13 @@ impl Group {
             peer.is_near(commit, PROMOTION_LAG) || (!is_young && peer.keeps_up(leader.past_ends[0]))
         };
         let is_there = leader.peers.get(&from).is_some_and(keeps_up);
-        if !is_there || !self.is_preferred(from) || leader.transferee.is_some() {
+        let is_entitled = self.is_preferred(from) || leader.offered == Some(from);
+        if !is_there || !is_entitled || leader.transferee.is_some() {
             return; // it asks again
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
-            leader.claimant = Some(from);
+            (leader.claimant, leader.offered) = (Some(from), None);
         }
     }
 }

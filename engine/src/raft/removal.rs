@@ -47,6 +47,16 @@ impl Farewell {
     pub(super) fn has_begun(&self) -> bool {
         !self.told.is_empty()
     }
+
+    pub(super) fn newest(&self) -> &Membership {
+        &self.newest
+    }
+
+    /// Whether a quorum of the newest configuration has told of it.
+    pub(super) fn has_quorum(&self) -> bool {
+        let is_told = |id| self.told.contains(&id).then_some(true);
+        joint_vote(self.newest.configuration().halves(), is_told) == VoteResult::Won
+    }
 }
 
 impl Group {
@@ -59,7 +69,7 @@ impl Group {
             PATIENCE * election
         };
         let is_due = self.silence > 0 && self.silence.is_multiple_of(period);
-        if !is_due || self.wants_to_join() || self.is_lost() {
+        if !(self.tick_doubt() || is_due) || self.wants_to_join() || self.is_lost() {
             return;
         }
         for to in self.known_others() {
@@ -88,14 +98,21 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.forget_echo(from); // it may be the last call of a failed node
         }
-        if self.is_joining() || self.configuration.contains(from) {
+        if !self.configuration.contains(from) {
+            self.tell_membership(from);
+        }
+    }
+
+    /// Sends the membership to a node that it does not count.
+    pub(super) fn tell_membership(&mut self, to: NodeId) {
+        if self.is_joining() {
             return;
         }
         let removed = Message::Removed {
             membership: self.shared_membership(),
             applied: self.log.applied(),
         };
-        self.promise(from, removed);
+        self.promise(to, removed);
     }
 
     /// A member has applied a configuration without us, and everything up to `applied`.
@@ -103,14 +120,15 @@ impl Group {
         if self.leader != Some(from) && !self.known_others().contains(&from) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
         }
-        let is_old = if self.is_stranger() {
+        let is_old = if self.is_stranger() || self.is_amnesiac() {
             membership.index < self.membership.index
         } else {
             membership.index <= self.membership.index
         };
         let configuration = membership.configuration();
         let is_group = !configuration.voters.is_empty() && membership.index <= applied;
-        let is_without_us = is_group && !configuration.contains(self.node);
+        let is_disowned = membership.disowns(self.node, self.incarnation) && !self.is_lost();
+        let is_without_us = is_group && (is_disowned || !configuration.contains(self.node));
         let comes_back = self.wants_to_join() && !self.is_lost();
         let is_old = is_old || (self.is_joining() && Some(applied) < self.life.told()); // it may not know that we have come
         if is_old || !is_without_us || comes_back || self.may_have_forgotten(applied) {
@@ -144,15 +162,13 @@ impl Group {
     }
 
     fn maybe_go(&mut self) {
-        let Some(Farewell { newest, told, .. }) = self.life.farewell() else {
+        if self.disowned_by().is_some() {
+            return self.on_disowned();
+        }
+        let Some(farewell) = self.life.farewell().filter(|told| told.has_quorum()) else {
             return;
         };
-        let configuration = newest.configuration();
-        let is_told = |id| told.contains(&id).then_some(true);
-        if joint_vote(configuration.halves(), is_told) != VoteResult::Won {
-            return;
-        }
-        let newest = newest.clone();
+        let newest = farewell.newest.clone();
         if matches!(self.role, Role::Leader(_)) {
             self.become_follower(self.hard_state.term, None);
         }

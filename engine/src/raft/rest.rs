@@ -77,6 +77,7 @@ impl Group {
             || self.age < self.limits.election_ticks
             || self.life.pursuit().is_some()
             || self.has_news_of_format()
+            || self.disowned_by().is_some()
             || self.log.applying() < self.log.commit()
     }
 

@@ -4,7 +4,7 @@ use super::{Answer, BootstrapReply, Loaded, Shard};
 use crate::description::{Description, Standing};
 use crate::error::BootstrapError;
 use crate::raft::effects::{Input, Snapshot};
-use crate::raft::membership::Membership;
+use crate::raft::membership::{Member, Membership};
 use crate::traits::{GroupWrite, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Term};
 
@@ -12,35 +12,35 @@ impl<P, R> Shard<P, R> {
     pub(super) fn on_bootstrap(
         &mut self,
         group: GroupId,
-        membership: Membership,
+        mut membership: Membership,
         reply: BootstrapReply,
     ) {
         if let Err(error) = self.check_bootstrap(group, &membership) {
             self.turn.answer(Answer::Bootstrap(reply, Err(error)));
             return;
         }
-        if self.groups.contains_key(&group) {
+        if self.membership_of(group).is_some() {
             // The same call again: it holds once all that was written so far is durable.
             self.repeated.push(reply);
             return;
         }
+        membership.record_founders();
         let description = Description::member(membership, self.turn.config.node);
-        self.create(group, description, HardState::default(), Some(reply));
+        self.create(group, description, HardState::default(), None, Some(reply));
     }
 
     /// Begins with the state of another group: created, restarted behind the snapshot and given its
     /// membership in one write, so that after a crash there is all of it or nothing.
     pub(super) fn on_import(&mut self, group: GroupId, snapshot: Snapshot, reply: BootstrapReply) {
         let exists = self
-            .groups
-            .contains_key(&group)
-            .then_some(BootstrapError::Exists(group));
+            .membership_of(group)
+            .map(|_| BootstrapError::Exists(group));
         let checked = exists.map_or_else(|| self.check_bootstrap(group, &snapshot.membership), Err);
         if let Err(error) = checked {
             self.turn.answer(Answer::Bootstrap(reply, Err(error)));
             return;
         }
-        let description = Description {
+        let mut description = Description {
             standing: Standing::Joining,
             is_witness: false,
             membership: Membership {
@@ -48,7 +48,8 @@ impl<P, R> Shard<P, R> {
                 ..*snapshot.membership.clone()
             },
         };
-        self.create(group, description, HardState::default(), Some(reply));
+        description.membership.record_founders();
+        self.create(group, description, HardState::default(), None, Some(reply));
         self.with(group, |replica, turn| {
             replica.take_as_newest(snapshot.clone());
             replica.step(turn, Input::Import(snapshot));
@@ -61,9 +62,10 @@ impl<P, R> Shard<P, R> {
         group: GroupId,
         description: Description,
         hard_state: HardState,
+        rejoins_as: Option<&Member>,
         reply: Option<BootstrapReply>,
     ) {
-        let meta = description.encode();
+        let meta = description.encode_rejoining(rejoins_as);
         let stored = StoredGroup {
             group,
             meta: meta.clone(),
@@ -86,6 +88,14 @@ impl<P, R> Shard<P, R> {
         self.created.push((write, reply));
     }
 
+    fn membership_of(&self, group: GroupId) -> Option<&Membership> {
+        let present = self
+            .groups
+            .get(&group)
+            .map(|replica| replica.raft.membership());
+        present.or_else(|| self.returning(group))
+    }
+
     fn check_bootstrap(
         &self,
         group: GroupId,
@@ -98,14 +108,15 @@ impl<P, R> Shard<P, R> {
         if !membership.members.contains_key(&self.turn.config.node) {
             return Err(BootstrapError::NotAMember);
         }
-        if self.is_being_removed(group) {
+        let is_returning = self.returning(group).is_some();
+        if self.is_being_removed(group) && !is_returning {
             return Err(BootstrapError::Leaving(group));
         }
-        if self.left.contains_key(&group) {
+        if self.left.contains_key(&group) && !is_returning {
             return Err(BootstrapError::HasLeft(group));
         }
-        match self.groups.get(&group) {
-            Some(replica) if replica.raft.membership().members != membership.members => {
+        match self.membership_of(group) {
+            Some(present) if !present.is_repeated_by(membership) => {
                 Err(BootstrapError::Exists(group))
             }
             None if !self.turn.log.has_room() => Err(BootstrapError::DiskFull),

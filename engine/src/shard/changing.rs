@@ -8,6 +8,7 @@ use super::replica::Replica;
 use super::{ApplyTask, JoinReply, LeaveReply, MembershipReply};
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Member;
+use crate::raft::message::JoinRefusal;
 use crate::types::{Index, Term};
 
 /// See the module's documentation.
@@ -26,6 +27,10 @@ pub(super) struct Changing<P> {
     pub joiners: Vec<(Member, JoinReply)>,
     /// Callers that wait for this node to be out of it.
     pub leavers: Vec<LeaveReply>,
+    /// The place to which an uncounted replica returns ([`super::rejoining`]).
+    pub rejoins_as: Option<Member>,
+    /// The leader's last refusal of that place.
+    pub refusal: Option<JoinRefusal>,
     pub failures: Failures,
     /// Clients that wait for an entry while no apply stage has the group ([`super::moving`]).
     pub detached: Option<Vec<(Index, Term, P)>>,
@@ -41,6 +46,8 @@ impl<P> Default for Changing<P> {
             placed_changes: BTreeMap::new(),
             joiners: Vec::new(),
             leavers: Vec::new(),
+            rejoins_as: None,
+            refusal: None,
             failures: Failures::default(),
             detached: None,
         }
@@ -66,6 +73,7 @@ impl<P> Changing<P> {
         !self.is_awaited()
             && !self.is_reconfiguring()
             && self.held.is_none()
+            && self.rejoins_as.is_none()
             && self.detached.is_none()
             && self.failures.is_empty()
     }

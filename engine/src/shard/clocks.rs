@@ -141,6 +141,7 @@ impl<P, R> Replica<P, R> {
         }
         self.raft.set_time(turn.now);
         self.raft.step(Input::Tick);
+        self.check_invariants(turn);
         if self.has_old_question(turn.ticks) {
             self.ask_again();
         }
@@ -166,6 +167,7 @@ impl<P, R> Shard<P, R> {
         let awake = &mut turn.clocks.awake;
         awake.shrink_to(4 * awake.len());
         self.ask_for_leads();
+        self.offer_leads();
         let turn = &self.turn;
         let is_due = turn
             .ticks

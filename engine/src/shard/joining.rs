@@ -9,36 +9,65 @@ use crate::raft::effects::Input;
 use crate::raft::joining::Wish;
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::message::JoinRefusal;
+use crate::traits::LogError;
 use crate::types::{GroupId, NodeId};
 
-/// A lost replica comes back as soon as it is gone.
+/// A lost or uncounted replica comes back as soon as it is gone.
 pub(super) struct Rejoin {
     /// What it is to be.
     place: Member,
     /// Who waits for that.
     joiners: Vec<(Member, JoinReply)>,
+    /// The replica was uncounted ([`super::rejoining`]), and these callers wait for it to leave afterwards.
+    leavers: Option<Vec<LeaveReply>>,
 }
 
 impl Rejoin {
-    /// Who waits, if nothing comes of it.
-    pub(super) fn into_joiners(self) -> impl Iterator<Item = JoinReply> {
-        self.joiners.into_iter().map(|(_, reply)| reply)
+    /// The return of an uncounted replica that a restart has interrupted.
+    pub(super) fn resumed(place: Member) -> Self {
+        Self {
+            place,
+            joiners: Vec::new(),
+            leavers: Some(Vec::new()),
+        }
+    }
+
+    /// The place of an uncounted replica, which the log stores.
+    pub(super) fn stored_place(&self) -> Option<&Member> {
+        self.leavers.as_ref().map(|_| &self.place)
+    }
+
+    /// Answers the callers after the log has failed.
+    pub(super) fn fence(self, error: &LogError) -> impl Iterator<Item = Answer> {
+        let join = |(_, reply)| Answer::Join(reply, Err(JoinError::Fenced(error.clone())));
+        let leave = |reply| Answer::Leave(reply, Err(LeaveError::Fenced(error.clone())));
+        let leavers = self.leavers.into_iter().flatten().map(leave);
+        self.joiners.into_iter().map(join).chain(leavers)
     }
 }
 
 impl<P, R> Replica<P, R> {
     /// What is left to do for this replica when it is gone.
     pub(super) fn take_rejoin(&mut self) -> Option<Rejoin> {
-        let place = self.raft.wished_place().filter(|_| self.raft.is_lost())?;
+        let stored = self.rejoins_as().cloned();
+        let leavers = stored
+            .as_ref()
+            .map(|_| std::mem::take(&mut self.changing().leavers));
+        let place = stored.or_else(|| self.raft.wished_place().filter(|_| self.raft.is_lost()))?;
         let joiners = std::mem::take(&mut self.changing().joiners);
-        Some(Rejoin { place, joiners })
+        Some(Rejoin {
+            place,
+            joiners,
+            leavers,
+        })
     }
 
     /// Whether it waits for its state, and nobody misses it. Whom a leader speaks to is a member already: the group has to
     /// go on without it first. A witness is needed for a quorum even where the leader has fallen silent since.
     fn may_just_go(&self) -> bool {
         let is_needed = self.is_witness && self.raft.is_counted();
-        let is_waiting = self.raft.is_joining() && !self.raft.is_lost();
+        let is_waiting =
+            self.raft.is_joining() && !self.raft.is_lost() && self.rejoins_as().is_none();
         is_waiting && !is_needed && self.raft.leader().is_none()
     }
 
@@ -71,7 +100,7 @@ impl<P, R> Replica<P, R> {
         self.changing().leavers.push(reply);
         if self.may_just_go() {
             self.go(turn);
-        } else {
+        } else if self.rejoins_as().is_none() {
             self.step(turn, Input::Wish(Some(Wish::Leave)));
         }
     }
@@ -82,7 +111,8 @@ impl<P, R> Replica<P, R> {
         self.changing().joiners.clear();
         self.changing().leavers.clear();
         let is_forlorn = self.may_just_go();
-        self.step(turn, Input::Wish(self.wish_of_lost()));
+        let own = self.rejoins_as().cloned().map(Wish::Join);
+        self.step(turn, Input::Wish(own.or_else(|| self.wish_of_lost())));
         if is_forlorn {
             self.go(turn);
         }
@@ -101,7 +131,9 @@ impl<P, R> Replica<P, R> {
             let refused = self.changing().joiners.drain(..);
             let refused = refused.map(|(_, reply)| Answer::Join(reply, Err(reason.into())));
             turn.out.answers.extend(refused);
-            if self.changing().leavers.is_empty() {
+            if self.rejoins_as().is_some() {
+                self.on_rejoin_refused(turn, reason);
+            } else if self.changing().leavers.is_empty() {
                 self.on_give_up(turn);
             } else {
                 self.step(turn, Input::Wish(Some(Wish::Leave)));
@@ -140,17 +172,21 @@ impl<P, R> Shard<P, R> {
                 return;
             }
         };
+        if let Some(rejoin) = self.pending_rejoin(group) {
+            rejoin.joiners.push((member, reply));
+            return;
+        }
         let named: Vec<NodeId> = membership.members.keys().copied().collect();
         let peers = self.turn.peers_in(&membership);
         if !self.groups.contains_key(&group) {
-            self.create_joining(group, membership, member.role);
+            self.create_joining(group, membership, member.role, None);
         } else if self.groups.get(&group).is_some_and(|r| r.raft.is_joining()) {
             self.turn.out.peers.push((group, peers)); // the caller may know better now
         }
         self.with(group, |replica, turn| {
             replica.raft.hear_of(named);
             replica.changing().joiners.push((member.clone(), reply));
-            replica.step(turn, Input::Wish(Some(Wish::Join(member))));
+            replica.wish_to_join(turn, member);
         });
     }
 
@@ -164,7 +200,7 @@ impl<P, R> Shard<P, R> {
         if membership.members.len() == 1 {
             return Err(JoinError::NobodyToAsk);
         }
-        if self.is_being_removed(group) {
+        if self.is_being_removed(group) && self.returning(group).is_none() {
             return Err(JoinError::Leaving(group));
         }
         let present = self.groups.get(&group).filter(|r| !r.raft.is_joining());
@@ -186,6 +222,7 @@ impl<P, R> Shard<P, R> {
         group: GroupId,
         mut membership: Membership,
         role: MemberRole,
+        rejoins_as: Option<&Member>,
     ) {
         let (hard_state, gone) = self.left.remove(&group).unwrap_or_default();
         membership.index = gone.index;
@@ -194,22 +231,37 @@ impl<P, R> Shard<P, R> {
             is_witness: role == MemberRole::Witness,
             membership,
         };
-        self.create(group, description, hard_state, None);
+        self.create(group, description, hard_state, rejoins_as, None);
     }
 
-    /// The group goes on without the lost replica that was here: it joins anew.
+    /// The lost or uncounted replica that was here is deleted: it joins anew.
     pub(super) fn rejoin(&mut self, group: GroupId, rejoin: Rejoin, mut told: Membership) {
-        let Rejoin { place, joiners } = rejoin;
-        told.members.insert(self.turn.config.node, place.clone());
-        self.create_joining(group, told, place.role);
+        let own = told.members.entry(self.turn.config.node);
+        own.or_insert_with(|| rejoin.place.clone());
+        self.create_joining(group, told, rejoin.place.role, rejoin.stored_place());
+        let Rejoin {
+            place,
+            joiners,
+            leavers,
+        } = rejoin;
+        let place = joiners.last().map_or(place, |(asked, _)| asked.clone());
         self.with(group, |replica, turn| {
             replica.changing().joiners = joiners;
-            replica.step(turn, Input::Wish(Some(Wish::Join(place))));
+            replica.changing().leavers = leavers.unwrap_or_default();
+            replica.wish_to_join(turn, place);
         });
     }
 
     /// This node wants to leave a group.
     pub(super) fn on_leave(&mut self, group: GroupId, reply: LeaveReply) {
+        if let Some(Rejoin {
+            leavers: Some(leavers),
+            ..
+        }) = self.pending_rejoin(group)
+        {
+            leavers.push(reply);
+            return;
+        }
         let turn = &mut self.turn;
         let result = if let Some(error) = &turn.fenced {
             Err(LeaveError::Fenced(error.clone()))

@@ -178,13 +178,14 @@ impl<P, R> Replica<P, R> {
     /// What the log says of this replica is to change with this turn.
     pub(super) fn describe(&mut self, turn: &mut Turn<P, R>) {
         self.changing().meta_writes += 1;
-        let description = self.description().encode();
+        let description = self.description().encode_rejoining(self.rejoins_as());
         turn.descriptions.insert(self.group, description);
     }
 
     /// The membership is another: so may be where its members are reached.
     pub(super) fn on_membership(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
+        self.note_stake(turn);
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
     }

@@ -148,7 +148,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Clients are told to ask another node.
-    fn stop_serving(&mut self, turn: &mut Turn<P, R>, error: GroupError) {
+    pub(super) fn stop_serving(&mut self, turn: &mut Turn<P, R>, error: GroupError) {
         let group = self.group;
         let readers = self.take_readers();
         let refused = readers.map(|reader| (reader, Err(ReadError::Stateless(group))));
@@ -160,7 +160,11 @@ impl<P, R> Replica<P, R> {
 
     /// A replica that stopped serving has its state again.
     pub(super) fn maybe_serve_again(&mut self, turn: &mut Turn<P, R>) {
-        if self.failure().is_none() || self.awaits_state() || self.raft.log().is_halted() {
+        if self.failure().is_none()
+            || self.is_uncounted()
+            || self.awaits_state()
+            || self.raft.log().is_halted()
+        {
             return;
         }
         self.changing().failures.error = None;

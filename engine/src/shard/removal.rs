@@ -84,13 +84,34 @@ impl<P, R> Replica<P, R> {
 impl<P, R> Shard<P, R> {
     /// A group that this node has left, as the log holds it.
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
-        self.left
-            .insert(stored.group, (stored.hard_state, membership.into()));
+        let kept = (stored.hard_state, membership.clone().into());
+        self.left.insert(stored.group, kept);
+        if let Some(place) = Description::rejoins_as(&stored.meta) {
+            self.rejoin(stored.group, Rejoin::resumed(place), membership);
+        }
+    }
+
+    /// The membership that a replica was told, between its deletion and its return.
+    pub(super) fn returning(&self, group: GroupId) -> Option<&Membership> {
+        match self.removing.get(&group) {
+            Some(removing) if removing.is_stuck => None,
+            Some(removing) => removing.rejoin.as_ref().map(|_| &removing.kept.1),
+            None => Some(&self.forgetting.get(&group)?.rejoin.as_ref()?.1),
+        }
+    }
+
+    /// The return of that replica.
+    pub(super) fn pending_rejoin(&mut self, group: GroupId) -> Option<&mut Rejoin> {
+        match self.removing.get_mut(&group) {
+            Some(removing) => removing.rejoin.as_mut().filter(|_| !removing.is_stuck),
+            None => Some(&mut self.forgetting.get_mut(&group)?.rejoin.as_mut()?.0),
+        }
     }
 
     /// Deletes the replica without the consent of its group. Its term and vote stay, as after any removal.
     pub fn discard(&mut self, group: GroupId) {
         self.with(group, |replica, turn| {
+            replica.changing().rejoins_as = None;
             let membership = replica.raft.membership().clone();
             turn.leaving.insert(group, membership);
         });
@@ -151,10 +172,13 @@ impl<P, R> Shard<P, R> {
 
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.leave_budgets(&mut self.turn);
-        replica.tell_removal(&mut self.turn, &membership);
+        self.turn.spread.lock().set(group, None);
+        if replica.rejoins_as().is_none() {
+            replica.tell_removal(&mut self.turn, &membership);
+        }
         let works = replica.snapshots.works();
-        let leavers = std::mem::take(&mut replica.changing().leavers);
         let rejoin = replica.take_rejoin();
+        let leavers = std::mem::take(&mut replica.changing().leavers);
         let hard_state = HardState {
             commit: Index::ZERO,
             ..replica.raft.hard_state()
@@ -174,9 +198,10 @@ impl<P, R> Shard<P, R> {
             is_witness: false,
             membership: removing.kept.1.clone(),
         };
+        let place = removing.rejoin.as_ref().and_then(Rejoin::stored_place);
         self.removals.push(GroupWrite {
             remove: true,
-            meta: has_promised.then(|| left.encode()),
+            meta: has_promised.then(|| left.encode_rejoining(place)),
             hard_state: has_promised.then_some(hard_state),
             ..GroupWrite::new(group)
         });
@@ -280,8 +305,9 @@ impl<P, R> Shard<P, R> {
         let removing = removing.filter_map(|removing| removing.rejoin.take());
         let forgetting = self.forgetting.values_mut();
         let forgetting = forgetting.filter_map(|forgetting| Some(forgetting.rejoin.take()?.0));
-        let joiners = removing.chain(forgetting).flat_map(Rejoin::into_joiners);
-        let fenced = joiners.map(|r| Answer::Join(r, Err(JoinError::Fenced(error.clone()))));
+        let fenced = removing
+            .chain(forgetting)
+            .flat_map(|rejoin| rejoin.fence(error));
         self.turn.out.answers.extend(fenced);
     }
 

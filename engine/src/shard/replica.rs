@@ -109,6 +109,13 @@ impl<P, R> Replica<P, R> {
         self.raft.set_time(turn.now);
         self.raft.set_room(turn.room);
         self.raft.step(input);
+        self.check_invariants(turn);
+    }
+
+    pub(super) fn check_invariants(&self, turn: &Turn<P, R>) {
+        if turn.checks_invariants {
+            assert_eq!(self.raft.check_invariants(), Ok(()), "group {}", self.group);
+        }
     }
 
     /// At the end of the turn it is asked what it wants.
@@ -128,7 +135,7 @@ impl<P, R> Replica<P, R> {
 
     /// The replica has its state; told once, and again after it had lost it.
     pub(super) fn on_ready(&mut self, turn: &mut Turn<P, R>) {
-        if !std::mem::replace(&mut self.is_ready, true) {
+        if !self.is_uncounted() && !std::mem::replace(&mut self.is_ready, true) {
             turn.tell(GroupEvent::MemberReady {
                 group: self.group,
                 membership: self.raft.shared_membership(),
@@ -238,6 +245,7 @@ impl<P, R> Replica<P, R> {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
         if let Some((term, leader)) = effects.leader {
+            self.note_stake(turn);
             if leader.is_some() {
                 self.ask_new_leader(turn);
                 self.maybe_want_lead(turn);
@@ -253,6 +261,7 @@ impl<P, R> Replica<P, R> {
             turn.leaving.insert(self.group, *membership);
             turn.out.wants_turn = true;
         }
+        self.advance_rejoin(turn);
         self.answer_joiners(turn, effects.join_refused);
         if let Some(index) = effects.unreadable {
             self.on_unreadable(turn, index);

@@ -71,7 +71,10 @@ impl<P, R> Replica<P, R> {
             Step::Tick => self.on_tick(turn),
             Step::Propose(payload, waiter) => self.on_propose(turn, payload, waiter),
             Step::Read(waiter) => self.on_read(turn, waiter),
-            Step::Message(envelope) => self.on_message(turn, envelope),
+            Step::Message(envelope) => {
+                self.note_transfer(turn, &envelope);
+                self.on_message(turn, envelope);
+            }
             Step::Durable(number) => self.step(turn, Input::Durable(number)),
             Step::Applied(index) => self.on_applied(turn, index),
         }

@@ -467,7 +467,7 @@ impl<P, R> Replica<P, R> {
             .split_off(&snapshot.index.next());
         let covered = std::mem::replace(&mut self.changing().placed_changes, later).into_values();
         turn.out.answers.extend(covered.map(PlacedChange::answer));
-        write.meta = Some(self.description().encode());
+        write.meta = Some(self.description().encode_rejoining(self.rejoins_as()));
         self.changing().meta_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));

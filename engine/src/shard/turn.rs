@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::applying::Applying;
 use super::cached::Cached;
@@ -12,6 +13,8 @@ use super::clocks::Clocks;
 use super::effects::{Answer, TurnEffects};
 use super::fetches::Fetches;
 use super::preferred::Wanted;
+use super::rejoining::Uncounted;
+use super::spread::Spread;
 use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Limits;
@@ -53,6 +56,10 @@ pub(super) struct Turn<P, R> {
     pub clocks: Clocks,
     /// Groups that another node leads in the place of this one.
     pub wanted: Wanted,
+    pub spread: Arc<Mutex<Spread>>,
+    pub uncounted: Uncounted,
+    /// A simulator runs the shard.
+    pub checks_invariants: bool,
     /// Of proposals in the groups led here.
     pub uncommitted_bytes: usize,
     /// Entries that are being read from the log.
@@ -91,6 +98,9 @@ impl<P, R> Turn<P, R> {
             memberships: SharedMemberships::default(),
             clocks: Clocks::default(),
             wanted: Wanted::default(),
+            spread: Arc::default(),
+            uncounted: Uncounted::Rejoins,
+            checks_invariants: false,
             uncommitted_bytes: 0,
             fetches: Fetches::new(shard, config.share_of(config.fetch_bytes)),
             applying: Applying::new(config.share_of(config.apply_bytes)),

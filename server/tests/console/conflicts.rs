@@ -4,11 +4,10 @@ use multiraft_proto::admin::NameGroupRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::console::GroupRequest;
 use multiraft_proto::console::console_client::ConsoleClient;
-use multiraft_proto::node::GroupConfig;
 
 use super::top_shows;
 use crate::support::cli::{add, done};
-use crate::support::{Cluster, Process, bootstrap, group_status, overview, put, wait};
+use crate::support::{Cluster, Process, overview};
 
 async fn titles_of_group(node: &Process, group: &str) -> Vec<String> {
     let group = group.to_owned();
@@ -60,32 +59,4 @@ async fn groups_founded_apart_are_reported_until_they_are_resolved() {
     );
     add(&[one], 7, two, "member");
     top_shows(one, &["All is well"]).await;
-}
-
-#[tokio::test]
-async fn a_wiped_node_that_was_bootstrapped_again_is_reported() {
-    let mut cluster = Cluster::start(3);
-    cluster.bootstrap(1).await;
-    done(&[&cluster.nodes[0]], &["group", "transfer", "1", "--to=3"]);
-    put(cluster.nodes[0].channel().await, 1, "k", "v")
-        .await
-        .unwrap();
-    wait::until("a member is admitted", async || {
-        let status = group_status(&cluster.nodes[0], 1).await.unwrap();
-        wait::require(status.membership_index != 0, status)
-    })
-    .await;
-    cluster.nodes[2].kill();
-    std::fs::remove_dir_all(&cluster.nodes[2].data_dir).unwrap();
-    cluster.nodes[2].start();
-    let group = GroupConfig {
-        group_id: 1,
-        members: cluster.members(),
-    };
-    bootstrap(&cluster.nodes[2], group).await.unwrap();
-    top_shows(
-        &cluster.nodes[0],
-        &["Group 1 has members that disagree", "on nodes 1 and 3"],
-    )
-    .await;
 }

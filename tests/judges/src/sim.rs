@@ -142,6 +142,8 @@ pub struct Outcome {
     pub judged: Judged,
     /// Ticks from the heal until everything was settled.
     pub healed_ticks: u64,
+    /// Wiped replicas that learned that they were not counted, and became ready again.
+    pub rejoined: u64,
 }
 
 /// A rule was broken.

@@ -70,6 +70,20 @@ fn every_rule_holds_under_every_fault() {
 }
 
 #[test]
+fn a_wiped_node_that_is_bootstrapped_again_returns_without_an_operator() {
+    let options = Options {
+        ticks: 2_000,
+        faults: FaultSet::of(&[Fault::Wipe, Fault::Crash, Fault::Partition, Fault::Delay]),
+        ..Options::default()
+    };
+    let rejoined: u64 = run_all(60, &options)
+        .iter()
+        .map(|outcome| outcome.rejoined)
+        .sum();
+    assert!(rejoined > 20, "only {rejoined} replicas rejoined");
+}
+
+#[test]
 fn enrolled_nodes_lose_nothing_when_a_minority_is_wiped_at_any_time() {
     let options = Options {
         ticks: 700,

@@ -329,6 +329,11 @@ impl Invariants {
         disk.written = disk.durable.clone();
     }
 
+    /// How often a node has lost its disk.
+    pub fn wipes(&self, node: NodeId) -> u32 {
+        self.wipes.get(&node).copied().unwrap_or(0)
+    }
+
     /// A message leaves a node: all that it promises must be durable by now.
     pub fn on_send(&mut self, envelope: &Envelope) {
         let Envelope {

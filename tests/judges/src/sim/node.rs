@@ -310,9 +310,10 @@ impl Node {
             let log: Arc<dyn Log> = log.clone();
             let seed = seed ^ (u64::from(id) << 50);
             let keeps_state = self.machine.keeps_state();
-            Shard::new(id, self.config.clone(), log, keeps_state, seed)
+            Shard::new(id, self.config.clone(), log, keeps_state, seed).checking_invariants()
         };
         let mut shards: Vec<_> = (0..self.shards).map(new_shard).collect();
+        Shard::form_node(&mut shards);
         let stored = log.take_stored_groups();
         for group in &stored {
             let description = Description::decode(&group.meta).expect("as it was encoded");

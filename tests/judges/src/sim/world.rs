@@ -12,6 +12,7 @@ mod replies;
 mod rests;
 mod settle;
 mod snapshots;
+mod spread;
 mod wipe;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,7 @@ use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::shard::{ApplyTask, ShardInput, TurnEffects};
-use multiraft_engine::state_machine::StateMachine;
+use multiraft_engine::state_machine::{GroupError, StateMachine};
 use multiraft_engine::traits::{Log, PeerAddress, Unsent};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 use multiraft_transport::codec::Item;
@@ -66,6 +67,9 @@ pub struct World {
     missing: BTreeSet<(GroupId, NodeId)>,
     /// Of these, or of earlier ones: who was bootstrapped again.
     begins_again: BTreeSet<(GroupId, NodeId)>,
+    /// Replicas that know that they are not counted, with the number of their node's wipes.
+    uncounted: BTreeSet<(GroupId, NodeId, u32)>,
+    rejoined: u64,
     /// Changes of the memberships that may still come.
     requests: BTreeMap<GroupId, Vec<Request>>,
     /// Groups that began with the state of another one.
@@ -130,6 +134,8 @@ impl World {
             transfers: Transfers::default(),
             missing: BTreeSet::new(),
             begins_again: BTreeSet::new(),
+            uncounted: BTreeSet::new(),
+            rejoined: 0,
             requests: BTreeMap::new(),
             imports: BTreeMap::new(),
             recoveries: BTreeMap::new(),
@@ -185,6 +191,7 @@ impl World {
             acknowledged: self.clients.acknowledged,
             judged,
             healed_ticks: self.healed_ticks,
+            rejoined: self.rejoined,
         }
     }
 
@@ -460,7 +467,24 @@ impl World {
                 self.leaders.entry(*group).or_default().remove(&id);
                 self.note(Some(id), Kind::Election, || format!("g{group} is left"));
             }
-            GroupEvent::MemberReady { .. } | GroupEvent::Halted { .. } => {}
+            GroupEvent::Halted { group, error } if *error == GroupError::uncounted() => {
+                self.uncounted
+                    .insert((*group, id, self.invariants.wipes(id)));
+                assert!(
+                    self.invariants.wipes(id) > 0,
+                    "node {id} gives up group {group}, and has lost no disk"
+                );
+                self.note(Some(id), Kind::Election, || {
+                    format!("g{group} does not count it")
+                });
+            }
+            GroupEvent::MemberReady { group, .. } => {
+                let has_rejoined = self
+                    .uncounted
+                    .remove(&(*group, id, self.invariants.wipes(id)));
+                self.rejoined += u64::from(has_rejoined);
+            }
+            GroupEvent::Halted { .. } => {}
         }
     }
 

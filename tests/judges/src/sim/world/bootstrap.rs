@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::error::BootstrapError;
+use multiraft_engine::raft::membership::{Member, MemberRole};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::traits::StoredGroup;
 use multiraft_engine::types::{GroupId, NodeId};
@@ -16,14 +18,51 @@ pub(super) type Refused = Arc<Mutex<BTreeSet<(GroupId, NodeId)>>>;
 
 impl World {
     /// The groups that a node should have and does not know are begun there: for the first time, again because it
-    /// crashed before that was durable, or with a new disk.
+    /// crashed before that was durable, or with a new disk. A controller also repeats the call for the groups that the node has.
     pub(super) fn bootstrap(&mut self, at: usize, stored: &[StoredGroup]) {
         let id = self.nodes[at].id;
         self.refused.lock().retain(|&(_, node)| node != id);
         for group in self.groups.keys().copied().collect::<Vec<_>>() {
-            if stored.iter().all(|stored| stored.group != group) {
-                self.bootstrap_group(group, id);
+            match stored.iter().find(|stored| stored.group == group) {
+                None => self.bootstrap_group(group, id),
+                Some(stored) => self.repeat_founding(stored, id),
             }
+        }
+    }
+
+    /// A member takes the founding call, and refuses that of another group.
+    fn repeat_founding(&mut self, stored: &StoredGroup, id: NodeId) {
+        let group = stored.group;
+        let standing = Description::decode(&stored.meta)
+            .expect("as it was encoded")
+            .standing;
+        let founders = self
+            .founders
+            .get(&group)
+            .filter(|founders| founders.members.contains_key(&id));
+        let Some(founders) = founders.filter(|_| standing == Standing::Member).cloned() else {
+            return;
+        };
+        let mut other = founders.clone();
+        let stranger = NodeId::new(u32::MAX).expect("not 0");
+        let (role, address) = (MemberRole::Voter, super::address(stranger));
+        other.members.insert(stranger, Member { role, address });
+        for (call, is_founding) in [(founders, true), (other, false)] {
+            let answered = self.replies.wait();
+            let reply = Box::new(move |result| {
+                let is_right = match result {
+                    Ok(()) => is_founding,
+                    Err(BootstrapError::Exists(_)) => !is_founding,
+                    Err(ref error) => matches!(error, BootstrapError::Fenced(_)),
+                };
+                assert!(
+                    is_right,
+                    "node {id}, group {group}: {result:?} for a bootstrap; it is the founding call: {is_founding}"
+                );
+                answered(result);
+            });
+            self.node(id)
+                .push(group, ShardInput::Bootstrap(group, call, reply));
         }
     }
 

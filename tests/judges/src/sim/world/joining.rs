@@ -206,7 +206,8 @@ impl World {
                 }
                 let own = replicas.iter().find(|(at, _)| self.nodes[*at].id == id);
                 let is_there = own.is_some_and(|(_, status)| {
-                    !status.is_joining && status.member_role == Some(member.role)
+                    (!status.is_joining && status.member_role == Some(member.role))
+                        || self.is_unattended(id, status)
                 });
                 if !is_there && own.is_none_or(|(_, status)| is_learning(status, member.role)) {
                     self.join(id, group, wanted.clone());

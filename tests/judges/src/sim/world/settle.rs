@@ -7,6 +7,7 @@ use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::membership::{Member, MemberRole};
 use multiraft_engine::shard::{GroupStatus, ShardInput};
+use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -218,13 +219,17 @@ impl World {
             }
             let wanted = &self.groups[&status.group].members;
             let present = &status.membership;
+            let is_attended = |id: NodeId| {
+                let mut own = replicas.iter().filter(|(at, _)| self.nodes[*at].id == id);
+                !own.any(|(_, status)| self.is_unattended(id, status))
+            };
             // Voters first: the last one with data cannot become anything else before.
             let is_wrong = |(id, m): &(&NodeId, &Member)| {
-                present.members.get(id).map(|p| p.role) != Some(m.role)
+                present.members.get(id).map(|p| p.role) != Some(m.role) && is_attended(**id)
             };
             let wrong = wanted.iter().filter(is_wrong);
             let wrong = wrong.min_by_key(|(_, m)| m.role != MemberRole::Voter);
-            let forgotten = self.forgotten_member(present);
+            let forgotten = self.forgotten_member(present).filter(|&id| is_attended(id));
             let change = match wrong {
                 _ if present.joint.is_some() => ConfChange::default(),
                 _ if let Some(id) = forgotten => {
@@ -282,6 +287,7 @@ impl World {
                 self.groups.len()
             ));
         }
+        let full = self.nodes_at_their_limit(&statuses);
         for replicas in statuses {
             let Some((_, first)) = replicas.first() else {
                 continue;
@@ -296,7 +302,7 @@ impl World {
             let preferred = wanted.first_candidate(group.0);
             let preferred = preferred.filter(|&id| {
                 let node = &self.nodes[id.get() as usize - 1];
-                node.config.lead_again_ticks > 0
+                node.config.lead_again_ticks > 0 && !full.contains(&id)
             });
             let is_right = preferred.is_none_or(|id| leading.contains(&id));
             let ends: BTreeSet<_> = replicas.iter().map(|(_, s)| (s.last, s.applied)).collect();
@@ -307,6 +313,7 @@ impl World {
                 .collect();
             let is_member = replicas.iter().all(|(_, s)| {
                 s.membership.members == wanted.members
+                    && s.failure != Some(GroupError::uncounted())
                     && self.forgotten_member(&s.membership).is_none()
             });
             let ended = ends.iter().all(|(last, applied)| last == applied);

@@ -1,7 +1,9 @@
 //! Disks that are replaced by empty ones, and groups that are given up in a node's log after damage.
 
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_engine::shard::GroupStatus;
+use multiraft_engine::state_machine::GroupError;
+use multiraft_engine::types::{GroupId, Index, NodeId};
 use rand::Rng;
 
 use super::World;
@@ -10,7 +12,7 @@ use crate::sim::invariants::Loss;
 
 impl World {
     /// Loses a node's disk, if each of its groups can bear it. What the node was a member of is bootstrapped there
-    /// again, by a hand that does not know better.
+    /// again, as a controller does.
     pub(super) fn wipe(&mut self, at: usize) {
         if self.is_enrolled() {
             return self.wipe_enrolled(at);
@@ -66,6 +68,15 @@ impl World {
             self.missing.insert((group, id));
             self.fault(Fault::Lose, Some(id), || format!("g{group}"));
         }
+    }
+
+    /// Whether a wiped replica has to return without an operator. Operators race with every second wipe of a node.
+    pub(super) fn is_unattended(&self, id: NodeId, status: &GroupStatus) -> bool {
+        let is_bootstrapped = !status.is_joining && status.membership.index == Index::ZERO;
+        let is_returning = status.failure == Some(GroupError::uncounted());
+        !self.is_enrolled()
+            && self.invariants.wipes(id) % 2 == 1
+            && (is_bootstrapped || is_returning)
     }
 
     /// A member whose disk was replaced since the group admitted it.

@@ -1,0 +1,117 @@
+//! The call that founded a group, so that its repetition can be told from the founding of another group.
+
+use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
+
+use bytes::{Bytes, BytesMut};
+
+use super::notes::Note;
+use super::{Member, MemberRole, Membership, put_member};
+use crate::traits::PeerAddress;
+use crate::types::NodeId;
+
+/// The digests of the founding call, unless an earlier release founded the group or has dropped them.
+///
+/// Replicas can differ in this value, and no rule of Raft reads it. It therefore has no part in the equality of memberships.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::raft) struct Founders(pub Option<Digests>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::raft) struct Digests {
+    /// Ids and roles.
+    roles: u32,
+    /// Ids, roles and addresses.
+    whole: u32,
+}
+
+impl PartialEq for Founders {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Founders {}
+
+impl Hash for Founders {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
+impl Founders {
+    /// Adds the digests to an encoded membership.
+    pub(super) fn write(self, encoded: Bytes) -> Bytes {
+        let Some(Digests { roles, whole }) = self.0 else {
+            return encoded;
+        };
+        let content = record(MemberRole::Voter, format!("{roles:x} {whole:x}"));
+        Note::Founders.add(&encoded, content).unwrap_or(encoded)
+    }
+
+    /// Reads what [`Self::write`] added.
+    pub(super) fn read(encoded: &[u8]) -> Self {
+        Self(Note::Founders.find(encoded).and_then(|content| {
+            let (roles, whole) = content.address.host.split_once(' ')?;
+            Some(Digests {
+                roles: u32::from_str_radix(roles, 16).ok()?,
+                whole: u32::from_str_radix(whole, 16).ok()?,
+            })
+        }))
+    }
+}
+
+impl Digests {
+    fn of(members: &BTreeMap<NodeId, Member>) -> Self {
+        let (mut roles, mut whole) = (BytesMut::new(), BytesMut::new());
+        for (&id, member) in members {
+            put_member(&mut roles, id, &record(member.role, String::new()));
+            put_member(&mut whole, id, member);
+        }
+        Self {
+            roles: crc32fast::hash(&roles),
+            whole: crc32fast::hash(&whole),
+        }
+    }
+}
+
+fn record(role: MemberRole, host: String) -> Member {
+    let address = PeerAddress { host, port: 0 };
+    Member { role, address }
+}
+
+impl Membership {
+    /// Records the present members as the founders.
+    pub(crate) fn record_founders(&mut self) {
+        self.formats.founders = Founders(Some(Digests::of(&self.members)));
+    }
+
+    /// Takes the founders of another membership of this group, if that one has them.
+    pub(in crate::raft) fn keep_founders_of(&mut self, other: &Self) {
+        self.formats.founders.0 = other.formats.founders.0.or(self.formats.founders.0);
+    }
+
+    /// Whether `call` is known not to be the founding call.
+    pub(in crate::raft) fn was_founded_without(&self, call: &Self) -> bool {
+        let founders = self.formats.founders.0;
+        founders.is_some_and(|founders| founders != Digests::of(&call.members))
+    }
+
+    /// Whether a bootstrap with the members of `call` names this group, and asks for no change.
+    pub(crate) fn is_repeated_by(&self, call: &Self) -> bool {
+        if self.members == call.members {
+            return true;
+        }
+        let asked = Digests::of(&call.members);
+        let pairs = call.members.iter();
+        let mut common = pairs.filter_map(|(id, named)| Some((named, self.members.get(id)?)));
+        match self.formats.founders.0 {
+            Some(founders) if founders == asked => true,
+            // A caller that has corrected an address repeats the corrected call.
+            Some(founders) => {
+                founders.roles == asked.roles
+                    && common.all(|(named, present)| named.address == present.address)
+            }
+            // The present ids and roles with other addresses ask for a correction.
+            None if Digests::of(&self.members).roles == asked.roles => false,
+            None => common.count() >= call.members.len().min(2),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Optional facts in an encoded membership, which earlier releases skip.
+//!
+//! Every release rejects trailing bytes, but lets a member record replace an earlier one with the same id. A note is such a
+//! replaced record: it has the id of the first member, and its host begins with its kind. Notes therefore need no new format
+//! version, and permit a rollback. An earlier release drops them when it writes the membership again.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::{Member, put_member, take_member};
+
+/// The version and the index, which precede the number of member records.
+const HEAD_BYTES: usize = 9;
+
+/// What a note says.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Note {
+    /// The digests of the founding call.
+    Founders,
+    /// The role and address with which the local replica rejoins.
+    Rejoin,
+}
+
+impl Note {
+    /// Returns the encoded membership with this note. A membership without members can have none.
+    pub(crate) fn add(self, encoded: &[u8], mut content: Member) -> Option<Bytes> {
+        let (head, mut records) = encoded.split_at_checked(HEAD_BYTES)?;
+        let count = records.try_get_u16_le().ok().filter(|count| *count > 0)?;
+        let (first, _) = take_member(&mut { records }).ok()?;
+        content.address.host.insert_str(0, self.prefix());
+        let mut out = BytesMut::from(head);
+        out.put_u16_le(count.checked_add(1)?);
+        put_member(&mut out, first, &content);
+        out.put_slice(records);
+        Some(out.freeze())
+    }
+
+    /// Returns the content of this note in an encoded membership.
+    pub(crate) fn find(self, encoded: &[u8]) -> Option<Member> {
+        let mut records = encoded.get(HEAD_BYTES..)?;
+        let count = records.try_get_u16_le().ok()?;
+        let mut records = (0..count).map_while(|_| take_member(&mut records).ok());
+        let (first, mut content) = records.next()?;
+        for (_, next) in records.take_while(|(id, _)| *id == first) {
+            if let Some(host) = content.address.host.strip_prefix(self.prefix()) {
+                content.address.host = host.to_owned();
+                return Some(content);
+            }
+            content = next;
+        }
+        None
+    }
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Founders => "founders ",
+            Self::Rejoin => "rejoin ",
+        }
+    }
+}

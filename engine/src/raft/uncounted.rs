@@ -1,0 +1,79 @@
+//! A replica that its group does not count, because the group has recorded another [incarnation](super::incarnation) of its node.
+//!
+//! ```text
+//! replica ─ a vote request, a response or AmIMember ─▶ any member that knows
+//! replica ◀─ Removed, with a membership that has the other incarnation ─ it stops voting and campaigning
+//! its log is empty, or a quorum has told it ─▶ the shard deletes it, and joins again (shard/rejoining.rs)
+//! ```
+//! The message passes the checks of a removal (`removal.rs`), so a member that has missed the replica's return is not believed.
+//! Earlier releases ignore a `Removed` whose membership contains them.
+
+use super::membership::{Member, MemberRole, Membership};
+use super::{Group, Role};
+use crate::types::{Index, NodeId};
+
+/// Election timeouts between the questions of a replica that has a leader, but no recorded incarnation.
+const UNRECORDED_TIMEOUTS: u32 = 2;
+
+impl Membership {
+    /// Whether the recorded incarnation of `node` is another one.
+    pub(super) fn disowns(&self, node: NodeId, incarnation: u64) -> bool {
+        let recorded = self.incarnations.get(&node);
+        incarnation != 0 && recorded.is_some_and(|&recorded| recorded != incarnation)
+    }
+}
+
+impl Group {
+    /// The newest membership that this replica was told, if that one does not count it.
+    pub(crate) fn disowned_by(&self) -> Option<&Membership> {
+        let told = self.life.farewell()?.newest();
+        let is_current = told.index >= self.membership.index;
+        (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
+    }
+
+    /// The role and address with which an uncounted replica rejoins, once it may be deleted. A replica with entries waits for
+    /// a quorum, because one member may lack them.
+    pub(crate) fn place_to_rejoin(&self) -> Option<Member> {
+        let told = self.disowned_by()?;
+        if self.log.last() > Index::ZERO && !self.life.farewell()?.has_quorum() {
+            return None;
+        }
+        let mut place = told.members.get(&self.node)?.clone();
+        let call = Some(&*self.membership).filter(|call| call.index == Index::ZERO);
+        let Some(named) = call.and_then(|call| call.members.get(&self.node)) else {
+            return Some(place);
+        };
+        // The founding call may name an old address. Any other call names the present one.
+        if told.was_founded_without(&self.membership) {
+            place.address = named.address.clone();
+        }
+        // A learner logs its format when it has the state. One without a format lost its disk on the way to its vote.
+        let is_unfinished =
+            place.role == MemberRole::Learner && told.formats.of(self.node) < self.format;
+        if is_unfinished && named.role == MemberRole::Voter {
+            place.role = MemberRole::Voter;
+        }
+        Some(place)
+    }
+
+    /// Ends a campaign or a leadership that began before the replica knew.
+    pub(super) fn on_disowned(&mut self) {
+        if !matches!(self.role, Role::Follower) {
+            self.become_follower(self.hard_state.term, None);
+        }
+    }
+
+    /// Counts a tick, and returns whether the replica asks all members now. A leader of an earlier release tells nothing.
+    pub(super) fn tick_doubt(&mut self) -> bool {
+        let election = self.limits.election_ticks;
+        let period = if self.disowned_by().is_some() {
+            (election / 3).max(1)
+        } else if self.leader.is_some() && !self.is_confirmed() {
+            UNRECORDED_TIMEOUTS * election
+        } else {
+            return false;
+        };
+        self.doubt = (self.doubt + 1) % period;
+        self.doubt == 0
+    }
+}

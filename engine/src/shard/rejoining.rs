@@ -1,0 +1,130 @@
+//! The return of a replica that its group does not count (`raft/uncounted.rs`).
+//!
+//! ```text
+//! uncounted ─▶ deleted, as after a removal ─▶ joining ─▶ the leader removes the former incarnation ─▶ learner ─▶ its role
+//! ```
+//! The replica serves nothing and is not ready until the last step. Each description on the way has a note with its place.
+//! Otherwise: 1. the node restarts as a learner; 2. no caller asks for its vote; 3. the group stays a voter short.
+
+use super::Shard;
+use super::membership::changed_nodes;
+use super::replica::Replica;
+use super::turn::Turn;
+use crate::events::GroupEvent;
+use crate::raft::effects::Input;
+use crate::raft::joining::Wish;
+use crate::raft::membership::{Member, Membership};
+use crate::raft::message::{Envelope, JoinRefusal, Message};
+use crate::state_machine::GroupError;
+use crate::traits::PeerAddress;
+
+/// What becomes of a replica that its group does not count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Uncounted {
+    Rejoins,
+    /// It waits for an operator.
+    Stays,
+}
+
+impl<P, R> Replica<P, R> {
+    /// The place that this replica asks for without a caller.
+    pub(super) fn rejoins_as(&self) -> Option<&Member> {
+        self.changing.as_ref()?.rejoins_as.as_ref()
+    }
+
+    pub(super) fn is_uncounted(&self) -> bool {
+        self.rejoins_as().is_some() || self.raft.disowned_by().is_some()
+    }
+
+    /// A new or restored replica is on its way to this place. The note stays until the first change after its arrival.
+    pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, place: Member) {
+        if self.raft.has_place(&place) {
+            return;
+        }
+        self.changing().rejoins_as = Some(place.clone());
+        self.stop_serving(turn, GroupError::uncounted());
+        turn.tell(GroupEvent::MembershipChanged {
+            group: self.group,
+            membership: self.raft.shared_membership(),
+            changed: changed_nodes(&Membership::default(), self.raft.membership()),
+        });
+        self.step(turn, Input::Wish(Some(Wish::Join(place))));
+    }
+
+    /// A caller's place replaces the replica's own.
+    pub(super) fn wish_to_join(&mut self, turn: &mut Turn<P, R>, place: Member) {
+        if let Some(own) = &mut self.changing().rejoins_as {
+            own.clone_from(&place);
+        }
+        self.step(turn, Input::Wish(Some(Wish::Join(place))));
+    }
+
+    /// Takes the next step of the diagram, if it is due.
+    pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
+        if let Some(told) = self.raft.disowned_by().cloned() {
+            self.on_uncounted(turn, told);
+        } else if self
+            .rejoins_as()
+            .is_some_and(|place| self.raft.has_place(place))
+        {
+            tracing::info!(group = %self.group, "the group counts this replica again");
+            self.end_rejoin(turn);
+        }
+    }
+
+    fn on_uncounted(&mut self, turn: &mut Turn<P, R>, told: Membership) {
+        if self.failure().is_none() {
+            let remedy = match turn.uncounted {
+                Uncounted::Rejoins => "it rejoins when the other voters have a quorum",
+                Uncounted::Stays => "remove this member, and add it again",
+            };
+            tracing::warn!(group = %self.group, "{}: {remedy}", GroupError::UNCOUNTED);
+            self.stop_serving(turn, GroupError::uncounted());
+        }
+        if turn.uncounted == Uncounted::Rejoins
+            && let Some(place) = self.raft.place_to_rejoin()
+        {
+            self.changing().rejoins_as = Some(place);
+            turn.leaving.insert(self.group, told);
+            turn.out.wants_turn = true;
+        }
+    }
+
+    /// The leader has refused the place. An operator can remove each cause but another role, so the replica asks again.
+    pub(super) fn on_rejoin_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
+        if self.changing().refusal.replace(reason) != Some(reason) {
+            tracing::warn!(group = %self.group, %reason, "the leader refuses this replica's return");
+        }
+        if reason == JoinRefusal::OtherRole || !self.changing().leavers.is_empty() {
+            self.end_rejoin(turn);
+        } else if let Some(place) = self.rejoins_as().cloned() {
+            self.raft.wish_later(Wish::Join(place));
+        }
+    }
+
+    /// A call of Leave has waited until now, because the leader ignores the request of an uncounted replica.
+    fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
+        self.changing().rejoins_as = None;
+        if !self.changing().leavers.is_empty() {
+            self.step(turn, Input::Wish(Some(Wish::Leave)));
+            turn.out.wants_turn = true;
+        }
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    pub(crate) fn with_uncounted(mut self, uncounted: Uncounted) -> Self {
+        self.turn.uncounted = uncounted;
+        self
+    }
+
+    /// The recorded address of the member that this message of the last turn asks to replace.
+    pub(crate) fn displaced_by(&self, envelope: &Envelope) -> Option<&PeerAddress> {
+        if !matches!(envelope.message, Message::Join(_)) {
+            return None;
+        }
+        let replica = self.groups.get(&envelope.group)?;
+        let recorded = replica.raft.membership().members.get(&envelope.from)?;
+        (replica.rejoins_as().is_some() && replica.raft.is_joining()).then_some(&recorded.address)
+    }
+}

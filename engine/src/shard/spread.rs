@@ -1,0 +1,151 @@
+//! The number of groups that a node leads, and its limit. All shards of a node share one [`Spread`].
+//!
+//! The group id selects a [preferred leader](crate::raft::preferred). No function of the id is even for every pattern of ids
+//! and placement, so a node above its limit offers groups to voters below theirs.
+//!
+//! A leadership moves only to a node below its limit, or to a preferred leader that never offers that group. The moves
+//! therefore end. Earlier releases ignore offers, and make none.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use crate::types::{GroupId, NodeId};
+
+/// The unit of shares: a multiple of each number of voters up to 16.
+const WHOLE_GROUP: u64 = 720_720;
+/// A node with fewer replicas has no limit.
+const FEWEST_REPLICAS: usize = 10;
+/// The most offers in a round: each group that moves has no leader for a moment.
+const MOST_OFFERS: usize = 256;
+/// The most offers in a round after one without effect. An offer wakes a quiesced group.
+const MOST_PROBES: usize = 4;
+/// After so many rounds without effect, only one in so many has offers.
+const IDLE_ROUNDS: u64 = 16;
+/// Rounds for which a requested leadership counts as held.
+const CLAIM_ROUNDS: u64 = 2;
+
+/// A group that this node and at least one other could lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Stake {
+    pub voters: u8,
+    pub is_preferred: bool,
+    pub leads: bool,
+    /// The node has given it away for an operator, and takes no other group in its place.
+    pub has_handed_over: bool,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(super) struct Spread {
+    stakes: BTreeMap<GroupId, Stake>,
+    /// The sum of one over the voters, in units of [`WHOLE_GROUP`]. With even placement this is the mean of all nodes.
+    share: u64,
+    preferred: usize,
+    led: usize,
+    handed_over: usize,
+    /// Requested leaderships, with their rounds.
+    claims: BTreeMap<GroupId, u64>,
+    /// Leaderships that these nodes transferred without a request: for an operator, a drain or a sick disk. They are not
+    /// offered, and cause no offers.
+    entrusted: BTreeMap<GroupId, NodeId>,
+    /// This round's offers that no shard has taken yet.
+    offers: Vec<GroupId>,
+    last_offer: u32,
+    round: u64,
+    /// The round in which the surplus may last have changed.
+    changed_in: u64,
+}
+
+impl Spread {
+    pub(super) fn set(&mut self, group: GroupId, stake: Option<Stake>) {
+        let old = match stake {
+            Some(stake) => self.stakes.insert(group, stake),
+            None => self.stakes.remove(&group),
+        };
+        if old == stake {
+            return;
+        }
+        self.changed_in = self.round;
+        if let Some(old) = old {
+            self.share -= WHOLE_GROUP / u64::from(old.voters);
+            self.preferred -= usize::from(old.is_preferred);
+            self.led -= usize::from(old.leads);
+            self.handed_over -= usize::from(old.has_handed_over);
+        }
+        if let Some(stake) = stake {
+            self.share += WHOLE_GROUP / u64::from(stake.voters);
+            self.preferred += usize::from(stake.is_preferred);
+            self.led += usize::from(stake.leads);
+            self.handed_over += usize::from(stake.has_handed_over);
+        }
+        if stake.is_some_and(|stake| stake.leads) {
+            self.claims.remove(&group);
+        } else {
+            self.entrusted.remove(&group);
+        }
+    }
+
+    /// Reserves room for an offered leadership, if the node has some.
+    pub(super) fn claim_offered(&mut self, group: GroupId) -> bool {
+        let has_room = self.led + self.handed_over + self.claims.len() < self.limit();
+        self.claims.extend(has_room.then_some((group, self.round)));
+        has_room
+    }
+
+    /// The same for a group that prefers this node. Other groups make room for it.
+    pub(super) fn claim_preferred(&mut self, group: GroupId) -> bool {
+        if self.preferred > self.limit() {
+            return self.claim_offered(group);
+        }
+        self.claims.insert(group, self.round);
+        true
+    }
+
+    pub(super) fn on_transfer(&mut self, group: GroupId, from: NodeId) {
+        if !self.claims.contains_key(&group) && self.stakes.contains_key(&group) {
+            self.entrusted.insert(group, from);
+        }
+    }
+
+    /// A node wants to lead again, or has restarted: its transfers no longer bind.
+    pub(super) fn release(&mut self, node: NodeId) {
+        self.entrusted.retain(|_, from| *from != node);
+        self.changed_in = self.round;
+    }
+
+    /// Chooses the next offers. The groups take turns.
+    pub(super) fn begin_round(&mut self) {
+        let most = match self.round - self.changed_in {
+            0 => MOST_OFFERS,
+            idle if idle < IDLE_ROUNDS || idle.is_multiple_of(IDLE_ROUNDS) => MOST_PROBES,
+            _ => 0,
+        };
+        self.round += 1;
+        self.claims.retain(|_, at| self.round - *at < CLAIM_ROUNDS);
+        let limit = self.limit();
+        let own = self.led.saturating_sub(self.entrusted.len());
+        let last = GroupId(self.last_offer);
+        let later = self.stakes.range((Excluded(last), Unbounded));
+        self.offers = (later.chain(self.stakes.range(..=last)))
+            .filter(|(group, stake)| stake.leads && !self.entrusted.contains_key(group))
+            .filter(|(_, stake)| !stake.is_preferred || self.preferred > limit)
+            .map(|(group, _)| *group)
+            .take(own.saturating_sub(limit).min(most))
+            .collect();
+        self.last_offer = self.offers.last().unwrap_or(&last).0;
+    }
+
+    pub(super) fn take_offers(&mut self, is_here: impl Fn(GroupId) -> bool) -> Vec<GroupId> {
+        self.offers
+            .extract_if(.., |group| is_here(*group))
+            .collect()
+    }
+
+    /// A quarter above the share, so that a nearly even cluster keeps its preferred leaders.
+    fn limit(&self) -> usize {
+        if self.stakes.len() < FEWEST_REPLICAS {
+            return usize::MAX;
+        }
+        usize::try_from((5 * self.share).div_ceil(4 * WHOLE_GROUP)).unwrap_or(usize::MAX)
+    }
+}
