@@ -10,6 +10,7 @@ mod clients;
 mod commands;
 mod console;
 mod control_plane;
+mod controller;
 mod corruption;
 mod damaged_snapshot;
 mod dev;

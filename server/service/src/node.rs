@@ -215,7 +215,7 @@ impl Node {
         records.admit_peers(&transport);
         transport.find_peers(settings.join.clone());
         let about = about(config, &log, &clients, &transport);
-        let events = Arc::new(EventHub::new(config.node));
+        let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         events.left_to(left_groups(&log, config.node));
         let mut waking = JoinSet::new();
         waking.spawn(events.waking());
@@ -228,7 +228,12 @@ impl Node {
             events: events.clone(),
             connections: events.clone(),
         };
-        let host = Arc::new(Host::start(
+        // As in etcd, an operator replaces a wiped member.
+        let start = match settings.mode.member() {
+            Some(_) => Host::start_without_rejoins,
+            None => Host::start,
+        };
+        let host = Arc::new(start(
             engine_config(config, log.incarnation(), &memory),
             parts,
         )?);
@@ -271,7 +276,7 @@ impl Node {
             watching.spawn(shipper.run(closer));
         }
         watching.spawn(console.clone().run());
-        watching.spawn(readiness.catch_up(parts.events.clone()));
+        watching.spawn(readiness.run(parts.clone()));
         let figures = Telemetry {
             metrics: page,
             requests,

@@ -4,12 +4,13 @@
 //! since subscribing and publishing hold one lock; a watcher that cannot keep up loses its place
 //! in a bounded ring ([`feed`]) and is told how much it lost; it slows nobody, and many do not either.
 
+pub(crate) mod admission;
 mod directory;
 pub mod feed;
 pub(crate) mod standing;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -17,6 +18,7 @@ use feed::{Feed, Watcher};
 use multiraft_engine::events::{EventSink, GroupEvent, SnapshotEvent};
 use multiraft_engine::host::ConnectionSink;
 use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress};
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_proto::console::Leadership;
@@ -36,6 +38,8 @@ const MOST_LEADERS: usize = 16;
 /// See the module's documentation.
 pub struct EventHub {
     node: NodeId,
+    /// The incarnation of the node's data. A hub without one withholds no event.
+    incarnation: Option<u64>,
     present: Mutex<NodeState>,
     feed: Arc<Feed>,
     /// Signals an addition to [`NodeState::newly_connected`].
@@ -58,9 +62,17 @@ struct NodeState {
     replays: BTreeMap<GroupId, standing::Replay>,
     /// The number of the newest replay.
     last_replay: u64,
+    unadmitted: BTreeMap<GroupId, admission::Unadmitted>,
+    /// The replicas whose groups have recorded another incarnation of this node.
+    uncounted: BTreeSet<GroupId>,
 }
 
 impl NodeState {
+    fn end_service(&mut self, group: GroupId) {
+        self.replays.remove(&group);
+        self.unadmitted.remove(&group);
+    }
+
     /// A connection that was up is so no more.
     fn end_connection(&mut self, node: NodeId, kind: ConnectionKind, address: &PeerAddress) {
         let Entry::Occupied(mut entry) = self.connections.entry((node, kind)) else {
@@ -124,6 +136,7 @@ impl EventHub {
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
+            incarnation: None,
             present: Mutex::default(),
             feed: Arc::default(),
             connecting: Notify::new(),
@@ -157,7 +170,11 @@ impl EventHub {
     /// The present state, and all that happens from then on.
     pub fn subscribe(&self) -> (Vec<Event>, Watcher) {
         let present = self.present.lock();
-        let groups = present.groups.values().flat_map(|group| {
+        let groups = present
+            .groups
+            .iter()
+            .filter(|(group, _)| !present.withholds(**group));
+        let groups = groups.flat_map(|(_, group)| {
             group
                 .members
                 .iter()
@@ -251,8 +268,9 @@ impl EventSink for EventHub {
                     let changed = nodes.map(|&node| membership_changed(group, node));
                     let kinds = std::iter::once(Kind::MemberReady(ready)).chain(changed);
                     let members: Vec<Event> = kinds.map(|kind| stamped(now, kind)).collect();
+                    self.on_loaded(&mut present, group, &membership);
                     for event in &members {
-                        self.feed.publish(event.clone());
+                        self.publish_state(&present, group, event.clone());
                     }
                     let known = present.groups.entry(group).or_default();
                     (known.members, known.membership) = (members, membership);
@@ -263,9 +281,12 @@ impl EventSink for EventHub {
                     membership,
                     changed,
                 } => {
+                    if self.is_recorded_in(&membership) {
+                        self.on_admitted(&mut present, group, now);
+                    }
                     for node in changed {
-                        self.feed
-                            .publish(stamped(now, membership_changed(group, node)));
+                        let event = stamped(now, membership_changed(group, node));
+                        self.publish_state(&present, group, event);
                     }
                     let known = present.groups.entry(group).or_default();
                     let members = &mut known.members;
@@ -296,10 +317,14 @@ impl EventSink for EventHub {
                     let event = stamped(now, Kind::LeaderUpdated(updated));
                     known.note_leader(term, leader, now);
                     known.leader = Some((term, leader, event.clone()));
-                    self.feed.publish(event);
+                    self.publish_state(&present, group, event);
+                    if leader == Some(self.node) {
+                        self.on_admitted(&mut present, group, now);
+                    }
                 }
                 GroupEvent::Left { group } => {
-                    present.replays.remove(&group);
+                    present.end_service(group);
+                    present.uncounted.remove(&group);
                     let known = present.groups.remove(&group).unwrap_or_default();
                     let mut members = known.membership.members.keys();
                     if members.any(|&node| node != self.node) {
@@ -308,8 +333,11 @@ impl EventSink for EventHub {
                         present.left.remove(&group); // nobody has it
                     }
                 }
-                GroupEvent::Halted { group, .. } => {
-                    present.replays.remove(&group);
+                GroupEvent::Halted { group, error } => {
+                    present.end_service(group);
+                    if error == GroupError::uncounted() {
+                        present.uncounted.insert(group);
+                    }
                     let members = &mut present.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
                 }

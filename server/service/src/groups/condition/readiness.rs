@@ -1,4 +1,4 @@
-//! Whether a node has caught up since its start, and whether a seat has made up for its lost disk.
+//! Whether a node has caught up since its start, and whether it has made up for a lost disk.
 //!
 //! A rolling update or a drain stops the next node as soon as this one is ready. If this one is still behind, its groups
 //! then take no writes until it has caught up.
@@ -7,23 +7,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use multiraft_engine::state_machine::GroupError;
 use multiraft_server_cluster::internal::seats::{Unhealed, check_healed};
 use multiraft_transport::credentials::SEAT_STRIDE;
 
 use crate::config::Identity;
 use crate::groups::events::EventHub;
+use crate::groups::events::admission::Unadmitted;
 use crate::groups::events::standing::Standing;
 use crate::groups::{Backend, NodeParts};
 
 /// The longest wait. A group without a quorum must not keep a node from being ready for good.
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
 const LOOK_PERIOD: Duration = Duration::from_millis(50);
+/// How long `member_ready` waits for a first response from the group. It exceeds the transport's pause between two dials.
+const LONELY_WAIT: Duration = Duration::from_secs(5);
+const LONELY_PERIOD: Duration = Duration::from_millis(500);
 
 /// Each part starts as false, and changes once.
 #[derive(Default)]
 pub(crate) struct Readiness {
     has_caught_up: AtomicBool,
     is_healed: AtomicBool,
+    /// The node has run for [`LONGEST_WAIT`].
+    is_established: AtomicBool,
 }
 
 impl Readiness {
@@ -35,12 +42,56 @@ impl Readiness {
             }
             self.is_healed.store(true, Ordering::Relaxed);
         }
-        (!self.has_caught_up.load(Ordering::Relaxed)).then(|| "CATCHING_UP".to_owned())
+        let doubts = node.events.doubts();
+        if let Some(group) = doubts.uncounted.first() {
+            let (count, cause) = (doubts.uncounted.len(), GroupError::UNCOUNTED);
+            return Some(format!(
+                "REJOINING: group {group} (1 of {count}): {cause}\n"
+            ));
+        }
+        if !self.has_caught_up.load(Ordering::Relaxed) {
+            return Some("CATCHING_UP".to_owned());
+        }
+        if node.gate.backend().records().is_enrolled() {
+            return None; // its disk is the one that its peers know
+        }
+        let mut unadmitted = doubts.unadmitted.into_iter();
+        let (group, _) =
+            unadmitted.find(|(_, replica)| self.waits_for(*replica, doubts.has_admitted))?;
+        Some(format!(
+            "NOT_ADMITTED: no leader of group {group} has admitted this replica: check that the other members run this release, \
+             and that no other process has this node's id\n"
+        ))
+    }
+
+    /// A new group must not take a serving node out of its load balancer.
+    fn waits_for(&self, replica: Unadmitted, has_admitted: bool) -> bool {
+        let waited = replica.since.elapsed();
+        let is_new = !self.is_established.load(Ordering::Relaxed);
+        (replica.is_withheld && (is_new || waited > 2 * LONELY_WAIT))
+            || (!has_admitted && waited < LONGEST_WAIT)
+    }
+
+    /// Follows the node's replicas, until it is dropped.
+    pub async fn run(self: Arc<Self>, node: NodeParts) {
+        let aging = async {
+            tokio::time::sleep(LONGEST_WAIT).await;
+            self.is_established.store(true, Ordering::Relaxed);
+        };
+        let releasing = async {
+            loop {
+                tokio::time::sleep(LONELY_PERIOD).await;
+                if !node.transport.has_twin() {
+                    node.events.release_lonely(LONELY_WAIT);
+                }
+            }
+        };
+        tokio::join!(self.catch_up(&node.events), aging, releasing);
     }
 
     /// Waits for the replicas that the node has now, at most [`LONGEST_WAIT`].
-    pub async fn catch_up(self: Arc<Self>, events: Arc<EventHub>) {
-        if tokio::time::timeout(LONGEST_WAIT, all_current(&events))
+    async fn catch_up(&self, events: &EventHub) {
+        if tokio::time::timeout(LONGEST_WAIT, all_current(events))
             .await
             .is_err()
         {

@@ -49,8 +49,7 @@ impl EventHub {
 
     /// Who leads a group, as known here.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
-        let present = self.present.lock();
-        present.groups.get(&group)?.leader.as_ref()?.1
+        self.present.lock().leader(group)
     }
 
     /// The last leaders of a group, the newest first.

@@ -7,7 +7,7 @@
 //! 3. it accepts a watch without credentials; 4. that watch receives all later writes. The replica's own commit index is no
 //! measure, because it is not stored with every write (thesis §3.8).
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::types::GroupId;
@@ -63,11 +63,10 @@ impl EventHub {
     /// The replays of the replicas that know a leader.
     pub(crate) fn led_replays(&self) -> Vec<(GroupId, Replay)> {
         let present = self.present.lock();
-        let leader = |group| present.groups.get(group)?.leader.as_ref()?.1;
         let led = present
             .replays
             .iter()
-            .filter(|(group, _)| leader(*group).is_some());
+            .filter(|(group, _)| present.leader(**group).is_some());
         led.map(|(group, replay)| (*group, *replay)).collect()
     }
 
@@ -78,9 +77,13 @@ impl EventHub {
 
     /// The replica has applied a read index that was requested during this replay.
     pub(crate) fn end_replay(&self, group: GroupId, replay: Replay) {
-        let replays = &mut self.present.lock().replays;
-        if replays.get(&group) == Some(&replay) {
-            replays.remove(&group);
+        let is_witness = self.standing(group) == Standing::Witness; // it has asked no leader
+        let mut present = self.present.lock();
+        if present.replays.get(&group) == Some(&replay) {
+            present.replays.remove(&group);
+            if !is_witness {
+                self.on_admitted(&mut present, group, SystemTime::now());
+            }
         }
     }
 }

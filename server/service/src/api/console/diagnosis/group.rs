@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use bytesize::ByteSize;
+use multiraft_engine::state_machine::GroupError;
 use multiraft_proto::admin::follower_status::State;
 use multiraft_proto::admin::{GroupStatus, NodeCondition};
 use multiraft_proto::cluster::GroupRecord;
@@ -16,6 +17,12 @@ use super::{
 };
 use crate::api::console::directory::Directory;
 use crate::config::{is_at_quota, is_near_quota};
+
+const REJOINS: &str = "Wait: the replica rejoins when the other voters have a quorum, and no other process has its node's id. A member of `multiraft etcd` must be removed and added again.";
+
+fn is_uncounted(status: &GroupStatus) -> bool {
+    status.failure.ends_with(GroupError::UNCOUNTED)
+}
 
 /// The first replica is the best informed.
 pub fn of_group(
@@ -151,6 +158,10 @@ impl Group<'_> {
         if node.condition() == NodeCondition::Failed {
             return Some((format!("node {id} has failed"), start(id, self.nodes)));
         }
+        if self.status(id).is_some_and(is_uncounted) {
+            let cause = format!("the data directory of node {id} was wiped or replaced");
+            return Some((cause, remedy(REJOINS, "")));
+        }
         (node.silence.is_empty() && self.status(id).is_none()).then(|| {
             let cause = format!("node {id} tells of no replica of it");
             if self.record().is_some_and(|record| !record.is_pinned) {
@@ -252,6 +263,9 @@ impl Group<'_> {
         {
             return None;
         }
+        if self.status(node).is_some_and(is_uncounted) {
+            return None; // reported as damage
+        }
         if let Some((cause, back)) = self.absence(node) {
             let remedies =
                 self.remedies(back, node, &format!("Only if node {node} is lost for good"));
@@ -312,6 +326,10 @@ impl Group<'_> {
 
     fn damage(&self, replica: &Replica) -> Option<Problem> {
         let (node, failure) = (replica.node_id, &replica.status.as_ref()?.failure);
+        if replica.status.as_ref().is_some_and(is_uncounted) {
+            let cause = format!("Node {node} has no vote: {}.", GroupError::UNCOUNTED);
+            return Some(self.problem(Health::Damaged, cause, vec![remedy(REJOINS, "")]));
+        }
         let (cause, advice) = if !failure.is_empty() {
             (
                 format!("The replica on node {node} serves nothing: {failure}."),

@@ -1,0 +1,169 @@
+//! The calls of a controller that bootstraps each node at every start, also on an empty volume.
+
+use multiraft_proto::node::event::Event as Kind;
+use multiraft_proto::node::member_config::Role;
+use multiraft_proto::node::node_client::NodeClient;
+use multiraft_proto::node::{GroupConfig, LeaveRequest};
+
+use crate::support::cli::{multiraft, until};
+use crate::support::load::{put_soon, read};
+use crate::support::pages::{page, until_page};
+use crate::support::watching::Watcher;
+use crate::support::{Cluster, Process, bootstrap, group_status, wait};
+
+/// Founds a group with node 1 in this role. Returns when all members have applied a change that follows its record.
+async fn found(cluster: &Cluster, group_id: u32, role: Role) -> GroupConfig {
+    let mut members = cluster.members();
+    members[0].role = role.into();
+    let call = GroupConfig { group_id, members };
+    for node in &cluster.nodes {
+        bootstrap(node, call.clone()).await.unwrap();
+    }
+    for node in &cluster.nodes {
+        ready(&Watcher::start(node).await, group_id).await;
+    }
+    for node in &cluster.nodes {
+        wait::until("the formats are logged", async || {
+            let format = group_status(node, group_id).await.unwrap().command_format;
+            wait::require(format > 1, format)
+        })
+        .await;
+    }
+    for node in &cluster.nodes[1..] {
+        put_soon(node, group_id, "k", "v").await;
+    }
+    call
+}
+
+async fn ready(watcher: &Watcher, group: u32) {
+    let is_ready =
+        |kind: &Kind| matches!(kind, Kind::MemberReady(ready) if ready.group_id == group);
+    watcher
+        .first("member_ready", |kind| is_ready(kind).then_some(()))
+        .await;
+}
+
+fn wipe(node: &mut Process) {
+    node.kill();
+    std::fs::remove_dir_all(&node.data_dir).unwrap();
+    node.start();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wiped_node_is_ready_when_it_has_its_roles_again() {
+    let mut cluster = Cluster::start(3);
+    let calls: [_; 3] = tokio::join!(
+        found(&cluster, 1, Role::Member),
+        found(&cluster, 2, Role::Witness),
+        found(&cluster, 3, Role::Observer),
+    )
+    .into();
+    wipe(&mut cluster.nodes[0]);
+    let node = &cluster.nodes[0];
+    let watcher = Watcher::start(node).await;
+    for call in &calls {
+        bootstrap(node, call.clone()).await.unwrap();
+    }
+    for call in calls {
+        ready(&watcher, call.group_id).await;
+        let status = group_status(node, call.group_id).await.unwrap();
+        assert!(
+            status.membership_index > 0 && status.failure.is_empty(),
+            "{status:?}"
+        );
+        assert_eq!(status.members, call.members);
+        bootstrap(node, call).await.unwrap();
+    }
+    assert_eq!(read(node, 3).await["k"], "v");
+    until_page(node, "/readyz", "ok\n").await;
+    cluster.nodes[1].kill();
+    put_soon(&cluster.nodes[0], 1, "l", "v").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wiped_node_without_a_quorum_says_why_and_goes_on_after_a_restart() {
+    let mut cluster = Cluster::start(3);
+    let calls = tokio::join!(
+        found(&cluster, 1, Role::Member),
+        found(&cluster, 2, Role::Member)
+    );
+    cluster.nodes[1].kill();
+    wipe(&mut cluster.nodes[0]);
+    let node = &cluster.nodes[0];
+    for call in [calls.0, calls.1] {
+        bootstrap(node, call).await.unwrap();
+    }
+    until_page(node, "/readyz", "REJOINING: group 1 (1 of 2)").await;
+    assert!(node.log().contains("the group does not count this replica"));
+    until("top names the cause", || {
+        let (_, shown) = multiraft(&[&cluster.nodes[2]], &["top"]);
+        (shown.contains("wiped"), shown)
+    })
+    .await;
+
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    until_page(&cluster.nodes[0], "/readyz", "REJOINING").await;
+    let mut client = NodeClient::new(cluster.nodes[0].channel().await);
+    let leaving = tokio::spawn(async move { client.leave(LeaveRequest { group_id: 2 }).await });
+    cluster.nodes[1].start();
+    leaving.await.unwrap().unwrap();
+    assert_eq!(
+        group_status(&cluster.nodes[2], 2)
+            .await
+            .unwrap()
+            .members
+            .len(),
+        2
+    );
+    until_page(&cluster.nodes[0], "/readyz", "ok\n").await;
+    cluster.nodes[2].kill();
+    assert_eq!(read(&cluster.nodes[0], 1).await["k"], "v");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_process_that_has_the_connections_does_not_replace_a_live_member() {
+    let mut cluster = Cluster::start(3);
+    let call = found(&cluster, 1, Role::Member).await;
+    let before = group_status(&cluster.nodes[1], 1)
+        .await
+        .unwrap()
+        .membership_index;
+    cluster.nodes[0].freeze();
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    cluster.nodes[2].start();
+    let mut second = Process::new(
+        1,
+        cluster.nodes[0].data_dir.with_file_name("second"),
+        Vec::new(),
+    );
+    second.start();
+    bootstrap(&second, call).await.unwrap();
+    until_page(&second, "/readyz", "REJOINING").await;
+    cluster.nodes[0].signal("-CONT");
+    let sightings = || {
+        second
+            .log()
+            .matches("another process runs with this node's id")
+            .count()
+    };
+    until("the member is seen", || (sightings() > 0, second.log())).await;
+    cluster.nodes[1].start();
+    put_soon(&cluster.nodes[1], 1, "l", "v").await;
+    let seen = sightings();
+    until("the member is seen again", || {
+        (sightings() > seen + 1, second.log())
+    })
+    .await;
+    assert!(page(&second, "/readyz").contains("REJOINING"));
+    assert_eq!(
+        group_status(&cluster.nodes[1], 1)
+            .await
+            .unwrap()
+            .membership_index,
+        before
+    );
+    second.kill();
+    assert_eq!(read(&cluster.nodes[0], 1).await["l"], "v");
+}
