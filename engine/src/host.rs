@@ -53,7 +53,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
-use crate::shard::{Fetch, Shard, ShardInput, TurnEffects, Uncounted};
+use crate::shard::{Fetch, PeerBudget, Shard, ShardInput, TurnEffects, Uncounted};
 use crate::snapshot::{SnapshotStore, forget};
 use crate::start::{forget_left, load};
 use crate::state_machine::{GroupError, StateMachine};
@@ -134,6 +134,7 @@ struct Inner<M: StateMachine> {
     waiting: Mutex<BTreeMap<GroupId, usize>>,
     /// For proposals of clients here.
     budget: Arc<Budget>,
+    peer_budget: Arc<PeerBudget>,
     metrics: Metrics,
     /// Where the clients' tasks run, if the host was started there and the runtime has threads of its own.
     runtime: Option<Handle>,
@@ -181,6 +182,7 @@ impl<M: StateMachine> Host<M> {
             leading: Leading::default(),
             waiting: Mutex::default(),
             budget: Budget::new(config.queue_bytes),
+            peer_budget: Arc::default(),
             metrics: Metrics::default(),
             runtime: Handle::try_current()
                 .ok()
@@ -199,6 +201,7 @@ impl<M: StateMachine> Host<M> {
             Shard::new(id, inner.config.clone(), log, keeps_state, seed)
                 .with_uncounted(uncounted)
                 .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
+                .with_peer_budget(Arc::clone(&inner.peer_budget))
         };
         let mut shards: Vec<_> = (0..inner.config.shards).map(new_shard).collect();
         Shard::form_node(&mut shards);
@@ -262,6 +265,8 @@ impl<M: StateMachine> Host<M> {
 
     /// Asks for a snapshot of a group's state here, if anything was applied since the last one. Whether
     /// it was made shows in the group's status and events.
+    ///
+    /// With [`StateMachine::keeps_state`], the file is deleted 15 s later if another voter has the data.
     pub fn make_snapshot(&self, group: GroupId) {
         if (self.inner.push(group, ShardInput::MakeSnapshot(group))).is_err() {
             tracing::debug!(%group, "a snapshot while stopping");
@@ -287,6 +292,12 @@ impl<M: StateMachine> Host<M> {
     /// Asks for [`Shard::shorten_log`]. A group that is moving to another shard ignores the request.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         self.add_chore(group, Chore::ShortenLog(kept));
+    }
+
+    /// The node's budget for entries that only lagging peers need.
+    #[doc(hidden)]
+    pub fn peer_budget(&self) -> &PeerBudget {
+        &self.inner.peer_budget
     }
 
     /// Asks for [`Shard::discard`]. A group that is moving to another shard ignores the request.

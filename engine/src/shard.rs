@@ -17,6 +17,7 @@ mod fetches;
 mod joining;
 mod membership;
 mod moving;
+mod peer_budget;
 mod preferred;
 mod refill;
 mod rejoining;
@@ -24,6 +25,7 @@ mod removal;
 mod replica;
 mod replicas;
 mod requests;
+mod retention;
 mod run_queue;
 mod snapshots;
 mod spread;
@@ -40,6 +42,8 @@ pub use self::effects::{
 pub use self::fetches::{Fetch, Fetched};
 pub use self::moving::Moved;
 use self::moving::Moving;
+#[doc(hidden)]
+pub use self::peer_budget::{Backlog, PeerBudget};
 pub(crate) use self::rejoining::Uncounted;
 use self::removal::{Forgetting, Removing};
 use self::replica::Replica;
@@ -295,7 +299,7 @@ impl<P, R> Shard<P, R> {
                 }
             }
             ShardInput::SnapshotReceived(envelope) => self.on_snapshot_received(envelope),
-            ShardInput::MakeSnapshot(group) => self.with(group, Replica::save),
+            ShardInput::MakeSnapshot(group) => self.with(group, Replica::save_on_request),
             ShardInput::BeginSnapshot(group) => self.on_begin_save(group),
             ShardInput::GiveUp(group) => self.with(group, Replica::on_give_up),
             ShardInput::Durable(ticket) => self.on_durable(ticket),

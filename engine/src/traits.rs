@@ -136,6 +136,12 @@ pub trait Log: Send + Sync + 'static {
         max_bytes: usize,
     ) -> Result<Vec<Block>, LogError>;
 
+    /// The disk space of a group's entries from `first` to `last`, if the log knows it without reading them.
+    #[doc(hidden)]
+    fn stored_bytes(&self, _group: GroupId, _first: Index, _last: Index) -> Option<u64> {
+        None
+    }
+
     /// All groups found when the log was opened. Taken once, before the first append.
     fn take_stored_groups(&self) -> Vec<StoredGroup>;
 

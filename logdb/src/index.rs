@@ -106,6 +106,17 @@ impl Group {
         self.spans.iter().skip(start)
     }
 
+    /// The bytes of the blocks that end from `first` to `last`. The walk covers these blocks or the others, whichever are fewer.
+    pub(crate) fn bytes_between(&self, first: LogIndex, last: LogIndex) -> u64 {
+        let start = self.spans.partition_point(|s| s.last < first);
+        let end = self.spans.partition_point(|s| s.last <= last).max(start);
+        if end - start <= self.spans.len() / 2 {
+            return self.spans.range(start..end).map(span_bytes).sum();
+        }
+        let others = self.spans.range(..start).chain(self.spans.range(end..));
+        self.entry_bytes - others.map(span_bytes).sum::<u64>()
+    }
+
     /// The term of an entry, or of the one compacted last; zero if it is not known.
     pub(crate) fn term_of(&self, index: LogIndex) -> Term {
         match self.spans_from(index).next() {

@@ -523,6 +523,11 @@ impl Log for LogDb {
         state::load_all(group, &found)
     }
 
+    fn stored_bytes(&self, group: GroupId, first: Index, last: Index) -> Option<u64> {
+        let state = self.shared.state.lock();
+        Some(state.index.group(group)?.bytes_between(first, last))
+    }
+
     fn take_stored_groups(&self) -> Vec<StoredGroup> {
         std::mem::take(&mut self.shared.state.lock().stored)
     }

@@ -203,6 +203,11 @@ impl Progress {
         }
     }
 
+    /// Whether it is being sent a snapshot, or cannot go on from a log that begins after `floor`.
+    pub(crate) fn awaits_snapshot(&self, floor: Index) -> bool {
+        matches!(self.state, ProgressState::Snapshot(_)) || self.needed() < Some(floor)
+    }
+
     /// Whether nothing may be sent now.
     pub fn is_paused(&self) -> bool {
         self.paused || matches!(self.state, ProgressState::Snapshot(_))

@@ -350,15 +350,20 @@ impl Group {
 
     /// Behind this entry a living peer still needs the log, or will when it has the snapshot that it gets.
     pub fn needed_by_peers(&self) -> Index {
-        let Role::Leader(leader) = &self.role else {
-            return Index(u64::MAX);
-        };
-        let since = leader
-            .ticks
-            .saturating_sub(self.limits.election_ticks.into());
-        let living = leader.peers.values().filter(|p| p.is_heard_since(since));
-        let needed = living.filter_map(Progress::needed);
+        let needed = self.live_peers(1).filter_map(Progress::needed);
         needed.min().unwrap_or(Index(u64::MAX))
+    }
+
+    /// The peers that have responded to this leader within so many election timeouts.
+    pub(crate) fn live_peers(&self, elections: u32) -> impl Iterator<Item = &Progress> {
+        let now = if let Role::Leader(leader) = &self.role {
+            leader.ticks
+        } else {
+            0
+        };
+        let silence = u64::from(elections) * u64::from(self.limits.election_ticks);
+        let peers = self.progress().map(|(_, peer)| peer);
+        peers.filter(move |peer| peer.is_heard_since(now.saturating_sub(silence)))
     }
 
     /// Drops all durable entries from memory; returns the bytes that stay.

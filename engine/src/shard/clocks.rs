@@ -168,6 +168,7 @@ impl<P, R> Shard<P, R> {
         awake.shrink_to(4 * awake.len());
         self.ask_for_leads();
         self.offer_leads();
+        self.maybe_sweep();
         let turn = &self.turn;
         let is_due = turn
             .ticks

@@ -11,6 +11,7 @@ use super::clocks::Clock;
 use super::membership::PlacedChange;
 use super::moving::Work;
 use super::requests::{Proposal, Question, Reader};
+use super::retention::Retention;
 use super::snapshots::{ReplicaSource, Snapshots};
 use super::turn::Turn;
 use super::{Answer, BatchInFlight, Writes};
@@ -38,6 +39,7 @@ pub(super) struct Replica<P, R> {
     pub(super) handed_out: Index,
     pub(super) changing: Option<Box<Changing<P>>>,
     pub(super) snapshots: Snapshots,
+    pub(super) retention: Retention,
     /// Of its proposals, as counted last.
     pub(super) uncommitted_bytes: usize,
     /// That the apply stage has of it, as counted last.
@@ -59,6 +61,8 @@ pub(super) struct Replica<P, R> {
 impl<P, R> Replica<P, R> {
     pub(super) fn new(group: GroupId, raft: Group, newest: Option<Snapshot>) -> Self {
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
+        let mut retention = Retention::default();
+        retention.on_file(snapshots.index());
         Self {
             group,
             raft,
@@ -69,6 +73,7 @@ impl<P, R> Replica<P, R> {
             handed_out: Index::ZERO,
             changing: None,
             snapshots,
+            retention,
             uncommitted_bytes: 0,
             applying_bytes: 0,
             kept: Kept::default(),
@@ -165,6 +170,9 @@ impl<P, R> Replica<P, R> {
         self.on_effects(turn, effects);
         self.follow_without_state(turn);
         self.changing.take_if(|changing| changing.is_over());
+        if self.retains(turn) {
+            turn.retaining.insert(self.group);
+        }
         self.set_clock(turn);
     }
 

@@ -27,9 +27,6 @@ use crate::types::{GroupId, Index};
 /// Election timeouts after a snapshot that could not be made until it is tried again.
 const RETRY_ELECTIONS: u64 = 10;
 
-/// So often in a row the log is not compacted as far as it could be, for a peer that is catching up.
-const MOST_HELD: u32 = 10;
-
 /// What a shard knows of a replica's snapshots.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
@@ -43,8 +40,8 @@ pub(super) struct Snapshots {
     not_before: u64,
     /// Bytes of entries handed to the apply stage since the newest, or since the last flush.
     bytes: u64,
-    /// How often in a row a peer has kept the log from being compacted.
-    held: u32,
+    /// The last flush deletes the files before this index.
+    deletes_before: Index,
     /// A peer needs one that covers this entry.
     wanted: Index,
     /// The log is to be compacted now, and to keep so many entries.
@@ -159,6 +156,7 @@ impl<P, R> Replica<P, R> {
 
     /// A snapshot that is durable here.
     pub(super) fn take_as_newest(&mut self, snapshot: Snapshot) {
+        self.retention.on_file(snapshot.index);
         if snapshot.index > self.snapshots.index() {
             self.snapshots.newest = Some(snapshot);
         }
@@ -170,6 +168,11 @@ impl<P, R> Replica<P, R> {
         let configuration = self.raft.configuration();
         let mut others = configuration.halves().into_iter().flatten();
         others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
+    }
+
+    /// Whether the state needs no snapshot file: it survives a restart, and a peer can replace it.
+    pub(super) fn only_flushes(&self, turn: &Turn<P, R>) -> bool {
+        turn.keeps_state && self.has_heirs()
     }
 
     /// Whether the core and the state machine agree on who belongs to the group.
@@ -193,7 +196,7 @@ impl<P, R> Replica<P, R> {
         let is_bare = self.snapshots.index() < self.raft.log().first().prev() && !self.has_heirs();
         let is_long = applying.0.saturating_sub(covered.0) >= turn.config.snapshot_entries
             || bytes >= turn.config.snapshot_bytes;
-        let only_flushes = || turn.keeps_state && self.has_heirs();
+        let only_flushes = || self.only_flushes(turn);
         let is_cheap =
             || only_flushes() || is_worth_saving(bytes, (turn.snapshot_bytes)(self.group));
         let is_due = is_bare
@@ -205,7 +208,7 @@ impl<P, R> Replica<P, R> {
         // group, for which there is always something to flush, its peer from getting one.
         let is_next = is_wanted && self.snapshots.was_kept;
         if is_due && !is_next && only_flushes() {
-            self.keep(turn);
+            self.flush(turn, self.next_log_start());
         } else if is_due || is_wanted {
             self.save(turn);
         }
@@ -219,7 +222,7 @@ impl<P, R> Replica<P, R> {
             self.compact(turn, Index(log.applied().0.saturating_sub(kept)));
         } else {
             self.snapshots.shorten_to = Some(kept);
-            if is_durable && !(turn.keeps_state && self.has_heirs()) {
+            if is_durable && !self.only_flushes(turn) {
                 self.compact_behind(turn, self.snapshots.index());
             } else {
                 self.maybe_save(turn);
@@ -236,21 +239,35 @@ impl<P, R> Replica<P, R> {
         (is_open && has_state && is_settled).then(|| self.raft.log().applying())
     }
 
-    /// Has the state machine make durable all that is handed to the apply stage: then the log can go.
-    fn keep(&mut self, turn: &mut Turn<P, R>) {
+    /// The entry after which the log begins, once a requested shortening is done.
+    fn next_log_start(&self) -> Index {
+        let (log, kept) = (self.raft.log(), self.snapshots.shorten_to);
+        let end = Index(kept.map_or(0, |kept| log.applying().0.saturating_sub(kept)));
+        log.first().prev().max(end.min(self.first_need()))
+    }
+
+    /// Has the state machine make durable all that is handed to the apply stage: then the log can go. The snapshot files
+    /// before `begin` are deleted, and nobody is offered them from now on.
+    pub(super) fn flush(&mut self, turn: &mut Turn<P, R>, begin: Index) {
         let Some(index) = self.savable(turn) else {
             return;
         };
-        self.snapshots.is_making = true;
-        self.snapshots.bytes = 0;
-        let mut begin = self.raft.log().first().prev();
-        if let Some(kept) = self.snapshots.shorten_to {
-            // Older snapshot files go at once: the group may have no further flush.
-            let end = Index(index.0.saturating_sub(kept));
-            begin = begin.max(end.min(self.raft.needed_by_peers()));
+        let snapshots = &mut self.snapshots;
+        snapshots.is_making = true;
+        snapshots.bytes = 0;
+        snapshots.deletes_before = begin;
+        if snapshots.wanted <= snapshots.index() {
+            snapshots.wanted = Index::ZERO;
         }
+        snapshots.newest.take_if(|newest| newest.index < begin);
         let task = ApplyTask::Keep(self.group, index, begin);
         turn.out.apply.push(task);
+    }
+
+    /// An operator asks for a snapshot. A file that is current already counts as used.
+    pub(super) fn save_on_request(&mut self, turn: &mut Turn<P, R>) {
+        self.retention.on_file(self.snapshots.index());
+        self.save(turn);
     }
 
     /// Makes a snapshot of all that is handed to the apply stage, unless there is nothing new in it
@@ -315,24 +332,12 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The state up to `index` is durable: the log is needed only by peers that are a little behind, or on their way
-    /// back. Else: 1. a peer gets a large snapshot, for minutes; 2. the log goes on, and is compacted behind it; 3. the
-    /// peer needs another one, each time anew. But a peer that falls ever farther behind cannot keep the log for good.
+    /// The state up to `index` is durable: the log is needed only by peers that are behind.
     fn compact_behind(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let kept = self.snapshots.shorten_to.take();
-        let mut end = Index((index.0).saturating_sub(kept.unwrap_or(turn.config.retain_entries)));
-        let needed = self.raft.needed_by_peers();
-        let held = &mut self.snapshots.held;
-        if needed < end && kept.is_some_and(|kept| kept > 0) {
-            // These requests come every few seconds, and would use up the peer's rounds before its snapshot has arrived.
-            end = needed;
-        } else if needed < end && *held < MOST_HELD {
-            *held += 1;
-            end = needed;
-        } else {
-            *held = 0;
-        }
-        self.compact(turn, end);
+        let end = Index((index.0).saturating_sub(kept.unwrap_or(turn.config.retain_entries)));
+        self.compact_when_unneeded(turn, end);
+        self.touch(turn);
         self.forget_unreadable(turn);
     }
 
@@ -365,6 +370,8 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.kept = index.max(self.snapshots.kept);
                 let newest = &mut self.snapshots.newest;
                 newest.take_if(|newest| removed.contains(&newest.index));
+                self.retention
+                    .on_files_deleted(self.snapshots.deletes_before);
                 turn.tell_removed(group, &removed);
                 self.compact_behind(turn, index);
             }
@@ -380,6 +387,7 @@ impl<P, R> Replica<P, R> {
             }
             SnapshotDone::Restored { snapshot, removed } => {
                 let index = snapshot.index;
+                self.retention.on_restore();
                 self.take_as_newest(snapshot);
                 turn.tell_snapshot(group, index, SnapshotEvent::Recovered);
                 turn.tell_removed(group, &removed);
@@ -510,7 +518,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Has a group make its state durable, and keep at most so many applied entries in its log. Entries that a live peer
-    /// still needs stay, or for a while if `kept` is zero. The next turn gives the effects.
+    /// still needs stay, within the node's budget for them. The next turn gives the effects.
     pub fn shorten_log(&mut self, group: GroupId, kept: u64) {
         self.with(group, |replica, turn| replica.shorten_log(turn, kept));
     }
@@ -543,6 +551,7 @@ impl<P, R> Shard<P, R> {
         };
         let received = SnapshotEvent::Received(envelope.from);
         turn.tell_snapshot(group, snapshot.index, received);
+        replica.retention.on_file(snapshot.index);
         replica.on_snapshot_received(turn, envelope);
     }
 
@@ -553,6 +562,7 @@ impl<P, R> Shard<P, R> {
             SnapshotSending::Started => {
                 turn.sending.insert(sent);
                 turn.tell_snapshot(group, index, SnapshotEvent::SendStarted(to));
+                self.with(group, |replica, _| replica.retention.on_transfer());
                 return;
             }
             SnapshotSending::Completed => (SnapshotEvent::SendCompleted(to), SnapshotOutcome::Sent),

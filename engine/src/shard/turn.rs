@@ -12,6 +12,7 @@ use super::cached::Cached;
 use super::clocks::Clocks;
 use super::effects::{Answer, TurnEffects};
 use super::fetches::Fetches;
+use super::peer_budget::PeerBudget;
 use super::preferred::Wanted;
 use super::rejoining::Uncounted;
 use super::spread::Spread;
@@ -70,6 +71,9 @@ pub(super) struct Turn<P, R> {
     pub cached: Cached,
     /// Snapshots on their way to peers, whose beginning was told.
     pub sending: BTreeSet<Travelling>,
+    /// Replicas that the next sweep visits ([`super::retention`]).
+    pub retaining: BTreeSet<GroupId>,
+    pub peer_budget: Arc<PeerBudget>,
     pub out: TurnEffects<P, R>,
 }
 
@@ -106,6 +110,8 @@ impl<P, R> Turn<P, R> {
             applying: Applying::new(config.share_of(config.apply_bytes)),
             cached: Cached::new(config.share_of(config.entry_cache_bytes)),
             sending: BTreeSet::new(),
+            retaining: BTreeSet::new(),
+            peer_budget: Arc::default(),
             out: TurnEffects::default(),
             config,
             log,

@@ -43,7 +43,7 @@ pub struct Driven {
     /// To other nodes.
     pub outbox: Vec<Envelope>,
     /// The same with the snapshots that they name.
-    snapshots: Vec<Envelope>,
+    pub snapshots: Vec<Envelope>,
     /// For each message of `outbox`, whether it may be deferred. Only [`Self::defers`] fills it.
     pub may_wait: Vec<bool>,
     pub defers: bool,
@@ -61,6 +61,8 @@ pub struct Driven {
     pub lost_reads: Vec<u64>,
     /// States that a machine that keeps its own is to flush, up to which entry.
     pub flushing: Vec<(GroupId, Index)>,
+    /// The flushes were to delete the snapshot files before this index.
+    pub deleted_before: Index,
     /// Bytes of entries that were read from the log since the last turn, and the most for one turn.
     pub fetched: (usize, usize),
     /// Bytes that one turn gave the apply stage, at most.
@@ -95,6 +97,7 @@ impl Driven {
             for_shards: Vec::new(),
             lost_reads: Vec::new(),
             flushing: Vec::new(),
+            deleted_before: Index::ZERO,
             fetched: (0, 0),
             most_at_apply: 0,
         }
@@ -160,7 +163,10 @@ impl Driven {
                     self.applied.insert(group, last);
                     marks.push((group, last));
                 }
-                ApplyTask::Keep(group, index, _) => self.flushing.push((group, index)),
+                ApplyTask::Keep(group, index, begin) => {
+                    self.flushing.push((group, index));
+                    self.deleted_before = self.deleted_before.max(begin);
+                }
                 ApplyTask::Save(group, snapshot) => {
                     let removed = Vec::new();
                     let saved = SnapshotDone::Saved { snapshot, removed };

@@ -19,6 +19,7 @@ mod limits;
 mod members;
 mod requests;
 mod rests;
+mod retention;
 mod shards;
 mod snapshots;
 mod spare;

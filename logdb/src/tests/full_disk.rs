@@ -150,3 +150,18 @@ fn a_segment_that_was_deleted_by_hand_does_not_end_the_log() {
         log.prepare().unwrap();
     }
 }
+
+#[test]
+fn the_sizes_of_two_parts_of_a_log_add_up() {
+    let (log, mut writer) = open(&small_disk());
+    let last = fill(&log, &mut writer, 1);
+    let bytes = |first, last| {
+        log.stored_bytes(GroupId(1), Index(first), Index(last))
+            .unwrap()
+    };
+    let (_, _, all) = log.sizes()[0];
+    for cut in 0..=last {
+        assert_eq!(bytes(1, cut), all / last * cut);
+        assert_eq!(bytes(1, cut) + bytes(cut + 1, last), all);
+    }
+}

@@ -108,7 +108,7 @@ impl Snapshots {
     }
 
     async fn expire_forever(&self) {
-        let period = self.shared.common.config.snapshots.partial_retention / 4;
+        let period = self.shared.common.config.snapshots.partial_retention / 30;
         let mut timer = tokio::time::interval(period.max(Duration::from_millis(1)));
         loop {
             timer.tick().await;

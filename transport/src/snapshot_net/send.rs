@@ -110,6 +110,8 @@ async fn begin(
     let opened = tokio::time::timeout(limits.stall_timeout, open(shared, travelling)).await;
     let result = match opened {
         Ok(Ok(file)) => SendingSnapshot::new(envelope, file, limits, shared.now()),
+        // The log may pass a snapshot that waits in the queue, which deletes its file.
+        Ok(Err(SnapshotError::NotFound { .. })) => return Err(SnapshotSending::Suspect),
         Ok(Err(error)) => {
             tracing::warn!(?travelling, %error, "no snapshot to send");
             return Err(SnapshotSending::Suspect);

@@ -16,6 +16,12 @@ impl KvMachine {
         self.inner.store.space.lacks_room_to_grow()
     }
 
+    /// The bytes that the disk takes before [`Self::lacks_room_to_grow`].
+    #[doc(hidden)]
+    pub fn room_to_grow(&self) -> u64 {
+        self.inner.store.space.room_to_grow().unwrap_or(0)
+    }
+
     /// Whether the last checkpoint found no room: what is applied stays in memory meanwhile.
     pub fn is_stopped(&self) -> bool {
         self.inner.store.space.is_full()

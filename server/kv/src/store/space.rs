@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ pub(crate) struct Space {
     dir: PathBuf,
     /// The last checkpoint found no room.
     is_full: AtomicBool,
-    is_reserve_used: AtomicBool,
-    is_nearly_full: AtomicBool,
+    /// The last argument of [`Self::note_free`].
+    noted_bytes: AtomicU64,
     is_stopping: AtomicBool,
     /// Held while a rewrite waits for its reservation, so that small ones cannot starve a large one.
     queue: Mutex<()>,
@@ -58,8 +58,7 @@ impl Space {
         Self {
             dir: dir.to_owned(),
             is_full: AtomicBool::new(false),
-            is_reserve_used: AtomicBool::new(false),
-            is_nearly_full: AtomicBool::new(false),
+            noted_bytes: AtomicU64::new(u64::MAX),
             is_stopping: AtomicBool::new(false),
             queue: Mutex::default(),
             reserved_bytes: Mutex::default(),
@@ -119,11 +118,8 @@ impl Space {
 
     /// Notes the free bytes that remain once all applied entries are stored.
     pub fn note_free(&self, free_bytes: u64) {
-        let is_used = free_bytes < RESERVE_BYTES;
-        let is_nearly_full = free_bytes < RESERVE_BYTES + CLEARING_BYTES;
-        self.is_reserve_used.store(is_used, Ordering::Relaxed);
-        self.is_nearly_full.store(is_nearly_full, Ordering::Relaxed);
-        if self.is_full() && !is_used && !self.lacks_inodes() {
+        self.noted_bytes.store(free_bytes, Ordering::Relaxed);
+        if self.is_full() && free_bytes >= RESERVE_BYTES && !self.lacks_inodes() {
             self.is_full.store(false, Ordering::Relaxed);
         }
     }
@@ -141,12 +137,18 @@ impl Space {
 
     /// Whether there is no room for any request.
     pub fn lacks_room(&self) -> bool {
-        self.is_full() || self.is_reserve_used.load(Ordering::Relaxed)
+        self.is_full() || self.noted_bytes.load(Ordering::Relaxed) < RESERVE_BYTES
     }
 
     /// Whether there is no room for anything new.
     pub fn lacks_room_to_grow(&self) -> bool {
-        self.is_full() || self.is_nearly_full.load(Ordering::Relaxed)
+        self.is_full() || self.room_to_grow().is_none()
+    }
+
+    /// The free bytes above the reserves. `None`: the reserves are in use.
+    pub fn room_to_grow(&self) -> Option<u64> {
+        let free = self.noted_bytes.load(Ordering::Relaxed);
+        free.checked_sub(RESERVE_BYTES + CLEARING_BYTES)
     }
 
     /// Repeats a write until it finds room and descriptors, or the node stops.

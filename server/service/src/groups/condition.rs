@@ -73,6 +73,8 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
     loop {
         let machine = Arc::clone(host.machine());
         room.ask(move || machine.look_for_room()).await;
+        host.peer_budget()
+            .set_spare_bytes(host.machine().room_to_grow());
         let now = condition(&host, &log);
         if now != told {
             (told, since) = (now, Instant::now());

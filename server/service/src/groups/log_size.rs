@@ -1,7 +1,8 @@
 //! Bounds the log that all groups share.
 //!
 //! The engine compacts each group's log by that group's thresholds, so many groups would keep many times as much. This task
-//! shortens the largest logs while their sum is over the node's limit.
+//! shortens the largest logs while their sum is over the node's limit. Entries that only lagging peers need do not count: the
+//! engine has a budget for them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,10 +91,12 @@ pub(crate) async fn bound(
     };
     loop {
         tokio::time::sleep(PERIOD).await;
-        let size = |(group, entries, log_bytes)| Size {
+        let backlogs = host.peer_budget().backlogs();
+        let backlog = |group| backlogs.get(&group).copied().unwrap_or_default();
+        let size = |(group, entries, log_bytes): (GroupId, u64, u64)| Size {
             group,
-            entries,
-            log_bytes,
+            entries: entries.saturating_sub(backlog(group).entries),
+            log_bytes: log_bytes.saturating_sub(backlog(group).bytes),
             state_bytes: host.machine().bytes_now(group),
             is_alone: events.membership(group).is_some_and(|membership| {
                 let members = membership.members.values();

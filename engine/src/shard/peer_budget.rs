@@ -1,0 +1,100 @@
+//! The node's budget for log entries that only lagging peers need. All shards of a node share it.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::traits::Room;
+use crate::types::GroupId;
+
+/// The budget is this many of a group's byte thresholds, plus the largest state that has a backlog. A link that carries more than
+/// is written sends a snapshot before the log has grown by that snapshot's size.
+const THRESHOLDS: u64 = 8;
+/// A full disk leaves this budget, or a quarter of a threshold if that is less. A few appends in flight must not cost a snapshot.
+const FULL_DISK_BYTES: u64 = 16 << 20;
+/// A disk with fewer spare bytes is low.
+const LOW_DISK_BYTES: u64 = 256 << 20;
+/// The cost of a snapshot beside its state, in bytes.
+const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
+/// A second snapshot also wastes the first one, and counts this many times.
+const REPEAT_WEIGHT: u64 = 4;
+
+/// The entries of one group that would be compacted if no peer needed them.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Backlog {
+    pub entries: u64,
+    pub bytes: u64,
+    /// The size of the snapshot that would replace the entries.
+    pub(super) state_bytes: u64,
+    /// A peer has been sent a snapshot already.
+    pub(super) follows_snapshot: bool,
+}
+
+impl Backlog {
+    /// The retained bytes for each byte of snapshot that they save, in fixed point.
+    fn cost(&self) -> u128 {
+        let weight = if self.follows_snapshot {
+            REPEAT_WEIGHT
+        } else {
+            1
+        };
+        let saved = self.state_bytes.saturating_add(SNAPSHOT_OVERHEAD_BYTES);
+        (u128::from(self.bytes) << 32) / u128::from(saved.saturating_mul(weight))
+    }
+}
+
+/// See the module's documentation.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct PeerBudget {
+    by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
+    spare_bytes: Mutex<Option<u64>>,
+}
+
+impl PeerBudget {
+    /// Sets the bytes that the disk takes before the node refuses writes. Backlogs get at most half of them.
+    pub fn set_spare_bytes(&self, bytes: u64) {
+        *self.spare_bytes.lock() = Some(bytes);
+    }
+
+    /// The backlogs as the shards last reported them.
+    pub fn backlogs(&self) -> BTreeMap<GroupId, Backlog> {
+        self.by_shard.lock().values().flatten().copied().collect()
+    }
+
+    pub(super) fn is_disk_low(&self, room: Room) -> bool {
+        self.spare_bytes(room) < LOW_DISK_BYTES
+    }
+
+    /// Replaces the backlogs of a shard.
+    pub(super) fn report(&self, shard: u32, backlogs: Vec<(GroupId, Backlog)>) {
+        self.by_shard.lock().insert(shard, backlogs);
+    }
+
+    /// The groups of all shards whose backlogs do not fit beside the cheaper ones.
+    pub(super) fn excess(&self, threshold_bytes: u64, room: Room) -> Vec<GroupId> {
+        let mut backlogs = Vec::from_iter(self.backlogs());
+        let states = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);
+        let mut left = (threshold_bytes.saturating_mul(THRESHOLDS))
+            .saturating_add(states.max().unwrap_or(0))
+            .min(self.spare_bytes(room) / 2)
+            .max(FULL_DISK_BYTES.min(threshold_bytes / 4));
+        backlogs.sort_by_cached_key(|(_, backlog)| backlog.cost());
+        let mut excess = Vec::new();
+        for (group, backlog) in backlogs {
+            match left.checked_sub(backlog.bytes) {
+                Some(rest) => left = rest,
+                None => excess.push(group),
+            }
+        }
+        excess
+    }
+
+    fn spare_bytes(&self, room: Room) -> u64 {
+        match room {
+            Room::Full => 0,
+            Room::Free | Room::Busy => self.spare_bytes.lock().unwrap_or(u64::MAX),
+        }
+    }
+}

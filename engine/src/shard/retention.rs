@@ -1,0 +1,241 @@
+//! How long a replica keeps what only its peers need: entries behind its durable state, and snapshot files.
+//!
+//! A leader delays compaction for a live peer. Otherwise: 1. a peer gets a large snapshot, for minutes; 2. the log is compacted
+//! beyond that snapshot; 3. the peer needs another one, each time anew. The node's [`PeerBudget`] bounds the delay.
+//!
+//! A sweep visits the replicas that retain something, about once a second. It wakes no quiesced group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Shard;
+use super::peer_budget::{Backlog, PeerBudget};
+use super::replica::Replica;
+use super::turn::Turn;
+use crate::types::Index;
+
+const SWEEP_PERIOD: Duration = Duration::from_secs(1);
+/// An unused snapshot file stays this long, for another peer or an export.
+const FILE_GRACE: Duration = Duration::from_secs(15);
+/// The same on a low disk.
+const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
+/// Election timeouts of silence after which a peer that was sent a snapshot counts as dead. The transfer delays its responses.
+const TRANSFER_ELECTIONS: u32 = 10;
+
+/// What one replica retains.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    /// The log is compacted up to this entry once no peer needs it. The state is durable up to it.
+    target: Index,
+    /// The highest index of a snapshot file here, even of one that the core has ignored; zero without files.
+    last_file: Index,
+    /// Sweeps since a file was last used.
+    idle_sweeps: u32,
+    /// A peer was sent a snapshot, and has not caught up.
+    follows_snapshot: bool,
+}
+
+impl Retention {
+    /// A snapshot file was found, written, received or requested.
+    pub fn on_file(&mut self, index: Index) {
+        self.last_file = self.last_file.max(index);
+        self.idle_sweeps = 0;
+    }
+
+    /// The files before this index are deleted.
+    pub fn on_files_deleted(&mut self, before: Index) {
+        if self.last_file < before {
+            self.last_file = Index::ZERO;
+        }
+    }
+
+    pub fn on_transfer(&mut self) {
+        self.follows_snapshot = true;
+        self.idle_sweeps = 0;
+    }
+
+    /// A snapshot replaces the state, and may be older than the target.
+    pub fn on_restore(&mut self) {
+        self.target = Index::ZERO;
+    }
+}
+
+impl<P, R> Replica<P, R> {
+    /// Compacts the log up to `end`, or as far as the peers allow. The sweeps do the rest.
+    pub(super) fn compact_when_unneeded(&mut self, turn: &mut Turn<P, R>, end: Index) {
+        self.retention.target = self.retention.target.max(end);
+        self.compact_up_to(turn, self.first_need());
+    }
+
+    /// The lowest index after which a live peer needs the log.
+    pub(super) fn first_need(&self) -> Index {
+        self.needs().min().unwrap_or(Index(u64::MAX))
+    }
+
+    /// Whether a sweep has work here.
+    pub(super) fn retains(&self, turn: &Turn<P, R>) -> bool {
+        self.has_backlog() || self.retention.follows_snapshot || self.has_spare_file(turn)
+    }
+
+    /// For each live peer, the index after which it needs the log. A peer that awaits a snapshot goes on from the newest one.
+    fn needs(&self) -> impl Iterator<Item = Index> {
+        let elections = if self.retention.follows_snapshot {
+            TRANSFER_ELECTIONS
+        } else {
+            1
+        };
+        let floor = self.raft.log().state_floor();
+        let newest = self.snapshots.newest().map(|snapshot| snapshot.index);
+        self.raft.live_peers(elections).filter_map(move |peer| {
+            let mut starts = peer.needed().into_iter().chain(newest);
+            starts.find(|&index| index >= floor)
+        })
+    }
+
+    fn target(&self) -> Index {
+        self.retention.target.min(self.snapshots.covered())
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.target() >= self.raft.log().first() && !self.awaits_state()
+    }
+
+    /// Returns whether the log became shorter.
+    fn compact_up_to(&mut self, turn: &mut Turn<P, R>, need: Index) -> bool {
+        let first = self.raft.log().first();
+        if self.has_backlog() && need >= first {
+            self.compact(turn, self.target().min(need));
+        }
+        self.raft.log().first() > first
+    }
+
+    fn backlog(&self, turn: &Turn<P, R>) -> Option<Backlog> {
+        self.has_backlog().then(|| {
+            let (first, last) = (self.raft.log().first(), self.target());
+            let entries = last.0 - first.0 + 1;
+            let usual_bytes = (turn.config.snapshot_bytes).div_ceil(turn.config.snapshot_entries);
+            let bytes = turn.log.stored_bytes(self.group, first, last);
+            Backlog {
+                entries,
+                bytes: bytes.unwrap_or(entries.saturating_mul(usual_bytes)),
+                state_bytes: (turn.snapshot_bytes)(self.group),
+                follows_snapshot: self.retention.follows_snapshot,
+            }
+        })
+    }
+
+    /// Compacts the entries that only the slowest peer needs. Returns whether the log became shorter.
+    fn give_up_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
+        let first = self.raft.log().first();
+        let next = self.needs().filter(|&need| need >= first).min();
+        let is_shorter = self.compact_up_to(turn, next.unwrap_or(Index(u64::MAX)));
+        if is_shorter {
+            tracing::info!(group = %self.group, "the entries for lagging peers exceed the node's budget: the slowest peer gets a snapshot");
+            self.retention.follows_snapshot &= self.has_backlog();
+        }
+        is_shorter
+    }
+
+    /// Whether a file is here that the replica's own state does not depend on.
+    fn has_spare_file(&self, turn: &Turn<P, R>) -> bool {
+        let last = self.retention.last_file;
+        last > self.snapshots.index() || (last > Index::ZERO && self.only_flushes(turn))
+    }
+
+    /// Whether another voter is known to have the state up to `index`. The membership does not show that: 1. an imported group
+    /// gets a second voter, which fails before its snapshot arrives; 2. the file is deleted; 3. damage in the store is final.
+    fn has_copy_elsewhere(&self, index: Index) -> bool {
+        let raft = &self.raft;
+        let mut peers = raft.progress();
+        raft.leader().is_some_and(|leader| leader != raft.node())
+            || peers.any(|(id, peer)| raft.configuration().may_lead(id) && peer.is_near(index, 0))
+    }
+
+    fn sweep(&mut self, turn: &mut Turn<P, R>, period: Duration) {
+        self.catch_up(turn.ticks);
+        self.compact_up_to(turn, self.first_need());
+        let floor = self.raft.log().state_floor();
+        let is_awaited = |elections| {
+            let mut peers = self.raft.live_peers(elections);
+            peers.any(|peer| peer.awaits_snapshot(floor))
+        };
+        let is_used = is_awaited(1) || self.awaits_state();
+        let is_behind = is_awaited(TRANSFER_ELECTIONS) || self.has_backlog();
+        let retention = &mut self.retention;
+        retention.follows_snapshot &= is_behind;
+        retention.idle_sweeps = if is_used {
+            0
+        } else {
+            retention.idle_sweeps.saturating_add(1)
+        };
+        let idle = period.saturating_mul(retention.idle_sweeps);
+        if self.has_spare_file(turn) {
+            self.expire_files(turn, idle);
+        }
+    }
+
+    fn expire_files(&mut self, turn: &mut Turn<P, R>, idle: Duration) {
+        let (log, last) = (self.raft.log(), self.retention.last_file);
+        // A file ahead of the state may still be installed. A file may also have a membership that the log lacks so far.
+        if last > log.applied() || self.is_changing(|changing| changing.meta_writes > 0) {
+            return;
+        }
+        let is_disk_low = turn.peer_budget.is_disk_low(turn.room);
+        let is_expired = idle
+            >= if is_disk_low {
+                SHORT_FILE_GRACE
+            } else {
+                FILE_GRACE
+            };
+        let is_obsolete = last < log.first().prev();
+        if !self.only_flushes(turn) {
+            self.save(turn); // one file replaces the ignored one and the replica's own
+        } else if is_obsolete || (is_expired && self.has_copy_elsewhere(last)) {
+            self.flush(turn, last.next());
+        }
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    /// Shares one budget with the node's other shards.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_peer_budget(mut self, budget: Arc<PeerBudget>) -> Self {
+        self.turn.peer_budget = budget;
+        self
+    }
+
+    /// Called at each tick.
+    pub(super) fn maybe_sweep(&mut self) {
+        let tick = self.turn.config.tick;
+        let ticks = SWEEP_PERIOD.as_nanos().div_ceil(tick.as_nanos().max(1));
+        let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
+        if !self.turn.ticks.is_multiple_of(ticks.into()) {
+            return;
+        }
+        for group in std::mem::take(&mut self.turn.retaining) {
+            self.with(group, |replica, turn| {
+                replica.sweep(turn, tick * ticks);
+                turn.retaining
+                    .extend(replica.retains(turn).then_some(group));
+            });
+        }
+        while self.enforce_budget() {}
+    }
+
+    /// Reports the backlogs here, and shortens those that exceed the budget. Returns whether it shortened any.
+    fn enforce_budget(&mut self) -> bool {
+        let turn = &self.turn;
+        let backlog = |&group| Some((group, self.groups.get(&group)?.backlog(turn)?));
+        let backlogs = turn.retaining.iter().filter_map(backlog).collect();
+        turn.peer_budget.report(self.id, backlogs);
+        let excess = (turn.peer_budget).excess(turn.config.snapshot_bytes, turn.room);
+        let mut is_shorter = false;
+        for group in excess {
+            self.with(group, |replica, turn| {
+                is_shorter |= replica.give_up_slowest(turn);
+            });
+        }
+        is_shorter
+    }
+}
