@@ -6,11 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::cli::{multiraft, until};
 use crate::support::load::{Load, put_soon};
-use crate::support::{Cluster, Process, group_status, put, wait};
+use crate::support::{Cluster, Process, group_status, overview, put, to_group, wait};
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
+use multiraft_proto::etcdserverpb::DeleteRangeRequest;
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -71,6 +74,14 @@ impl Ballast {
                 Err(_) => bytes /= 2,
             }
         }
+        Self(path)
+    }
+
+    fn leaving(disk: &Path, free_bytes: u64) -> Self {
+        let (path, space) = (disk.join("ballast"), rustix::fs::statvfs(disk).unwrap());
+        let bytes = space.f_bavail * space.f_frsize - free_bytes;
+        let flags = rustix::fs::FallocateFlags::empty();
+        rustix::fs::fallocate(File::create(&path).unwrap(), flags, 0, bytes).unwrap();
         Self(path)
     }
 }
@@ -160,4 +171,62 @@ async fn full_disks_of_one_two_and_all_nodes_are_survived_without_a_hand() {
     }
     load.stop(&mut writers).await;
     load.agrees(&cluster.nodes).await;
+}
+
+/// Waits until a put at the node has this outcome.
+async fn put_gives(node: &Process, wanted: Result<(), Code>) {
+    wait::until(&format!("node {} gives {wanted:?}", node.id), async || {
+        let outcome = put(node.channel().await, 1, "key", "v").await;
+        let outcome = outcome.map(drop).map_err(|status| status.code());
+        wait::require(outcome == wanted, outcome).map(drop)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn puts_leave_the_reserve_of_a_needed_voter_to_deletions() {
+    let disks = Disks::mount(3).unwrap();
+    let mut cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
+    cluster.bootstrap(1).await;
+    put_gives(&cluster.nodes[0], Ok(())).await;
+    // The log has all its files once it has a spare one.
+    until("a spare segment", || {
+        let files = std::fs::read_dir(disks.path(1).join("node/log")).unwrap();
+        let names: Vec<_> = files.map(|file| file.unwrap().file_name()).collect();
+        let names = format!("{names:?}");
+        (names.contains("spare-"), names)
+    })
+    .await;
+    let ballast = Ballast::leaving(&disks.path(1), 300 << 20);
+    put_gives(&cluster.nodes[1], Ok(())).await;
+    cluster.nodes[2].kill();
+    let survivors = &cluster.nodes[..2];
+    for leader in ["1", "2"] {
+        let transfer = ["group", "transfer", "1", "--to", leader];
+        until("a transfer", || {
+            multiraft(&[&survivors[0], &survivors[1]], &transfer)
+        })
+        .await;
+        for node in survivors {
+            put_gives(node, Err(Code::ResourceExhausted)).await;
+            let delete = DeleteRangeRequest {
+                key: "key".into(),
+                ..DeleteRangeRequest::default()
+            };
+            let mut client = KvClient::new(node.channel().await);
+            client.delete_range(to_group(1, delete)).await.unwrap();
+        }
+    }
+    let problems = overview(&survivors[1]).await.problems;
+    assert!(
+        problems
+            .iter()
+            .any(|problem| problem.group_id == 1 && problem.title.ends_with("disk space")),
+        "{problems:?}"
+    );
+    drop(ballast);
+    for node in survivors {
+        put_gives(node, Ok(())).await;
+    }
 }

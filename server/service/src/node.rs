@@ -402,6 +402,8 @@ fn watch(
     tasks.spawn(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
     tasks.spawn(async move { gate.backend().keep_directory().await });
+    let gate = node.gate.clone();
+    tasks.spawn(async move { gate.backend().exchange_room().await });
     let interval = node.gate.settings().scrub_interval;
     tasks.spawn(scrub::mend(node.gate.backend().clone(), interval));
     tasks.spawn(Arc::clone(node.gate.backend()).end_replays());

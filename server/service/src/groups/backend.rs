@@ -125,6 +125,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Whether the disk has no room for anything new. What brings nothing new may still be taken: it makes room.
     fn lacks_room(&self) -> bool;
 
+    /// Whether the group cannot commit without a voter whose disk has no room for anything new.
+    #[doc(hidden)]
+    fn quorum_lacks_room(&self, _group: GroupId) -> bool {
+        false
+    }
+
     /// Bytes that the history of a group may take; 0: as many as there are.
     fn group_quota(&self, group: GroupId) -> u64;
 

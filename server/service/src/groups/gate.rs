@@ -415,11 +415,15 @@ impl<B: Backend> Gate<B> {
         .await
     }
 
-    /// Whether the group has come to its quota, or the node to the end of its disk: told to clients as etcd does it.
+    /// Whether the group has come to its quota, or to the end of a disk that it needs: told to clients as etcd does it.
     pub fn is_full(&self, group: GroupId) -> bool {
         let quota = self.backend.group_quota(group);
         let is_over = is_at_quota(self.backend.machine().bytes_now(group), quota);
-        is_over || self.backend.lacks_room()
+        is_over || self.lacks_disk(group)
+    }
+
+    fn lacks_disk(&self, group: GroupId) -> bool {
+        self.backend.lacks_room() || self.backend.quorum_lacks_room(group)
     }
 
     fn check_room(&self, group: GroupId, request: &command::Request) -> Result<(), BackendError> {
@@ -438,7 +442,7 @@ impl<B: Backend> Gate<B> {
         }
         let quota = self.backend.group_quota(group);
         let is_near = self.backend.machine().bytes_now(group) < quota + quota / 16;
-        is_near && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.backend.lacks_room()
+        is_near && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.lacks_disk(group)
     }
 
     /// Waits until the machine here has all that was committed before, or, if the client is content with what is here,

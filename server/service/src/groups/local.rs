@@ -6,6 +6,7 @@ mod lease_times;
 pub(crate) mod peers;
 mod ports;
 mod replay;
+mod room;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use rand::seq::IteratorRandom;
 use self::addresses::Directory;
 use self::lease_times::Batches;
 use self::ports::Ports;
+use self::room::FullPeers;
 use super::condition::condition_of;
 use super::condition::failures::Failures;
 use super::condition::probe::Probe;
@@ -61,6 +63,7 @@ pub struct HostBackend {
     directory: Directory,
     lease_batches: Arc<Batches>,
     ports: Ports,
+    full_peers: FullPeers,
     records: Arc<LocalRecords>,
     /// When the node was first seen in its present sickness.
     sick_since: Mutex<Option<Instant>>,
@@ -95,6 +98,7 @@ impl HostBackend {
             directory: Directory::open(config),
             lease_batches: Arc::default(),
             records: Arc::default(),
+            full_peers: FullPeers::default(),
             sick_since: Mutex::default(),
             failures: Failures::default(),
             log_space: Probe::default(),
@@ -298,6 +302,10 @@ impl Backend for HostBackend {
 
     fn lacks_room(&self) -> bool {
         self.host.machine().lacks_room_to_grow()
+    }
+
+    fn quorum_lacks_room(&self, group: GroupId) -> bool {
+        self.needs_full_voter(group)
     }
 
     fn group_quota(&self, group: GroupId) -> u64 {

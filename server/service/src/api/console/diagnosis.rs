@@ -208,11 +208,15 @@ pub(super) fn of_cluster(
         } else {
             effect.to_owned()
         };
+        let mut disks = nodes.iter().filter_map(|node| node.log);
+        let may_be_disk = health == Health::Quota
+            && disks.any(|log| (1..LOW_DISK_BYTES).contains(&log.free_bytes));
+        let or_disk = if may_be_disk { " or of disk space" } else { "" };
         problems.extend(these.take(MOST_LISTED).map(|group_id| Problem {
             group_id,
             ..problem(
                 health,
-                title(group_id, &name(group_id).unwrap_or_default(), health),
+                title(group_id, &name(group_id).unwrap_or_default(), health) + or_disk,
                 &cause,
                 Vec::new(),
             )

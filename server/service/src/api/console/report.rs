@@ -145,7 +145,9 @@ impl Reporter {
             .map(|summary| (summary.group.0, health(summary)))
             .collect();
         for (group, bytes, is_corrupt) in host.machine().survey() {
-            if (is_corrupt || is_near_quota(bytes, gate.backend().group_quota(group)))
+            let is_filling = is_near_quota(bytes, gate.backend().group_quota(group))
+                || gate.backend().quorum_lacks_room(group);
+            if (is_corrupt || is_filling)
                 && let Ok(at) = groups.binary_search_by_key(&group.0, |(id, _)| *id)
             {
                 groups[at].1 = groups[at].1.max(if is_corrupt {

@@ -65,6 +65,12 @@ impl HostBackend {
     pub(crate) fn fitness(&self, group: GroupId) -> Fitness {
         match self.obstacle(group) {
             None => Fitness::Fit,
+            // No member may take a put. The others learn that a moment later, or never if they run an older release.
+            Some(Obstacle::NearlyFull)
+                if self.needs_full_voter(group) && self.is_current(group) =>
+            {
+                Fitness::Fit
+            }
             Some(Obstacle::Replaying | Obstacle::CutOff) => Fitness::Waiting,
             Some(Obstacle::Stuck | Obstacle::DiskFull | Obstacle::NearlyFull) => Fitness::Sick,
             Some(Obstacle::NoState | Obstacle::Corrupt | Obstacle::Failed) => Fitness::Unable,

@@ -34,6 +34,9 @@ pub(super) struct Question {
     /// Asks for nothing but an answer.
     #[prost(bool, tag = "103")]
     pub is_probe: bool,
+    /// Tells whether the sender's disk lacks room for new data.
+    #[prost(bool, optional, tag = "104")]
+    pub lacks_room: Option<bool>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -120,6 +123,9 @@ impl HostBackend {
         let question = Question::decode(inquiry).ok();
         let question = question.filter(|question| *question != Question::default())?;
         let mut answer = Answer::default();
+        if let Some(lacks_room) = question.lacks_room {
+            self.full_peers.on_notice(from, lacks_room);
+        }
         if question.directory {
             answer.directory = self.directory.entries();
         }
