@@ -11,7 +11,7 @@ use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::raft::{CommitNotice, Limits};
-use multiraft_engine::shard::{ApplyTask, Fetch, Shard, ShardInput};
+use multiraft_engine::shard::{ApplyTask, Fetch, PeerBudget, Shard, ShardInput};
 use multiraft_engine::snapshot::{SnapshotStore, SnapshotTask};
 use multiraft_engine::start::{forget_left, load};
 use multiraft_engine::state_machine::StateMachine;
@@ -77,7 +77,7 @@ pub struct Process {
 
 impl Process {
     /// Who has a group.
-    fn shard_of(&self, group: GroupId) -> usize {
+    pub fn shard_of(&self, group: GroupId) -> usize {
         let home = group.0 as usize % self.shards.len();
         self.moved.get(&group).copied().unwrap_or(home)
     }
@@ -306,11 +306,22 @@ impl Node {
         self.config.incarnation = self.incarnation;
         let marks = Arc::new(Marks::default());
         log.set_observer(Arc::<Marks>::clone(&marks));
+        let budget = Arc::<PeerBudget>::default();
+        if seed.is_multiple_of(2) {
+            budget.set_spare_bytes(0); // unused snapshot files go early
+        }
+        let mut config = self.config.clone();
+        if seed.is_multiple_of(8) {
+            // A few entries for a slow peer exceed the budget.
+            (config.snapshot_bytes, config.retain_entries) = (400, 0);
+        }
         let new_shard = |id: u32| {
             let log: Arc<dyn Log> = log.clone();
             let seed = seed ^ (u64::from(id) << 50);
             let keeps_state = self.machine.keeps_state();
-            Shard::new(id, self.config.clone(), log, keeps_state, seed).checking_invariants()
+            Shard::new(id, config.clone(), log, keeps_state, seed)
+                .with_peer_budget(Arc::clone(&budget))
+                .checking_invariants()
         };
         let mut shards: Vec<_> = (0..self.shards).map(new_shard).collect();
         Shard::form_node(&mut shards);

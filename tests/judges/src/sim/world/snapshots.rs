@@ -121,6 +121,15 @@ impl World {
             | SnapshotTask::Postpone(_) => None,
         };
         let Ok(done) = task.run(&*node.machine, &*process.store);
+        if let SnapshotDone::Kept { removed, .. } = &done {
+            assert!(
+                removed
+                    .iter()
+                    .all(|&index| node.machine.keeps(group, index)),
+                "node {} deletes snapshots {removed:?} of group {group} ahead of its durable state",
+                node.id
+            );
+        }
         let saved = match &done {
             SnapshotDone::Saved { snapshot, .. } => Some(snapshot.index),
             SnapshotDone::NotSaved
@@ -179,6 +188,12 @@ impl World {
     pub(super) fn make_snapshot(&mut self, at: usize) {
         let group = self.any_group();
         let id = self.nodes[at].id;
+        if self.tick.is_multiple_of(3)
+            && let Some(process) = &mut self.nodes[at].process
+        {
+            let shard = process.shard_of(group);
+            process.shards[shard].shorten_log(group, 0);
+        }
         self.nodes[at].push(group, ShardInput::MakeSnapshot(group));
         self.fault(Fault::Snapshot, Some(id), || format!("of g{group}"));
     }
