@@ -73,8 +73,8 @@ pub struct Clients {
     pub acknowledged: u64,
     /// The newest operation of each group that was answered.
     answered: BTreeMap<GroupId, OpId>,
-    /// How many were refused.
-    pub refused: u64,
+    /// How many were refused in each group.
+    pub refused: BTreeMap<GroupId, u64>,
     /// Where and why, the last time.
     pub last_refusal: Option<(Open, String)>,
 }
@@ -186,7 +186,7 @@ impl Clients {
     /// It was refused: it never took effect and never will.
     pub fn on_failed(&mut self, id: OpId, why: String) {
         if let Some(open) = self.open.remove(&id) {
-            self.refused += 1;
+            *self.refused.entry(open.group).or_default() += 1;
             self.last_refusal = Some((open, why));
         }
     }

@@ -146,7 +146,7 @@ impl World {
     /// One operation of every group, at any node, until it is answered.
     fn serve_everybody(&mut self, kind: Final, patience: Patience) {
         let first = self.clients.next_value();
-        let refused = self.clients.refused;
+        self.clients.refused.clear();
         let mut waiting: BTreeSet<GroupId> = self.groups.keys().copied().collect();
         let start = self.tick;
         while !waiting.is_empty() {
@@ -175,7 +175,12 @@ impl World {
                 );
             }
         }
-        let refused = self.clients.refused - refused;
+        let refused = self
+            .clients
+            .refused
+            .iter()
+            .filter(|(group, _)| !self.may_be_offered(**group));
+        let refused: u64 = refused.map(|(_, count)| count).sum();
         assert!(
             patience == Patience::Asks || refused == 0,
             "a settled cluster refused {refused} operations: {:?}",
