@@ -24,7 +24,7 @@ pub trait State: Default + Send + 'static {
     /// a read may take more than a millisecond: it would delay heartbeats.
     const APPLIES_INLINE: bool = true;
 
-    /// Does what a command says. All replicas have to come to the same: no clock, no chance, no order of a hash map.
+    /// Applies a command. It must be deterministic: no clock, no randomness, and no iteration order of a hash map.
     fn apply(&mut self, command: &[u8]) -> Self::Output;
 
     /// All of it, for a replica that lacks old commands, and for the next start.

@@ -1,4 +1,4 @@
-//! A node in this process: log, snapshots, connections and groups, put together.
+//! A node in this process: its log, snapshots, connections and groups.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,31 +30,31 @@ const PATIENCE_ELECTIONS: u32 = 5;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// Nodes are numbered from 1 on.
+    /// The node id is 0. Ids start at 1.
     #[error("a node's id is 1 or more")]
     Id,
-    /// Other nodes cannot be told that one.
+    /// The node listens on a wildcard address, and has no [advertised](Builder::advertise) one.
     #[error("a node that listens at {0} has to say where it is reached: Builder::advertise")]
     Everywhere(String),
-    /// Whoever reached it there would be believed.
+    /// Other machines can reach the address, but the node has neither certificates nor [`Builder::trust_network`].
     #[error(
         "other machines reach a node at {0}, and nobody would ask them who they are: give it certificates \
          (Builder::authenticate), or trust the network (Builder::trust_network)"
     )]
     Exposed(SocketAddr),
-    /// No address.
+    /// An address does not have the form `HOST:PORT`.
     #[error("`{0}` is no address: write HOST:PORT, as in 127.0.0.1:5001")]
     Address(String),
-    /// The directory cannot be used.
+    /// The data directory cannot be opened. It may be locked, damaged, or that of another node.
     #[error(transparent)]
     Log(#[from] multiraft_logdb::Error),
-    /// Nobody can be listened to.
+    /// The transport cannot start, for example because the port is in use or a certificate is invalid.
     #[error(transparent)]
     Transport(multiraft_transport::Error),
-    /// The groups cannot begin.
+    /// The engine cannot start, for example because a setting is invalid or the state does not match the log.
     #[error(transparent)]
     Groups(#[from] multiraft_engine::error::StartError),
-    /// The runtime stops.
+    /// The tokio runtime is shutting down, or a startup task has panicked.
     #[error("the runtime stops: {0}")]
     Stopping(#[from] TaskError),
 }
@@ -68,17 +68,17 @@ impl From<multiraft_transport::Error> for StartError {
     }
 }
 
-/// Why a group is not created or joined.
+/// Why a group is not created or joined. A state machine's error is another type, [`crate::machine::GroupError`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {
-    /// A member that there cannot be.
+    /// A member's id or address is invalid.
     #[error(transparent)]
     Member(#[from] StartError),
-    /// See there.
+    /// The engine refused to create the group.
     #[error(transparent)]
     Create(#[from] BootstrapError),
-    /// See there.
+    /// The node could not join the group.
     #[error(transparent)]
     Join(#[from] JoinError),
     /// These groups of a batch were not created. The others were.
@@ -102,15 +102,15 @@ fn summary(failures: &[(GroupId, impl std::fmt::Display)]) -> String {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// Nothing was sent.
+    /// The command is empty, and was not proposed.
     #[error("a command has at least one byte")]
     Empty,
-    /// See there: it tells whether the command may have taken effect.
+    /// The proposal failed. [`Node::propose`] lists the errors after which it may still take effect.
     #[error(transparent)]
     Proposal(#[from] ProposeError),
 }
 
-/// How a node is to be. See [`Node::builder`].
+/// The settings of a node, from [`Node::builder`].
 #[must_use = "it does not start by itself"]
 pub struct Builder {
     id: u32,
@@ -125,7 +125,7 @@ pub struct Builder {
     change_log: Box<dyn FnOnce(&mut Options) + Send>,
 }
 
-/// Nobody wants to know.
+/// Discards events.
 struct Nobody;
 
 impl EventSink for Nobody {
@@ -137,39 +137,41 @@ impl ConnectionSink for Nobody {
 }
 
 impl Builder {
-    /// Where the other nodes reach this one, as `HOST:PORT`; port 0 takes a free one. The default is 127.0.0.1:0. Where other
-    /// machines reach it, it has to [`authenticate`](Self::authenticate) them, or to [trust](Self::trust_network) them all.
+    /// Sets the Raft address, as `HOST:PORT`. Port 0 selects a free port. The default is 127.0.0.1:0.
+    ///
+    /// An address that other machines can reach requires [certificates](Self::authenticate) or [`Self::trust_network`].
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = address.into();
         self
     }
 
-    /// The address that other nodes are told, where it is not the one that is listened at.
+    /// Sets the address that peers dial, if it differs from the listening address.
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
         self.advertise = Some(address.into());
         self
     }
 
-    /// How nodes show each other who they are: by certificates, each for one node, or by a secret that all know. The default is
-    /// not at all.
+    /// Sets how peers authenticate: with a certificate for each node, or with a shared secret. The default is no
+    /// authentication.
     pub fn authenticate(mut self, authentication: Authentication) -> Self {
         self.authentication = authentication;
         self
     }
 
-    /// Lets other machines reach this node though it asks for no certificates: all of them can read and change everything.
+    /// Accepts peers from other machines without certificates. Without a secret, any host that reaches the port can read
+    /// and change all data.
     pub fn trust_network(mut self) -> Self {
         self.trusts_network = true;
         self
     }
 
-    /// Nodes of another cluster are refused. The default is 1.
+    /// Sets the cluster id. Peers with another id are refused. The default is 1.
     pub fn cluster(mut self, id: u64) -> Self {
         self.cluster = id;
         self
     }
 
-    /// Who is told what happens to the groups.
+    /// Sets the receiver of the groups' events, such as new leaders and members. It must not block.
     pub fn events(mut self, events: Arc<dyn EventSink>) -> Self {
         self.events = events;
         self
@@ -187,10 +189,10 @@ impl Builder {
         self
     }
 
-    /// Opens the directory, and starts all groups that are in it.
+    /// Opens or creates the data directory, and starts all groups in it.
     ///
     /// # Errors
-    /// Each says what to do.
+    /// A setting is invalid, or the directory or the address cannot be used.
     pub async fn start<M: StateMachine>(self, machine: M) -> Result<Node<M>, StartError> {
         let node = NodeId::new(self.id).ok_or(StartError::Id)?;
         let listen = address(&self.listen)?;
@@ -260,7 +262,7 @@ fn address(text: &str) -> Result<PeerAddress, StartError> {
     })
 }
 
-/// A node that runs. One that is dropped stops as well, and blocks until it has.
+/// A running node. Dropping it blocks until it has stopped. Only [`Self::shut_down`] transfers its leaderships first.
 pub struct Node<M: StateMachine> {
     address: String,
     host: Arc<Host<M>>,
@@ -269,7 +271,7 @@ pub struct Node<M: StateMachine> {
 }
 
 impl Node<InMemory<()>> {
-    /// The node with this id, and its directory: all that it stores is there, and no other node's.
+    /// Returns a builder for the node with this id. Each node needs a data directory of its own.
     pub fn builder(id: u32, dir: impl AsRef<Path>) -> Builder {
         Builder {
             id,
@@ -287,17 +289,19 @@ impl Node<InMemory<()>> {
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Where the other nodes reach this one.
+    /// The address that peers dial, as `HOST:PORT`.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Starts a new group with these members, by id and address. The node of each makes the same call. Where the group is
-    /// here already nothing happens, whoever its members are by now: so a service can call this at each start. A node that has
-    /// left the group for good is refused: it can only [join](Self::join) again.
+    /// Creates a group with these voters, given by id and address. Each of them makes the same call.
+    ///
+    /// The call has no effect if this node already has the group, whatever its members are. A service can therefore
+    /// repeat it at each start.
     ///
     /// # Errors
-    /// Each says what to do.
+    /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
+    /// [`BootstrapError::HasLeft`], and can only [join](Self::join) it.
     pub async fn create<A: AsRef<str>>(
         &self,
         group: u32,
@@ -329,11 +333,13 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
-    /// Makes this node a member of a group that runs. These are its members, as far as the caller knows them, and this node.
-    /// Returns when it has its vote.
+    /// Adds this node to a running group. `members` lists this node and at least one running member. The node catches up
+    /// as a learner, and the call returns when it is a voter.
+    ///
+    /// The call waits for a leader without a time limit, so wrap it in a timeout. Calling again is safe.
     ///
     /// # Errors
-    /// Each says what to do. As long as nobody is reached there is no answer: bound the time.
+    /// The members are invalid, the leader refuses the node, or the log cannot be written.
     pub async fn join<A: AsRef<str>>(
         &self,
         group: u32,
@@ -362,19 +368,21 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
-    /// Takes this node out of a group, and deletes what it has of it. Returns when nothing is left here.
+    /// Removes this node from a group, and returns when its replica is deleted.
+    ///
+    /// The call waits for a quorum without a time limit, so wrap it in a timeout.
     ///
     /// # Errors
-    /// Each says what to do. Without a quorum there is no answer: bound the time.
+    /// The node is not a member, is the last voter with data beside other members, or has stopped serving.
     pub async fn leave(&self, group: u32) -> Result<(), LeaveError> {
         self.host.leave(GroupId(group)).await
     }
 
-    /// Sends a command to a group, through any node that has it. Gives its output once it is on the disks of a majority, and
-    /// applied here. Waits some seconds for a leader if there is none.
+    /// Proposes a command, and returns its output once a quorum has stored it and this node has applied it. A follower
+    /// forwards the command to the leader. The time limit is five election timeouts, and at least 5 s.
     ///
     /// # Errors
-    /// Whether it took effect is unknown after [`ProposeError::Unknown`] and [`ProposeError::Stopped`], and when the
+    /// The command may still take effect after [`ProposeError::Unknown`] and [`ProposeError::Stopped`], and when the
     /// future is dropped.
     pub async fn propose(
         &self,
@@ -388,11 +396,11 @@ impl<M: StateMachine> Node<M> {
         proposal.await
     }
 
-    /// Waits until the [machine](Self::machine) has every command of the group that was acknowledged anywhere before. A read
-    /// of a state that has applied the returned index is linearizable.
+    /// Waits until the [state machine](Self::machine) has applied all of the group's commands that were acknowledged
+    /// before the call. A read of a state that has applied the returned index is linearizable.
     ///
     /// # Errors
-    /// See [`ReadError`]. Trying again is safe.
+    /// No leader confirmed the read in time, or this node has no usable state of the group. A retry is always safe.
     pub async fn read_index(&self, group: u32) -> Result<Index, ReadError> {
         let group = GroupId(group);
         self.host.read_index_within(group, self.patience).await
@@ -408,21 +416,21 @@ impl<M: StateMachine> Node<M> {
         self.patience
     }
 
-    /// All that the engine can do with groups: their status, changes of members, transfers, snapshots.
+    /// The engine's interface for status, membership changes, leadership transfers and snapshots.
     pub fn host(&self) -> &Arc<Host<M>> {
         &self.host
     }
 
-    /// The log of all groups: what it counts, how large it is.
+    /// The log that all groups share, with its metrics and sizes.
     pub fn log(&self) -> &Arc<LogDb> {
         &self.log
     }
 
-    /// Hands over what this node leads, for some seconds at most, stops all groups, and closes the directory. Requests that come
-    /// later are refused.
+    /// Transfers this node's leaderships for at most 5 s, stops all groups, and closes the data directory. Later requests
+    /// are refused.
     ///
     /// # Errors
-    /// What the machine says: it could not make its state durable. The log has all of it.
+    /// The state machine could not flush its state. The next start applies the missing commands from the log.
     pub async fn shut_down(&self) -> Result<(), M::Error> {
         self.host.hand_over_all(HAND_OVER).await;
         let (host, log) = (Arc::clone(&self.host), Arc::clone(&self.log));
@@ -436,10 +444,10 @@ impl<M: StateMachine> Node<M> {
 }
 
 impl<S: State> Node<InMemory<S>> {
-    /// As [`Self::propose`], with what [`State::apply`] returned.
+    /// Proposes a command as [`Self::propose`] does, and returns the output of [`State::apply`].
     ///
     /// # Errors
-    /// See [`CallError`].
+    /// The command is empty, or the proposal failed.
     pub async fn call(
         &self,
         group: u32,
@@ -453,10 +461,10 @@ impl<S: State> Node<InMemory<S>> {
         Ok(output.ok_or(ProposeError::Unknown)?)
     }
 
-    /// Looks at a group's state, with every command in it that was acknowledged anywhere before.
+    /// Calls `look` with a group's state. The read is linearizable.
     ///
     /// # Errors
-    /// Each says what to do.
+    /// The errors are those of [`Self::read_index`].
     pub async fn read<T>(&self, group: u32, look: impl FnOnce(&S) -> T) -> Result<T, ReadError> {
         let needed = self.read_index(group).await?;
         let group = GroupId(group);
