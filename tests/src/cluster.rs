@@ -9,12 +9,15 @@
 //! ```
 //! With a directory, the nodes also forward calls, and the faults include wipes, retirements and moves.
 //! `campaign` runs many tenants on such a cluster, with one sick node at a time.
+//! `controller` replaces the rounds of faults with the steps of a controller that uses only the Node API.
 //! After each heal every group must take a write, and serve a read, through every node that has its data, in time.
 //! A violation is shown by the smallest part of the history that no order of its operations explains.
 
 #[doc(hidden)]
 pub mod campaign;
 mod clients;
+#[doc(hidden)]
+pub mod controller;
 mod directory;
 mod disk;
 mod events;
@@ -139,6 +142,14 @@ impl Cluster {
 
     fn node(&self, id: u32) -> &Node {
         &self.nodes[&id]
+    }
+
+    /// The nodes that serve a group's data at present.
+    fn serving(&self, group: u32) -> Vec<u32> {
+        let away = self.away.lock();
+        (1..=self.plan.members)
+            .filter(|&node| !away.contains(&(group, node)))
+            .collect()
     }
 
     /// The members of every group that is bootstrapped.

@@ -10,7 +10,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use multiraft_server::stop::StopSignals;
 use multiraft_tests::cluster::{
     self, Check, Choice, Fault, Outcome, Plan, Porcupine, Problem, Settings, campaign,
-    check_small_disks,
+    check_small_disks, controller,
 };
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -57,7 +57,7 @@ struct Arguments {
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=1))]
     witnesses: Option<u32>,
     /// How many election timeouts (1 s) after a heal every group has to work through every node.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, global = true, default_value_t = 10)]
     recovery: u32,
     /// Another program to run the nodes, as `PROGRAM serve …`: an older build, for instance.
     #[arg(long, global = true)]
@@ -71,6 +71,8 @@ struct Arguments {
 enum Mode {
     /// Five nodes serve many tenants, while one node after the other is sick and an operator changes the tenants.
     Campaign(campaign::Options),
+    /// A controller restarts, wipes, grows and shrinks groups through the Node API, with slow links and small disks.
+    Controller(controller::Options),
 }
 
 impl Arguments {
@@ -109,8 +111,12 @@ fn main() -> ExitCode {
         return multiraft_server::program::run();
     }
     let mut arguments = Arguments::parse();
-    if let Some(Mode::Campaign(options)) = arguments.mode.take() {
-        return until_signal(run_campaign(&arguments, options));
+    match arguments.mode.take() {
+        Some(Mode::Campaign(options)) => return until_signal(run_campaign(&arguments, options)),
+        Some(Mode::Controller(options)) => {
+            return until_signal(run_controller(&arguments, options));
+        }
+        None => {}
     }
     if arguments.faults.is_empty() {
         let all = Fault::value_variants().iter().copied();
@@ -194,6 +200,25 @@ async fn run_campaign(
     Ok(ExitCode::from(u8::from(!sum.problems.is_empty())))
 }
 
+async fn run_controller(
+    arguments: &Arguments,
+    mut options: controller::Options,
+) -> Result<ExitCode, Problem> {
+    if let Err(error) = options.check_disks() {
+        println!("no disk can be filled here: {error}");
+    }
+    let (settings, mut sum) = (settings(arguments)?, Sum::default());
+    for seed in arguments.seeds() {
+        let outcome = controller::run(seed, &options, &settings).await;
+        add(
+            &mut sum,
+            |seed| format!("the same flags with --seed {seed}"),
+            (seed, outcome),
+        )?;
+    }
+    Ok(report(arguments, sum))
+}
+
 async fn run_all(arguments: &Arguments) -> Result<Sum, Problem> {
     let settings = Arc::new(settings(arguments)?);
     let choice = Choice {
@@ -207,7 +232,7 @@ async fn run_all(arguments: &Arguments) -> Result<Sum, Problem> {
     loop {
         let job = Arc::clone(&jobs).acquire_owned().await?;
         while let Some(ended) = histories.try_join_next() {
-            add(&mut sum, arguments, ended?)?;
+            add(&mut sum, |seed| replay(arguments, seed), ended?)?;
         }
         let Some(seed) = seeds.next() else {
             break;
@@ -220,14 +245,14 @@ async fn run_all(arguments: &Arguments) -> Result<Sum, Problem> {
         });
     }
     while let Some(ended) = histories.join_next().await {
-        add(&mut sum, arguments, ended?)?;
+        add(&mut sum, |seed| replay(arguments, seed), ended?)?;
     }
     Ok(sum)
 }
 
 fn add(
     sum: &mut Sum,
-    arguments: &Arguments,
+    replay: impl Fn(u64) -> String,
     (seed, outcome): (u64, Result<Outcome, Problem>),
 ) -> Result<(), Problem> {
     let outcome = outcome?;
@@ -251,13 +276,17 @@ fn add(
             .map(|time| format!("{:.2}", time.as_secs_f64()));
         seconds.collect::<Vec<String>>().join(", ")
     };
+    let heals = if outcome.recoveries.is_empty() {
+        String::new()
+    } else {
+        let (works, last) = (list(&outcome.recoveries), list(&outcome.stragglers));
+        format!("; after the heals: works in {works} s, last straggler {last} s")
+    };
     println!(
-        "seed {seed}: {} answered, {} refused, {} unknown; after the heals: works in {} s, last straggler {} s: {}",
+        "seed {seed}: {} answered, {} refused, {} unknown{heals}: {}",
         outcome.answered,
         outcome.refused,
         outcome.unknown,
-        list(&outcome.recoveries),
-        list(&outcome.stragglers),
         if outcome.problems.is_empty() {
             "sound"
         } else {
@@ -276,7 +305,7 @@ fn add(
             println!("  {problem}");
         }
         println!("  written down in {}", outcome.dir.display());
-        println!("  replay: {}", replay(arguments, seed));
+        println!("  replay: {}", replay(seed));
     }
     Ok(())
 }

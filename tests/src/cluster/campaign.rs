@@ -134,10 +134,10 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
         history: Mutex::default(),
         report: Mutex::default(),
     });
-    let mut tasks = watch_all(&campaign.cluster);
+    let mut tasks = watch_all(&campaign.cluster, |_, _| ());
     let lived = tokio::select! {
         lived = Box::pin(campaign.live(&mut tasks)) => lived,
-        ended = campaign.first_exit() => Err(ended),
+        ended = campaign.cluster.first_exit() => Err(ended),
         () = campaign.cluster.watch_machine() => unreachable!("it has no end"),
     };
     tasks.shutdown().await;
@@ -201,23 +201,6 @@ impl Campaign {
         self.play_mishaps(rng).await?;
         tasks.shutdown().await;
         self.cluster.comes_to_rest(REST).await
-    }
-
-    /// No fault of the campaign may end a process.
-    async fn first_exit(&self) -> Problem {
-        loop {
-            for node in self.cluster.nodes.values() {
-                if let Some(status) = node.take_end() {
-                    let log = std::fs::read_to_string(&node.log).unwrap_or_default();
-                    let last = log.lines().last().unwrap_or_default();
-                    return Problem(format!(
-                        "node {} ended by itself, {status}: {last}",
-                        node.id
-                    ));
-                }
-            }
-            sleep(RETRY).await;
-        }
     }
 
     fn now(&self) -> Duration {

@@ -40,7 +40,11 @@ impl SmallDisk {
     pub fn leave_free(&self, bytes: u64) -> Result<(), String> {
         let disk = rustix::fs::statvfs(&self.at).map_err(|error| error.to_string())?;
         let used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize;
-        mount(&self.at, &format!("remount,size={}", used_bytes + bytes))
+        self.resize(used_bytes + bytes)
+    }
+
+    pub fn resize(&self, bytes: u64) -> Result<(), String> {
+        mount(&self.at, &format!("remount,size={bytes}"))
     }
 
     fn ballast(&self) -> PathBuf {

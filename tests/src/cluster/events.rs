@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use multiraft_proto::node::WatchRequest;
 use multiraft_proto::node::node_client::NodeClient;
+use multiraft_proto::node::{Event, WatchRequest};
 use multiraft_server::cli::describe;
 use tokio::task::JoinSet;
 
@@ -14,13 +14,17 @@ use super::Cluster;
 const RETRY: Duration = Duration::from_millis(100);
 const CONNECTION_KINDS: [&str; 2] = ["ConnectionEstablished", "ConnectionFailed"];
 
-/// Watches all nodes until the result is dropped.
-pub fn watch_all(cluster: &Arc<Cluster>) -> JoinSet<()> {
+/// Watches all nodes until the result is dropped. The listener gets each event, and `None` at the end of a stream.
+pub fn watch_all(
+    cluster: &Arc<Cluster>,
+    listener: impl Fn(u32, Option<&Event>) + Clone + Send + Sync + 'static,
+) -> JoinSet<()> {
     let watch = |&node: &u32| {
-        let cluster = Arc::clone(cluster);
+        let (cluster, listener) = (Arc::clone(cluster), listener.clone());
         async move {
             loop {
-                watch(&cluster, node).await;
+                watch(&cluster, node, &listener).await;
+                listener(node, None);
                 tokio::time::sleep(RETRY).await;
             }
         }
@@ -29,13 +33,14 @@ pub fn watch_all(cluster: &Arc<Cluster>) -> JoinSet<()> {
 }
 
 /// Until the stream ends, for whatever reason. The log of a node has its connections already.
-async fn watch(cluster: &Cluster, node: u32) {
+async fn watch(cluster: &Cluster, node: u32, listener: &impl Fn(u32, Option<&Event>)) {
     let mut client = NodeClient::new(cluster.node(node).channel.clone());
     let Ok(events) = client.watch(WatchRequest {}).await else {
         return;
     };
     let mut events = events.into_inner();
     while let Ok(Some(event)) = events.message().await {
+        listener(node, Some(&event));
         let text = describe(&event);
         if CONNECTION_KINDS.contains(&text.kind) {
             continue;

@@ -173,7 +173,8 @@ impl Group {
     async fn finish(&self, cluster: &Cluster, patience: Duration) -> Result<(), Problem> {
         let longest = Duration::from_secs(LONGEST_LEASE.unsigned_abs());
         let until = Instant::now() + longest + patience;
-        while self.read(cluster, 1, until).await? {
+        let nodes = cluster.serving(self.id);
+        while self.read(cluster, nodes[0], until).await? {
             if Instant::now() > until {
                 let waited = longest + patience;
                 return Err(Problem(format!(
@@ -183,7 +184,7 @@ impl Group {
             }
             sleep(RETRY).await;
         }
-        for node in 1..=cluster.plan.members {
+        for node in nodes {
             self.read(cluster, node, Instant::now() + patience).await?;
             let newest = self.newest();
             let (mut next, until) = (1, Instant::now() + patience);

@@ -160,8 +160,16 @@ impl Node {
     pub fn wipe(&self, is_new: bool) -> io::Result<()> {
         let mut state = self.state.lock();
         end_any(std::mem::replace(&mut *state, State::Down));
+        // The directory itself may be a mount point.
         if self.data_dir.exists() {
-            std::fs::remove_dir_all(&self.data_dir)?;
+            for entry in std::fs::read_dir(&self.data_dir)? {
+                let path = entry?.path();
+                if path.is_dir() {
+                    std::fs::remove_dir_all(path)?;
+                } else {
+                    std::fs::remove_file(path)?;
+                }
+            }
         }
         self.join.1.store(is_new, Ordering::Relaxed);
         if is_new {

@@ -38,17 +38,32 @@ impl Cluster {
         Ok(())
     }
 
+    /// Waits until a process ends by itself.
+    pub async fn first_exit(&self) -> Problem {
+        loop {
+            for node in self.nodes.values() {
+                if let Some(status) = node.take_end() {
+                    let log = std::fs::read_to_string(&node.log).unwrap_or_default();
+                    let last = log.lines().last().unwrap_or_default();
+                    return Problem(format!(
+                        "node {} ended by itself, {status}: {last}",
+                        node.id
+                    ));
+                }
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
     /// Waits until each group takes a write and serves a read through each of its nodes with data; returns how long
     /// that took. Nodes that have left a group are not asked.
     pub async fn recovered(self: &Arc<Self>, limit: Duration) -> Result<Duration, Problem> {
         let began = Instant::now();
         let mut probes = JoinSet::new();
         for group in self.plan.group_ids() {
-            for node in 1..=self.plan.members {
-                if !self.away.lock().contains(&(group, node)) {
-                    let cluster = Arc::clone(self);
-                    probes.spawn(async move { cluster.works(group, node, began, limit).await });
-                }
+            for node in self.serving(group) {
+                let cluster = Arc::clone(self);
+                probes.spawn(async move { cluster.works(group, node, began, limit).await });
             }
         }
         let mut longest = Duration::ZERO;
@@ -69,7 +84,7 @@ impl Cluster {
         limit: Duration,
     ) -> Result<Duration, Problem> {
         loop {
-            let tried = match tokio::time::timeout(2 * TRY, self.probe(group, node)).await {
+            let tried = match tokio::time::timeout(2 * TRY, self.probe(group, node, TRY)).await {
                 Ok(Ok(())) => return Ok(began.elapsed()),
                 Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
                 Err(_) => "no answer".to_owned(),
@@ -84,19 +99,20 @@ impl Cluster {
         }
     }
 
-    async fn probe(&self, group: u32, node: u32) -> Result<(), Status> {
+    /// One write and one linearizable read.
+    pub async fn probe(&self, group: u32, node: u32, deadline: Duration) -> Result<(), Status> {
         let mut client = KvClient::new(self.node(node).channel.clone());
         let put = PutRequest {
             key: KEY.into(),
             value: node.to_string().into(),
             ..PutRequest::default()
         };
-        client.put(to_group(group, TRY, put)).await?;
+        client.put(to_group(group, deadline, put)).await?;
         let get = RangeRequest {
             key: KEY.into(),
             ..RangeRequest::default()
         };
-        client.range(to_group(group, TRY, get)).await?;
+        client.range(to_group(group, deadline, get)).await?;
         Ok(())
     }
 }

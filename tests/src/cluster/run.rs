@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::clients::Clients;
+use super::controller;
 use super::directory::DEAD_AFTER_MILLIS;
 use super::events::watch_all;
 use super::faults::{Fault, Plan, Round};
@@ -91,15 +92,43 @@ pub struct Outcome {
 /// The nodes could not be started at all.
 pub async fn run(plan: &Plan, settings: &Settings) -> Result<Outcome, Problem> {
     let dir = settings.empty_dir(plan.seed)?;
-    let cluster = Arc::new(Cluster::start(plan.clone(), &settings.program, &dir).await?);
+    let cluster = Cluster::start(plan.clone(), &settings.program, &dir).await?;
+    Box::pin(play(cluster, Script::Faults, settings, dir)).await
+}
+
+/// What happens to a cluster while its clients work.
+#[derive(Clone, Copy)]
+pub(super) enum Script<'a> {
+    /// The rounds of its plan.
+    Faults,
+    Controller(&'a controller::Options),
+}
+
+/// Records a history, judges it, and ends the cluster.
+pub(super) async fn play(
+    cluster: Cluster,
+    script: Script<'_>,
+    settings: &Settings,
+    dir: PathBuf,
+) -> Result<Outcome, Problem> {
+    let cluster = Arc::new(cluster);
     let (clients, mixed) = (Clients::new(cluster.began), Mixed::new(&cluster));
     let mut outcome = Outcome {
         dir: dir.clone(),
         ..Outcome::default()
     };
     let mut heals = Vec::new();
+    let (load, recovery) = ((&clients, &mixed), settings.recovery);
+    let life = async {
+        match script {
+            Script::Faults => live(&cluster, load, recovery, &mut heals).await,
+            Script::Controller(options) => {
+                controller::live(&cluster, load, recovery, options).await
+            }
+        }
+    };
     let lived = tokio::select! {
-        lived = live(&cluster, (&clients, &mixed), settings.recovery, &mut heals) => lived,
+        lived = Box::pin(life) => lived,
         () = cluster.watch_machine() => unreachable!("it has no end"),
     };
     let records = clients.records();
@@ -168,10 +197,13 @@ fn straggler(records: &[Record], heal: Duration) -> Option<Duration> {
     spans.map(|record| record.end.saturating_sub(heal)).max()
 }
 
+/// The clients of a history.
+pub(super) type Load<'a> = (&'a Arc<Clients>, &'a Mixed);
+
 /// All that happens to the cluster.
 async fn live(
     cluster: &Arc<Cluster>,
-    (clients, mixed): (&Arc<Clients>, &Mixed),
+    load: Load<'_>,
     recovery: Duration,
     heals: &mut Vec<Heal>,
 ) -> Result<(), Problem> {
@@ -182,24 +214,35 @@ async fn live(
         cluster.form(DEAD_AFTER_MILLIS, START).await?;
     }
     cluster.recovered(START).await?;
-    let mut watching = watch_all(cluster);
-    let (working, working_mixed) = (clients.start(cluster), mixed.start(cluster));
-    let mut result = Ok(());
-    for round in &cluster.plan.rounds {
-        result = disturb(cluster, round, recovery, heals).await;
-        if result.is_err() {
-            break;
+    let mut watching = watch_all(cluster, |_, _| ());
+    let rounds = async {
+        for round in &cluster.plan.rounds {
+            disturb(cluster, round, recovery, heals).await?;
         }
-    }
-    if result.is_ok() && cluster.plan.has_directory() {
-        result = cluster.comes_to_rest(REST).await;
-    }
+        if cluster.plan.has_directory() {
+            cluster.comes_to_rest(REST).await?;
+        }
+        Ok(())
+    };
+    let result = under_load(cluster, load, recovery, Box::pin(rounds)).await;
+    watching.shutdown().await;
+    result
+}
+
+/// Runs the clients until `work` ends, and then reads the final state through each node.
+pub(super) async fn under_load(
+    cluster: &Arc<Cluster>,
+    (clients, mixed): Load<'_>,
+    recovery: Duration,
+    work: impl Future<Output = Result<(), Problem>>,
+) -> Result<(), Problem> {
+    let (working, working_mixed) = (clients.start(cluster), mixed.start(cluster));
+    let mut result = work.await;
     tokio::join!(clients.end(working), mixed.end(working_mixed));
     if result.is_ok() {
         clients.read_all(cluster, LAST_READ).await;
         result = mixed.finish(cluster, recovery).await;
     }
-    watching.shutdown().await;
     result
 }
 
