@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::Parser;
 use multiraft_judges::linearize::{Call, Operation, Verdict, check};
 use multiraft_tests::cluster::{
-    self, Check, Choice, Fault, Plan, Porcupine, Register, Settings, campaign,
+    self, Check, Choice, Fault, Plan, Porcupine, Register, Settings, campaign, controller,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -125,6 +125,18 @@ async fn a_sick_node_hurts_no_tenant() {
     ] {
         assert!(report.counts[kind] > 0, "no {kind}: {report}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_controller_runs_nodes_unattended() {
+    let flags = "controller --steps grow,wipe,slow-link,shrink --passes 1 --bulk 8 --no-tmpfs";
+    let options = controller::Options::parse_from(flags.split(' '));
+    let outcome = controller::run(3, &options, &settings("controller"))
+        .await
+        .unwrap();
+    let (problems, dir) = (outcome.problems.join("\n"), outcome.dir.display());
+    assert!(problems.is_empty(), "{problems}\nwritten down in {dir}");
+    assert!(outcome.registers > outcome.undecided, "{outcome:?}");
 }
 
 /// Few operations that overlap, with few values, so that about half of the histories are sound.
