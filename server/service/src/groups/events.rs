@@ -334,12 +334,14 @@ impl EventSink for EventHub {
                     }
                 }
                 GroupEvent::Halted { group, error } => {
-                    present.end_service(group);
                     if error == GroupError::uncounted() {
                         present.uncounted.insert(group);
                     }
                     let members = &mut present.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
+                    // A withheld leader would never be sent: its next event counts as a repetition.
+                    self.release(&mut present, group, now);
+                    present.end_service(group);
                 }
                 GroupEvent::Snapshot {
                     group,

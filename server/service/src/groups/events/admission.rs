@@ -105,7 +105,7 @@ impl EventHub {
         }
     }
 
-    fn release(&self, present: &mut NodeState, group: GroupId, now: SystemTime) {
+    pub(super) fn release(&self, present: &mut NodeState, group: GroupId, now: SystemTime) {
         if let Some(replica) = present.unadmitted.get_mut(&group)
             && std::mem::take(&mut replica.is_withheld)
             && let Some(state) = present.groups.get_mut(&group)
