@@ -69,7 +69,8 @@ fn damage(cluster: &mut Cluster, damage: impl FnOnce(&Process)) {
         assert_eq!(node.stop(), Some(0));
     }
     damage(cluster.nodes.last().unwrap());
-    cluster.nodes.iter_mut().for_each(Process::launch);
+    // The others may compare their digests while the last one starts.
+    cluster.nodes.iter_mut().for_each(Process::start);
 }
 
 /// The last node has another value than the others, and a digest that fits it. The group is not written again.

@@ -162,6 +162,8 @@ struct Inner {
     member: u64,
     /// What members tell of their history.
     checks: broadcast::Sender<AppliedCheck>,
+    /// The groups with a check that had no receiver.
+    missed_checks: corruption::MissedChecks,
     /// The ends of leases that were proposed lately, by group and id.
     ending: Mutex<BTreeMap<(GroupId, i64), Ending>>,
     names: Names,
@@ -205,6 +207,7 @@ impl KvMachine {
             unstored_bytes: Arc::default(),
             member,
             checks: broadcast::Sender::new(MOST_CHECKS),
+            missed_checks: corruption::MissedChecks::default(),
             ending: Mutex::default(),
             names: Names::default(),
             ports: Ports::default(),

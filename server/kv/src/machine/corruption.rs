@@ -7,6 +7,7 @@ use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use multiraft_proto::kv_command::HistoryCheck;
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::{Inner, KvMachine};
@@ -19,6 +20,8 @@ use crate::txn::Writer;
 /// Checks that wait for this node to compare them. Older ones are forgotten, as when the log is applied again after a
 /// start: there will be others. A node with 10,000 busy groups applies 1,000 a second.
 pub(super) const MOST_CHECKS: usize = 4096;
+
+pub(super) type MissedChecks = Mutex<BTreeSet<GroupId>>;
 
 /// What a member has told of its history, as an entry of the log.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -35,6 +38,12 @@ impl KvMachine {
     /// What members tell of their history from now on.
     pub fn checks(&self) -> broadcast::Receiver<AppliedCheck> {
         self.inner.checks.subscribe()
+    }
+
+    /// The groups that applied a check before [`Self::checks`] was called.
+    #[doc(hidden)]
+    pub fn take_missed_checks(&self) -> BTreeSet<GroupId> {
+        std::mem::take(&mut *self.inner.missed_checks.lock())
     }
 
     /// Those of some groups that are in memory, each with its newest revision and whether a member has the alarm CORRUPT.
@@ -100,7 +109,10 @@ impl Inner {
             index,
             check,
         };
-        drop(self.checks.send(applied)); // an error: nobody compares yet
+        let mut missed = self.missed_checks.lock();
+        if self.checks.send(applied).is_err() {
+            missed.insert(group);
+        }
     }
 }
 

@@ -41,6 +41,7 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     phases.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut phase = 0;
     let mut node = Comparing {
+        missed: gate.backend().machine().take_missed_checks(),
         gate,
         comparisons: Comparisons::new(member, ABSENCE),
         proposals: JoinSet::new(),
@@ -64,6 +65,9 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
 struct Comparing<B> {
     gate: Gate<B>,
     comparisons: Comparisons,
+    /// The groups that were compared while this node started. They count as verified, but nobody looked at the result, so a
+    /// diverged replica of an idle group would go unnoticed.
+    missed: BTreeSet<GroupId>,
     /// Entries on their way. A group without a quorum does not delay the comparisons of the others.
     proposals: JoinSet<()>,
 }
@@ -72,6 +76,9 @@ impl<B: Backend> Comparing<B> {
     /// Another member, or this one, has told what it has.
     async fn answer(&mut self, applied: AppliedCheck) {
         let group = applied.group;
+        if applied.check.begun_by == 0 {
+            self.missed.remove(&group);
+        }
         if let Some(part) = self.comparisons.note(&applied) {
             let hashed = self.gate.ask(group, move |m| m.hash_of(group, part));
             match hashed.await {
@@ -122,6 +129,7 @@ impl<B: Backend> Comparing<B> {
         let is_now = |group: &GroupId| group.0 % PHASES == phase;
         let due = machine.uncompared().into_iter();
         let due = due.chain(self.comparisons.differing());
+        let due = due.chain(self.missed.iter().copied());
         let due = due.filter(|group| is_now(group) || machine.is_corrupt(*group));
         let due: BTreeSet<GroupId> = due.collect();
         if due.is_empty() {
@@ -130,7 +138,7 @@ impl<B: Backend> Comparing<B> {
         let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
         for group in due {
             let leads = led.contains(&group);
-            if !leads && !machine.is_unverified(group) {
+            if !leads && !machine.is_unverified(group) && !self.missed.contains(&group) {
                 continue;
             }
             let alarmed = self.alarmed(group).await.unwrap_or_default();
