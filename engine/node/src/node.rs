@@ -299,6 +299,10 @@ impl<M: StateMachine> Node<M> {
     /// The call has no effect if this node already has the group, whatever its members are. A service can therefore
     /// repeat it at each start.
     ///
+    /// A node that has lost its directory rejoins after this call, once the other voters have a quorum. Reads fail until
+    /// it votes again. Acknowledged commands can be lost if wiped nodes form a majority, alone or with members that have
+    /// been absent since those nodes were added.
+    ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
     /// [`BootstrapError::HasLeft`], and can only [join](Self::join) it.
