@@ -18,8 +18,8 @@ use crate::cluster::{Cluster, Problem};
 
 const KEY: &str = "bulk";
 const VALUE_BYTES: usize = 64 << 10;
-/// The bytes that a slow link carries in a second.
-const SLOW_RATE: u64 = space::WRITE_RATE / 10;
+/// A slow link carries one in so many of the written bytes, however fast the machine is.
+const SLOWDOWN: u64 = 8;
 /// Free space within the reserve that remains for deletions.
 const LOW_BYTES: u64 = space::RESERVE_BYTES - (16 << 20);
 
@@ -34,8 +34,7 @@ impl Controller<'_> {
             .collect();
         let round_bytes = (groups.len() * VALUE_BYTES) as u64;
         let period = Duration::from_millis(1000 * round_bytes / space::WRITE_RATE);
-        self.cluster.network.limit(&links, Some(SLOW_RATE));
-        let mut written = 0;
+        let (began, mut written) = (Instant::now(), 0);
         while round_bytes > 0 && written < self.options.bulk << 20 {
             let (next, mut writes) = (Instant::now() + period, JoinSet::new());
             for &group in &groups {
@@ -57,6 +56,8 @@ impl Controller<'_> {
                 .into_iter()
                 .collect::<Result<(), _>>()?;
             tokio::time::sleep_until(next).await;
+            let rate = 1000 * written / u64::try_from(began.elapsed().as_millis())?;
+            self.cluster.network.limit(&links, Some(rate / SLOWDOWN));
         }
         self.cluster.network.limit(&links, None);
         self.cluster
