@@ -22,7 +22,7 @@ pub fn position(cluster: &ClusterRecord) -> (u32, u64) {
 }
 
 /// See the module's documentation. An empty catalog is that of a node that is not enrolled.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Catalog {
     cluster: Option<ClusterRecord>,
     nodes: BTreeMap<u32, NodeRecord>,
@@ -117,6 +117,16 @@ impl Catalog {
             *self.replicas.entry(node).or_default() -= 1;
         }
         self.live_groups -= u32::from(is_live(&group) && !is_directory(id));
+    }
+
+    /// Panics unless the indexes equal those that are built anew from the records.
+    pub(crate) fn check_indexes(&self) {
+        let (mut own, mut built) = (self.clone(), Self::default());
+        built.apply(self.since(0));
+        own.replicas.retain(|_, count| *count > 0);
+        let shared = own.by_name.values_mut().chain(own.by_port.values_mut());
+        shared.for_each(|groups| groups.sort_unstable());
+        assert_eq!(own, built);
     }
 
     /// What another copy lacks. `None`: nothing, or it belongs to another directory.

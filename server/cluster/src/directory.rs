@@ -7,6 +7,7 @@ mod authorities;
 mod fences;
 mod groups;
 mod histories;
+mod invariants;
 mod moves;
 mod nodes;
 pub(crate) mod replacement;

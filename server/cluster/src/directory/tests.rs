@@ -40,6 +40,7 @@ fn directory() -> Directory {
 fn write(directory: &mut Directory, mut change: Change) {
     for batch in change.batches(&directory.cluster()) {
         directory.apply(batch);
+        directory.check_invariants();
     }
 }
 

@@ -9,11 +9,22 @@ use tonic::Status;
 use crate::record::{is_sealed, label};
 use crate::{Catalog, Change, Directory, directory_group, is_live, list, position};
 
+pub fn no_leader() -> Status {
+    Status::unavailable(
+        "multiraft: the cluster's directory has no leader that this node reaches: existing groups are served, but nothing can be \
+         created, changed or ruled out (see `multiraft node list`)",
+    )
+}
+
 /// Whether a node with this `copy` may lead from the records in the `log` of a group.
 ///
 /// A copy is ahead of the log after a recovery, or after the log was rolled back. A leader would then give out ids and
 /// revisions a second time.
-pub fn check_log(group: GroupId, log: &ClusterRecord, copy: &ClusterRecord) -> Result<(), Status> {
+pub(super) fn check_log(
+    group: GroupId,
+    log: &ClusterRecord,
+    copy: &ClusterRecord,
+) -> Result<(), Status> {
     if group.0 == directory_group(log.generation) && position(copy) <= position(log) {
         return Ok(());
     }
@@ -46,8 +57,17 @@ pub fn strangers(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     nodes.filter(|node| *node != leader).collect()
 }
 
+/// Whether an order depends on the nodes' health, and so waits for their first reports.
+pub fn needs_reports(order: &Order) -> bool {
+    use Order::{Adopt, Barrier, Enrol, Register, Survey, UpdateCluster};
+    !matches!(
+        order,
+        Barrier(_) | Survey(_) | Adopt(_) | Enrol(_) | Register(_) | UpdateCluster(_)
+    )
+}
+
 /// The records that an order changes. An adoption takes the nodes' descriptions, and is decided by [`Directory::enrol`].
-pub fn decide(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
+pub(super) fn decide(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
     match order {
         Order::Barrier(_) | Order::Survey(_) | Order::Plan(_) | Order::Adopt(_) => {
             Ok(Change::default())

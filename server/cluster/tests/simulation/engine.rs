@@ -51,11 +51,29 @@ pub struct Ledger {
     #[prost(uint64, tag = "2")]
     office: u64,
     #[prost(message, repeated, tag = "3")]
-    pub batches: Vec<Records>,
+    batches: Vec<Records>,
     #[prost(string, tag = "4")]
     name: String,
     #[prost(message, optional, tag = "5")]
     fence: Option<Fence>,
+}
+
+impl Ledger {
+    /// The last version of each of a directory's records, as the node reads them from its keys.
+    pub fn records(&self) -> Records {
+        let (mut all, mut nodes, mut groups) =
+            (Records::default(), BTreeMap::new(), BTreeMap::new());
+        for batch in &self.batches {
+            let revision = all.cluster.map_or(0, |cluster| cluster.revision);
+            assert_eq!(batch.since, revision, "a directory's log has no gap");
+            all.cluster = batch.cluster;
+            nodes.extend(batch.nodes.iter().map(|node| (node.node_id, node)));
+            groups.extend(batch.groups.iter().map(|group| (group.group_id, group)));
+        }
+        all.nodes = nodes.into_values().cloned().collect();
+        all.groups = groups.into_values().cloned().collect();
+        all
+    }
 }
 
 impl State for Ledger {

@@ -18,14 +18,23 @@ const LONGEST: u64 = 25 * SECOND;
 impl World {
     /// Each seed has its own kinds and rate of faults, so that some clusters work most of the time.
     pub fn suffer(&mut self) {
-        for name in &NAMES[1..] {
-            self.create(NodeId::new(1).unwrap(), name);
+        let first = NodeId::new(1).unwrap();
+        self.batch_crashes = 0.4;
+        if self.rng.random() {
+            self.create_all(first, &NAMES);
+        } else {
+            for name in &NAMES[1..] {
+                self.create(first, name);
+            }
         }
         self.pass(2 * SECOND);
         self.lateness = *[0.0, 0.01, 0.1].choose(&mut self.rng).unwrap();
         let kinds = (0..8).choose_multiple(&mut self.rng, 3);
         let period = self.rng.random_range(40..200);
         for tick in 0..FAULT_TIME + LONGEST {
+            if tick == FAULT_TIME {
+                self.batch_crashes = 0.0;
+            }
             self.pass(1);
             self.judge_generations();
             let Some(node) = self.any_node() else {
@@ -73,23 +82,43 @@ impl World {
                     .count()
                     > 3 =>
             {
-                for group in self.nodes[&id]
-                    .engine
-                    .replicas
-                    .keys()
-                    .copied()
-                    .collect::<Vec<_>>()
-                {
-                    self.note_destroyed(group, id);
-                }
-                self.crash(id);
-                self.machines.remove(&id);
-                self.note("wipe", format_args!("node {id}"));
-                self.add_machine();
+                self.wipe(id);
             }
             5 => self.lose_replica(id),
             _ => self.lose_majority(),
         }
+    }
+
+    pub fn wipe(&mut self, id: NodeId) {
+        for group in self.nodes[&id]
+            .engine
+            .replicas
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+        {
+            self.note_destroyed(group, id);
+        }
+        self.crash(id);
+        self.machines.remove(&id);
+        self.note("wipe", format_args!("node {id}"));
+        self.add_machine();
+    }
+
+    /// Draws whether a leader that has written a batch crashes before the next one, and inflicts that.
+    pub fn crashes_between_batches(&mut self, id: NodeId) -> bool {
+        let crashes = self.rng.random_bool(self.batch_crashes);
+        if crashes {
+            let event = if self.is_open(id) {
+                "partial change"
+            } else {
+                "partial first write"
+            };
+            self.note(event, format_args!("node {id}"));
+            let length = self.rng.random_range(1..5 * SECOND);
+            self.stop(id, length);
+        }
+        crashes
     }
 
     fn stop(&mut self, id: NodeId, length: u64) {

@@ -23,7 +23,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::catch_unwind;
 
-use world::World;
+use multiraft_engine::types::NodeId;
+use world::{SECOND, World};
 
 /// How often each kind of event has happened.
 type Counts = BTreeMap<&'static str, u64>;
@@ -70,6 +71,7 @@ fn the_control_plane_survives_faults_and_operators() {
         "hung node replaced",
         "seat healed",
         "authority",
+        "partial change",
     ] {
         assert!(
             chosen.is_some() || all.contains_key(event),
@@ -80,8 +82,38 @@ fn the_control_plane_survives_faults_and_operators() {
 
 #[test]
 fn the_old_directory_goes_on_when_the_only_copy_of_a_recovered_one_is_wiped() {
-    let counts = run(2971);
-    assert!(counts.contains_key("directory recovery") && counts.contains_key("wipe"));
+    let (mut world, founder) = recovered_in_isolation();
+    world.wipe(founder);
+    world.cuts.clear();
+    world.settle();
+    assert_eq!(world.judge.newest.cluster().unwrap().generation, 0);
+}
+
+#[test]
+fn a_founder_that_crashes_while_it_fills_the_log_fills_it_again() {
+    let (mut world, founder) = recovered_in_isolation();
+    let nodes = world.nodes[&founder].catalog.nodes().count();
+    world.batch_crashes = 1.0;
+    world.pass(10 * SECOND);
+    assert!(world.counts.contains_key("partial first write"));
+    world.batch_crashes = 0.0;
+    world.pass(10 * SECOND);
+    let leader = &world.nodes[&founder].office.as_ref().unwrap().leader;
+    assert_eq!(leader.directory().catalog().nodes().count(), nodes);
+}
+
+/// A cluster in which one node was cut off, and has just recovered the directory alone.
+fn recovered_in_isolation() -> (World, NodeId) {
+    let (mut world, founder) = (World::new(0), NodeId::new(4).unwrap());
+    world.create(NodeId::new(1).unwrap(), operator::NAMES[0]);
+    world.pass(10 * SECOND);
+    for &other in world.machines.keys().filter(|id| **id != founder) {
+        world.cuts.extend([(founder, other), (other, founder)]);
+    }
+    world.pass(10 * SECOND);
+    world.recover_directory(founder);
+    assert!(world.counts.contains_key("directory recovery"));
+    (world, founder)
 }
 
 #[test]

@@ -223,17 +223,18 @@ impl World {
     ) {
         let life = self.nodes[&id].life;
         self.send(id, peer, move |world| {
-            let (copy, now) = (report.copy.unwrap_or_default(), world.now());
-            let term = world.take_report(peer, report);
-            let node = &world.nodes[&peer];
-            let mut response = follow::response(&node.catalog, &copy, node.leader(now), term);
-            world.send(peer, id, move |world| {
-                if world.nodes[&id].life == life {
-                    if let Some(records) = response.records.take() {
-                        world.absorb(id, records);
+            let copy = report.copy.unwrap_or_default();
+            world.take_report(peer, report, move |world, term| {
+                let (node, now) = (&world.nodes[&peer], world.now());
+                let mut response = follow::response(&node.catalog, &copy, node.leader(now), term);
+                world.send(peer, id, move |world| {
+                    if world.nodes[&id].life == life {
+                        if let Some(records) = response.records.take() {
+                            world.absorb(id, records);
+                        }
+                        then(world, response);
                     }
-                    then(world, response);
-                }
+                });
             });
         });
     }

@@ -1,72 +1,92 @@
-//! The node that leads a directory: its writes, its rounds and its orders.
+//! The clocks, calls and writes of a directory's leader. Its steps are those of the node's own [`Leader`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use multiraft_engine::shard::ShardInput;
-use multiraft_engine::types::{GroupId, NodeId, Term};
+use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{Changed, Records, ReportRequest};
-use multiraft_server_cluster::internal::leading;
-use multiraft_server_cluster::{Catalog, Directory, Now, position};
+use multiraft_server_cluster::internal::leader::{Input, Leader, Next, ROUND_PERIOD, View};
+use multiraft_server_cluster::internal::leading::{needs_reports, no_leader};
+use multiraft_server_cluster::position;
 use prost::Message;
 
-use crate::engine::Command;
+use crate::engine::{Command, Ledger, Then};
 use crate::world::{SECOND, World};
 
 type Reply = Box<dyn FnOnce(&mut World, Changed)>;
 
 /// One term of leadership.
 pub struct Office {
+    pub leader: Leader,
+    /// The log is read and complete.
+    pub is_open: bool,
     serial: u64,
-    mandate: (GroupId, Term),
-    /// `None` until the log is read.
-    pub directory: Option<Directory>,
+    group: GroupId,
     orders: VecDeque<(Order, Reply)>,
-    /// The deadline of the write that is under way.
-    writing: Option<u64>,
-    /// The ticks for which it has run.
-    ticks: u64,
+    /// The order that is being written.
+    order: Option<(Order, Reply)>,
+    /// The deadline of the write, or of the round's read index, that is under way.
+    deadline: Option<u64>,
+    next_round: Duration,
+    next_comparison: Duration,
 }
 
 impl World {
-    fn mandate(&self, id: NodeId) -> Option<(GroupId, Term)> {
+    fn view(&self, id: NodeId) -> View {
         let node = &self.nodes[&id];
-        let group = GroupId(node.catalog.directory()?.group_id);
-        let replica = node.engine.replicas.get(&group)?;
-        (replica.leader == Some(id)).then_some((group, replica.term))
-    }
-
-    /// A node's office, unless that is over.
-    fn office(&mut self, id: NodeId) -> Option<&mut Office> {
-        self.nodes[&id].office.as_ref()?;
-        let (mandate, tick, node) = (self.mandate(id), self.tick, self.node(id));
-        let copy = node.cluster();
-        node.office.take_if(|office| {
-            let is_outdated = |directory: &Directory| {
-                leading::check_log(office.mandate.0, &directory.cluster(), &copy).is_err()
-            };
-            Some(office.mandate) != mandate
-                || office.directory.as_ref().is_some_and(is_outdated)
-                || office.writing.is_some_and(|end| end < tick)
+        let mandate = node.catalog.directory().and_then(|record| {
+            let group = GroupId(record.group_id);
+            let replica = node.engine.replicas.get(&group)?;
+            (replica.leader == Some(id)).then_some((group, replica.term))
         });
-        node.office.as_mut()
+        View {
+            mandate,
+            copy: node.cluster(),
+            now: self.now(),
+            millis: self.tick * 1000 / SECOND,
+        }
     }
 
-    pub fn take_report(&mut self, id: NodeId, report: ReportRequest) -> u64 {
-        let Some(Office {
-            directory: Some(directory),
-            mandate,
-            ..
-        }) = self.office(id)
-        else {
-            return 0;
-        };
-        directory.observe(report);
-        mandate.1.0
+    fn office(&mut self, id: NodeId) -> &mut Office {
+        self.node(id).office.as_mut().unwrap()
+    }
+
+    pub fn is_open(&self, id: NodeId) -> bool {
+        self.nodes[&id]
+            .office
+            .as_ref()
+            .is_some_and(|office| office.is_open)
+    }
+
+    /// `then` gets the term, or 0 if the node does not lead.
+    pub fn take_report(
+        &mut self,
+        id: NodeId,
+        report: ReportRequest,
+        then: impl FnOnce(&mut Self, u64) + 'static,
+    ) {
+        if !self.is_open(id) {
+            return then(self, 0);
+        }
+        let office = self.office(id);
+        if office.leader.on_report(report) {
+            office.next_round = Duration::ZERO;
+        }
+        self.confirm_if_paused(id, move |world, is_confirmed| {
+            let view = world.view(id);
+            let term = world.office(id).leader.check(&view).ok();
+            then(
+                world,
+                term.filter(|_| is_confirmed).map_or(0, |term| term.0),
+            );
+        });
     }
 
     /// Passes an order from a node to its leader. `then` runs if the order is written.
+    ///
+    /// The order takes no read index, as if its leader had been paused right after one.
     pub fn submit(
         &mut self,
         id: NodeId,
@@ -75,7 +95,7 @@ impl World {
     ) {
         if let Some(leader) = self.nodes.get(&id).and_then(|node| node.leader(self.now())) {
             self.send(id, leader, move |world| {
-                if let Some(office) = world.office(leader) {
+                if let Some(office) = &mut world.node(leader).office {
                     office.orders.push_back((order, Box::new(then)));
                 }
             });
@@ -83,44 +103,42 @@ impl World {
     }
 
     pub fn lead(&mut self, id: NodeId) {
-        let millis = self.tick * 1000 / SECOND;
-        let Some(office) = self.office(id) else {
-            return self.take_office(id);
+        let (view, tick) = (self.view(id), self.tick);
+        let office = &mut self.node(id).office;
+        office.take_if(|office| match office.deadline {
+            Some(deadline) => deadline < tick,
+            None => !office.is_open || office.leader.check(&view).is_err(),
+        });
+        let Some(office) = office else {
+            return self.take_office(id, &view);
         };
-        office.ticks += 1;
-        let Some(directory) = office
-            .directory
-            .as_mut()
-            .filter(|_| office.writing.is_none())
-        else {
-            return;
-        };
-        let (present, ticks) = (directory.cluster(), office.ticks);
-        let strangers = if ticks % (2 * SECOND) == 2 {
-            leading::strangers(directory, id)
-        } else {
-            Vec::new()
-        };
-        if ticks.is_multiple_of(2) {
-            let led = Duration::from_millis(ticks * 1000 / SECOND);
-            let batch = directory.tick(Now { led, millis }).batches(&present).pop();
-            self.change(id, batch, |_| {});
-        } else if !directory.awaits_reports()
-            && let Some((order, reply)) = office.orders.pop_front()
-        {
-            match leading::decide(directory, &order) {
-                Ok(mut change) => {
-                    self.note("order", format_args!("node {id}: {order:?}"));
-                    self.judge.on_order(&order, &change.groups);
-                    self.change(id, change.batches(&present).pop(), |world| {
-                        reply(world, change.response);
-                    });
-                }
-                Err(status) => self.note("refused order", format_args!("{}", status.message())),
+        if office.is_open && office.next_comparison <= view.now {
+            let (peers, interval) = office.leader.next_comparison(id);
+            office.next_comparison = view.now + interval;
+            for peer in peers {
+                self.compare(id, peer);
             }
         }
-        for peer in strangers {
-            self.compare(id, peer);
+        let office = self.office(id);
+        if office.deadline.is_none() && office.next_round <= view.now {
+            office.next_round = view.now + ROUND_PERIOD;
+            office.deadline = Some(tick + 2 * SECOND);
+            self.confirm_if_paused(id, move |world, is_confirmed| {
+                if is_confirmed {
+                    world.step(id, Input::Round(view.now));
+                }
+            });
+        }
+        let office = self.office(id);
+        let awaits_reports = office.leader.directory().awaits_reports();
+        let is_ready = |(order, _): &(Order, Reply)| !(awaits_reports && needs_reports(order));
+        if office.deadline.is_none()
+            && let Some(at) = office.orders.iter().position(is_ready)
+        {
+            let (order, reply) = office.orders.remove(at).unwrap();
+            office.order = Some((order.clone(), reply));
+            self.note("order", format_args!("node {id}: {order:?}"));
+            self.step(id, Input::Order(order.into()));
         }
     }
 
@@ -142,98 +160,104 @@ impl World {
         );
     }
 
-    fn take_office(&mut self, id: NodeId) {
-        let Some(mandate @ (group, _)) = self.mandate(id) else {
+    fn take_office(&mut self, id: NodeId, view: &View) {
+        let Some(mandate @ (group, _)) = view.mandate else {
             return;
         };
-        let serial = self.serial();
+        self.note("office", format_args!("node {id}, {mandate:?}"));
         self.node(id).office = Some(Office {
-            serial,
-            mandate,
-            directory: None,
+            leader: Leader::new(mandate, self.batch_records),
+            is_open: false,
+            serial: self.serial(),
+            group,
             orders: VecDeque::new(),
-            writing: None,
-            ticks: 0,
+            order: None,
+            deadline: None,
+            next_round: Duration::ZERO,
+            next_comparison: Duration::ZERO,
         });
-        let open = move |world: &mut Self, records: Records| {
-            world.note("office", format_args!("node {id}, {mandate:?}"));
-            let now = Now {
-                led: Duration::ZERO,
-                millis: world.tick * 1000 / SECOND,
-            };
-            world.office(id).unwrap().directory = Some(Directory::new(records.clone(), now));
-            world.absorb(id, records);
-        };
-        self.write(id, None, move |world| {
-            let (node, mut logged) = (&world.nodes[&id], Catalog::default());
-            for batch in node
-                .engine
-                .machine
-                .peek(group, |state| state.batches.clone())
-                .unwrap()
-            {
-                assert!(logged.apply(batch), "a directory's log has no gap");
+        self.write(id, None, move |world, is_fenced| {
+            let node = world.node(id);
+            let copy = node.catalog.since(0);
+            match node.engine.machine.peek(group, Ledger::records) {
+                Some(log) if is_fenced => world.step(id, Input::Loaded { log, copy }),
+                Some(_) | None => node.office = None,
             }
-            if logged.cluster().is_some() {
-                return open(world, logged.since(0));
-            }
-            let seed = node.catalog.since(0);
-            world.write(id, Some(seed.clone()), move |world| open(world, seed));
         });
     }
 
-    fn change(
-        &mut self,
-        id: NodeId,
-        batch: Option<Records>,
-        then: impl FnOnce(&mut Self) + 'static,
-    ) {
-        let Some(batch) = batch else {
-            return then(self);
+    fn step(&mut self, id: NodeId, input: Input) {
+        let (view, follows_batch) = (self.view(id), matches!(input, Input::Written(_)));
+        let office = self.office(id);
+        let step = office.leader.step(&view, input);
+        office.leader.directory().check_invariants();
+        office.deadline = None;
+        let order = office.order.take();
+        let (written, next) = match step {
+            Ok(step) => step,
+            Err(status) => return self.note("refusal", format_args!("{}", status.message())),
         };
-        self.write(id, Some(batch.clone()), move |world| {
-            world
-                .office(id)
-                .unwrap()
-                .directory
-                .as_mut()
-                .unwrap()
-                .apply(batch.clone());
-            world.absorb(id, batch);
-            then(world);
-        });
+        if let Some(records) = written {
+            self.absorb(id, records);
+        }
+        match next {
+            Next::Write(_) if follows_batch && self.crashes_between_batches(id) => {}
+            Next::Write(batch) => {
+                if let Some((order, _)) = &order {
+                    self.judge.on_order(order, &batch.groups);
+                }
+                self.office(id).order = order;
+                self.write(id, Some(batch), move |world, is_written| {
+                    let outcome = is_written.then_some(()).ok_or_else(no_leader);
+                    world.step(id, Input::Written(outcome));
+                });
+            }
+            Next::Done(changed) => {
+                self.office(id).is_open = true;
+                if let Some((_, reply)) = order {
+                    reply(self, changed);
+                }
+            }
+        }
     }
 
-    /// A failed write ends the office at its deadline.
+    fn confirm_if_paused(&mut self, id: NodeId, then: impl FnOnce(&mut Self, bool) + 'static) {
+        let (now, office) = (self.now(), self.office(id));
+        if !office.leader.was_paused(now) {
+            return then(self, true);
+        }
+        let read = ShardInput::Read(office.group, office.callback(id, then));
+        self.node(id).engine.inbox.push(read);
+    }
+
     fn write(
         &mut self,
         id: NodeId,
         batch: Option<Records>,
-        then: impl FnOnce(&mut Self) + 'static,
+        then: impl FnOnce(&mut Self, bool) + 'static,
     ) {
-        let (deadline, node) = (self.tick + 5 * SECOND, self.node(id));
-        let office = node.office.as_mut().unwrap();
-        office.writing = Some(deadline);
-        let serial = office.serial;
+        let (deadline, office) = (self.tick + 5 * SECOND, self.office(id));
+        office.deadline = Some(deadline);
         let command = Command {
             value: 0,
-            office: serial,
+            office: office.serial,
             batch,
-        }
-        .encode_to_vec();
-        let written = move |world: &mut Self, outcome| {
-            if let Some(office) = world
-                .office(id)
-                .filter(|office| office.serial == serial && outcome == Some(true))
-            {
-                office.writing = None;
-                then(world);
-            }
         };
-        node.engine.inbox.push(ShardInput::Propose(
-            office.mandate.0,
-            command.into(),
-            Box::new(written),
-        ));
+        let then = office.callback(id, then);
+        let proposal = ShardInput::Propose(office.group, command.encode_to_vec().into(), then);
+        self.node(id).engine.inbox.push(proposal);
+    }
+}
+
+impl Office {
+    /// `then` learns whether a proposal or a read has succeeded, unless this office is over.
+    fn callback(&self, id: NodeId, then: impl FnOnce(&mut World, bool) + 'static) -> Then {
+        let serial = self.serial;
+        Box::new(move |world, outcome| {
+            let office = world.nodes[&id].office.as_ref();
+            if office.is_some_and(|office| office.serial == serial) {
+                then(world, outcome == Some(true));
+            }
+        })
     }
 }

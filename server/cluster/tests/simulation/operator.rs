@@ -39,8 +39,12 @@ impl World {
     }
 
     pub fn create(&mut self, at: NodeId, name: &str) {
+        self.create_all(at, &[name]);
+    }
+
+    pub fn create_all(&mut self, at: NodeId, names: &[&str]) {
         let request = CreateGroupsRequest {
-            names: vec![name.to_owned()],
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
             voters: *[1, 3, 3, 3, 3, 3, 5].choose(&mut self.rng).unwrap(),
             labels: [(OWNER.to_owned(), self.serial().to_string())].into(),
             ..CreateGroupsRequest::default()

@@ -187,7 +187,8 @@ impl World {
         let directories: Vec<_> = self
             .nodes
             .values()
-            .filter_map(|node| node.office.as_ref()?.directory.as_ref())
+            .filter_map(|node| node.office.as_ref().filter(|office| office.is_open))
+            .map(|office| office.leader.directory())
             .collect();
         let [directory] = directories[..] else {
             return Err(format!("{} directories", directories.len()));

@@ -13,6 +13,7 @@ use multiraft_engine::types::NodeId;
 use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::{InitRequest, Records};
 use multiraft_server_cluster::founding;
+use multiraft_server_cluster::internal::leader::BATCH_RECORDS;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -50,6 +51,10 @@ pub struct World {
     pub lateness: f64,
     /// Tenants get authorities of their own.
     pub has_authorities: bool,
+    /// The most records in one transaction of the directory.
+    pub batch_records: usize,
+    /// The chance that a leader crashes between two transactions of one change.
+    pub batch_crashes: f64,
     pub judge: Judge,
     pub counts: Counts,
     /// By tick, and then in the order of their creation.
@@ -71,6 +76,8 @@ impl World {
             nodes: BTreeMap::new(),
             cuts: BTreeSet::new(),
             lateness: 0.0,
+            batch_records: [2, 2, 2, 3, BATCH_RECORDS][(seed % 5) as usize],
+            batch_crashes: 0.0,
             judge: Judge::default(),
             counts: Counts::new(),
             events: BTreeMap::new(),
@@ -281,7 +288,10 @@ impl World {
             self.transmit(envelope);
         }
         for (then, outcome) in outcomes {
-            then(self, outcome);
+            // An earlier outcome may have crashed the process.
+            if self.nodes.contains_key(&id) {
+                then(self, outcome);
+            }
         }
     }
 

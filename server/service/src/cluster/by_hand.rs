@@ -12,7 +12,7 @@ use multiraft_server_cluster::{FIRST_GROUP_ID, is_live, list, members, same_grou
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::Agent;
+use super::{Agent, no_leader};
 
 /// How long a call waits for the directory if it succeeds without it too.
 const COURTESY: Duration = Duration::from_secs(1);
@@ -65,9 +65,10 @@ impl Agent {
         let is_recorded = (self.records().read().group(group.0))
             .is_some_and(|record| same_group(record, &sighting));
         if !is_recorded && self.current_leader().is_some() {
-            match timeout(COURTESY, self.submit(Order::Register(sighting))).await {
-                Ok(Err(status)) if status.code() == Code::AlreadyExists => return Err(status),
-                Ok(_) | Err(_) => {}
+            match self.submit_briefly(Order::Register(sighting)).await {
+                Ok(()) => {}
+                Err(status) if status.code() == Code::AlreadyExists => return Err(status),
+                Err(error) => tracing::warn!(%group, %error, "the new group gets its record later"),
             }
         }
         self.note_new_groups();
@@ -172,6 +173,13 @@ impl Agent {
             is_immediate: true,
             is_forced: true,
         };
-        drop(timeout(COURTESY, self.submit(Order::DeleteGroup(request))).await);
+        if let Err(error) = self.submit_briefly(Order::DeleteGroup(request)).await {
+            tracing::warn!(%group, %error, "the group may keep its record: run `multiraft group delete --force`");
+        }
+    }
+
+    async fn submit_briefly(&self, order: Order) -> Result<(), Status> {
+        let outcome = timeout(COURTESY, self.submit(order)).await;
+        outcome.map_err(|_| no_leader())?.map(drop)
     }
 }

@@ -1,7 +1,7 @@
-//! The work of the node that leads the directory: reports, orders and the planner's rounds.
+//! The clocks, calls and writes of the directory's leader, whose steps are those of [`leader::Leader`].
 
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
@@ -12,22 +12,21 @@ use multiraft_proto::cluster::{
     AdoptRequest, AdoptResponse, Changed, NotifyRequest, Outcome, ReportRequest, ReportResponse,
     SurveyResponse,
 };
+use multiraft_server_cluster::internal::leader::{
+    self, BATCH_RECORDS, COMPARE_INTERVALS, Input, Next, ROUND_PERIOD, View,
+};
 use multiraft_server_cluster::internal::leading::{self, Completion};
-use multiraft_server_cluster::{Change, Directory, Now, list, position};
+use multiraft_server_cluster::{list, position};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::storage::Storage;
-use super::{Agent, READ_PATIENCE, no_leader};
+use super::{Agent, READ_PATIENCE, no_leader, now};
 
-/// The longest time between two rounds, and between two looks at who leads.
-const ROUND_PERIOD: Duration = Duration::from_millis(200);
 /// How long a report is held if there is no news.
 const HOLD: Duration = Duration::from_secs(1);
-/// The pause between two notifications of nodes that do not report grows from the first to the second.
-const NOTIFY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
 /// How long a change waits for the nodes that are up to have it.
 const SPREAD_PATIENCE: Duration = Duration::from_secs(3);
 /// How long a creation waits without any group becoming active.
@@ -36,23 +35,13 @@ const CREATION_PATIENCE: Duration = Duration::from_secs(20);
 const FENCE_PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_PERIOD: Duration = Duration::from_millis(5);
 
-fn millis() -> u64 {
-    let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// One term of leadership.
 pub(super) struct Leader {
     agent: Arc<Agent>,
     group: GroupId,
-    term: Term,
-    directory: Mutex<Directory>,
+    core: Mutex<leader::Leader>,
     /// Held from the decision on a change until the change is applied.
     storage: tokio::sync::Mutex<Storage>,
-    /// A write has failed, so `directory` may differ from the log.
-    has_failed: AtomicBool,
-    /// The start of the last round. A leader that has stood still since may be deposed.
-    awake: Mutex<Instant>,
     /// Asks for a round.
     news: Notify,
 }
@@ -83,7 +72,9 @@ impl Agent {
                         let _office = Office(&self);
                         *self.leading.lock() = Some(Arc::clone(&leader));
                         tokio::select! {
-                            () = leader.run_rounds() => {}
+                            Err(status) = leader.run_rounds() => {
+                                tracing::info!(cause = status.message(), "this node stops leading the directory");
+                            }
                             () = leader.keep_notifying() => {}
                         }
                     }
@@ -101,138 +92,100 @@ impl Agent {
 impl Leader {
     async fn begin(agent: &Arc<Agent>, group: GroupId, term: Term) -> Result<Arc<Self>, Status> {
         let storage = Storage::fence(Arc::clone(&agent.node.host), group).await?;
-        let mut records = storage.read().await?;
-        if records.cluster.is_none() {
-            records = agent.records().read().since(0); // only the founder is a member so far
-            storage.seed(&records).await?;
-        }
-        leading::check_log(
-            group,
-            &records.cluster.unwrap_or_default(),
-            &agent.cluster()?,
-        )?;
-        agent.absorb(records.clone());
-        let now = Now {
-            led: Duration::ZERO,
-            millis: millis(),
-        };
-        Ok(Arc::new(Self {
+        let log = storage.read().await?;
+        let copy = agent.records().read().since(0);
+        let leader = Arc::new(Self {
             agent: Arc::clone(agent),
             group,
-            term,
-            directory: Directory::new(records, now).into(),
+            core: leader::Leader::new((group, term), BATCH_RECORDS).into(),
             storage: storage.into(),
-            has_failed: AtomicBool::new(false),
-            awake: Instant::now().into(),
             news: Notify::new(),
-        }))
+        });
+        leader.run_steps(Input::Loaded { log, copy }).await?;
+        Ok(leader)
     }
 
-    fn check(&self) -> Result<(), Status> {
-        let copy = self.agent.cluster()?;
-        leading::check_log(self.group, &self.directory.lock().cluster(), &copy)?;
-        let leads = self.agent.led_directory() == Some((self.group, self.term));
-        (leads && !self.has_failed.load(Ordering::Relaxed))
-            .then_some(())
-            .ok_or_else(no_leader)
+    /// Callers take the view before they lock the core. A later copy could seem to be ahead of the log.
+    fn view(&self) -> Result<View, Status> {
+        let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        Ok(View {
+            mandate: self.agent.led_directory(),
+            copy: self.agent.cluster()?,
+            now: now(),
+            millis: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+        })
     }
 
-    fn is_awake(&self) -> bool {
-        self.awake.lock().elapsed() < 2 * HOLD
+    fn check(&self) -> Result<Term, Status> {
+        self.view().and_then(|view| self.core.lock().check(&view))
     }
 
-    async fn confirm(&self) -> Result<(), Status> {
-        let confirmed = self
-            .agent
-            .node
-            .host
-            .read_index_within(self.group, READ_PATIENCE)
-            .await;
+    async fn confirm_if_paused(&self) -> Result<Term, Status> {
+        if self.core.lock().was_paused(now()) {
+            return self.confirm().await;
+        }
+        self.check()
+    }
+
+    async fn confirm(&self) -> Result<Term, Status> {
+        let host = &self.agent.node.host;
+        let confirmed = host.read_index_within(self.group, READ_PATIENCE).await;
         confirmed.map_err(|_| no_leader())?;
         self.check()
     }
 
-    /// Until the term is over.
-    async fn run_rounds(self: &Arc<Self>) {
-        let (mut led, mut last) = (Duration::ZERO, Instant::now());
+    /// Returns the cause of the term's end.
+    async fn run_rounds(self: &Arc<Self>) -> Result<Infallible, Status> {
         loop {
-            // While this process stands still, no node can report to it.
-            led += std::mem::replace(&mut last, Instant::now())
-                .elapsed()
-                .min(HOLD);
-            if !self.is_awake() && self.confirm().await.is_err() {
-                return;
-            }
-            *self.awake.lock() = last;
-            let now = Now {
-                led,
-                millis: millis(),
-            };
-            if self
-                .write(move |directory| Ok(directory.tick(now)))
-                .await
-                .is_err()
-            {
-                return;
-            }
+            let round = Input::Round(now());
+            self.confirm_if_paused().await?;
+            self.write(round).await?;
             drop(timeout(ROUND_PERIOD, self.news.notified()).await);
         }
     }
 
     /// Decides on a change and makes it. A caller that leaves does not interrupt that.
-    async fn write(
-        self: &Arc<Self>,
-        decide: impl FnOnce(&mut Directory) -> Result<Change, Status> + Send + 'static,
-    ) -> Result<Changed, Status> {
+    async fn write(self: &Arc<Self>, input: Input) -> Result<Changed, Status> {
         let this = Arc::clone(self);
-        let writing = tokio::spawn(async move {
-            let storage = this.storage.lock().await;
-            this.check()?;
-            let mut change = decide(&mut this.directory.lock())?;
-            let present = this.directory.lock().cluster();
-            for batch in change.batches(&present) {
-                if let Err(status) = storage.write(&batch).await {
-                    this.has_failed.store(true, Ordering::Relaxed);
-                    return Err(status);
-                }
-                this.directory.lock().apply(batch.clone());
-                this.agent.absorb(batch);
-            }
-            change.response.cluster = Some(this.directory.lock().cluster());
-            Ok(change.response)
-        });
+        let writing = tokio::spawn(async move { this.run_steps(input).await });
         writing.await.unwrap_or_else(|_| Err(no_leader()))
+    }
+
+    async fn run_steps(&self, mut input: Input) -> Result<Changed, Status> {
+        let storage = self.storage.lock().await;
+        loop {
+            let view = self.view()?;
+            let (written, next) = self.core.lock().step(&view, input)?;
+            if let Some(records) = written {
+                self.agent.absorb(records);
+            }
+            match next {
+                Next::Write(batch) => input = Input::Written(storage.write(&batch).await),
+                Next::Done(changed) => return Ok(changed),
+            }
+        }
     }
 
     /// Returns the term, or 0 if it is over, once there are records for the node or it has waited long enough.
     pub async fn take_report(&self, report: ReportRequest) -> u64 {
         let (copy, is_urgent) = (position(&report.copy.unwrap_or_default()), report.is_urgent);
-        if self.directory.lock().observe(report) {
+        if self.core.lock().on_report(report) {
             self.news.notify_one();
         }
         if !is_urgent {
             let has_news = || self.agent.cluster().is_ok_and(|own| position(&own) > copy);
             drop(timeout(HOLD, self.agent.until(has_news)).await);
         }
-        let leads = if self.is_awake() {
-            self.check()
-        } else {
-            self.confirm().await
-        };
-        leads.map_or(0, |()| self.term.0)
+        self.confirm_if_paused().await.map_or(0, |term| term.0)
     }
 
     pub fn survey(&self) -> SurveyResponse {
-        self.directory.lock().survey(self.agent.id())
+        self.core.lock().directory().survey(self.agent.id())
     }
 
-    /// Compares copies with the nodes that do not report. Returns whether there are any.
-    async fn notify(&self) -> bool {
-        let nodes = leading::strangers(&self.directory.lock(), self.agent.node.about.node);
-        let compared = nodes
-            .iter()
-            .map(|node| timeout(NOTIFY_PAUSES[1], self.compare(*node)));
-        !join_all(compared).await.is_empty()
+    async fn notify(&self, nodes: Vec<NodeId>) {
+        let compare = |node| timeout(COMPARE_INTERVALS[1], self.compare(node));
+        join_all(nodes.into_iter().map(compare)).await;
     }
 
     /// Takes a node's records if they are newer, and else sends all. An adopted node learns so that it is enrolled.
@@ -252,20 +205,19 @@ impl Leader {
     }
 
     async fn keep_notifying(&self) {
-        let mut pause = NOTIFY_PAUSES[0];
         loop {
-            pause = if self.notify().await {
-                (2 * pause).min(NOTIFY_PAUSES[1])
-            } else {
-                NOTIFY_PAUSES[0]
-            };
-            sleep(pause).await;
+            let (nodes, interval) = self.core.lock().next_comparison(self.agent.node.about.node);
+            self.notify(nodes).await;
+            sleep(interval).await;
         }
     }
 
     pub async fn carry_out(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
         // Else a deposed leader would answer from records that are out of date.
         self.confirm().await?;
+        if leading::needs_reports(&order) {
+            self.await_reports().await;
+        }
         let mut outcome = Outcome::default();
         let mut changed = match order {
             Order::Barrier(_) => Changed::default(),
@@ -274,8 +226,7 @@ impl Leader {
                 Changed::default()
             }
             Order::Plan(request) => {
-                self.await_reports().await;
-                outcome.plan = Some(self.directory.lock().plan(request)?);
+                outcome.plan = Some(self.core.lock().directory().plan(request)?);
                 Changed::default()
             }
             Order::Adopt(request) => {
@@ -288,30 +239,25 @@ impl Leader {
             | Order::UndeleteGroup(_)
             | Order::ReplaceGroup(_)
             | Order::RestoreGroup(_) => self.change(&order).await?,
-            Order::UpdateNode(_) => {
-                self.await_reports().await;
-                self.decide(&order).await?
-            }
-            Order::Enrol(_) | Order::Register(_) | Order::UpdateCluster(_) => {
-                self.decide(&order).await?
-            }
+            Order::UpdateNode(_)
+            | Order::Enrol(_)
+            | Order::Register(_)
+            | Order::UpdateCluster(_) => self.decide(&order).await?,
         };
-        changed.cluster = Some(self.directory.lock().cluster());
+        changed.cluster = Some(self.core.lock().directory().cluster());
         outcome.changed = Some(changed);
         Ok(outcome)
     }
 
     /// Waits for the first reports of nodes that are new, or of all if this leader is.
     async fn await_reports(&self) {
-        while self.check().is_ok() && self.directory.lock().awaits_reports() {
+        while self.check().is_ok() && self.core.lock().directory().awaits_reports() {
             sleep(LOOK_PERIOD).await;
         }
     }
 
     async fn decide(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
-        let order = order.clone();
-        self.write(move |directory| leading::decide(directory, &order))
-            .await
+        self.write(Input::Order(order.clone().into())).await
     }
 
     /// Waits until the log of each changed group has its fence. The copy also shows what a later leader writes.
@@ -343,13 +289,12 @@ impl Leader {
 
     /// Makes a change that tenants notice, and waits until the group's log and the nodes have it.
     async fn change(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
-        self.await_reports().await;
         let mut changed = self.decide(order).await?;
         self.news.notify_one();
         self.await_fences(order, &mut changed).await?;
-        let (cluster, began) = (self.directory.lock().cluster(), Instant::now());
+        let (cluster, began) = (self.core.lock().directory().cluster(), Instant::now());
         let behind = loop {
-            let (up, behind) = self.directory.lock().behind(&cluster);
+            let (up, behind) = self.core.lock().directory().behind(&cluster);
             if up == 0 || began.elapsed() > SPREAD_PATIENCE {
                 break behind;
             }
@@ -365,7 +310,6 @@ impl Leader {
     }
 
     async fn create(self: &Arc<Self>, order: &Order, names: &[String]) -> Result<Changed, Status> {
-        self.await_reports().await;
         let mut changed = self.decide(order).await?;
         let records = self.agent.records();
         for name in names {
@@ -387,13 +331,14 @@ impl Leader {
     }
 
     async fn adopt(self: &Arc<Self>, request: AdoptRequest) -> Result<AdoptResponse, Status> {
-        let claim = self.directory.lock().cluster().directory_id;
+        let claim = self.core.lock().directory().cluster().directory_id;
         let found = self.agent.find_nodes(Vec::new(), &request, claim).await?;
         let adoption = self.agent.examine(&found, request.is_dry_run)?;
         if !request.is_dry_run {
-            let nodes = adoption.nodes.clone();
-            self.write(|directory| directory.enrol(nodes)).await?;
-            drop(timeout(SPREAD_PATIENCE, self.notify()).await);
+            self.write(Input::Enrol(adoption.nodes.clone())).await?;
+            let own = self.agent.node.about.node;
+            let silent = leading::strangers(self.core.lock().directory(), own);
+            drop(timeout(SPREAD_PATIENCE, self.notify(silent)).await);
             self.await_reports().await;
             let groups = found.iter().flat_map(|node| &node.groups);
             let groups: Vec<u32> = groups.map(|group| group.group_id).collect();

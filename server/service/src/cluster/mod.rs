@@ -32,6 +32,7 @@ use multiraft_proto::cluster::{
 use multiraft_server_client::NOT_ENROLLED;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{CURRENT, Contact, News};
+use multiraft_server_cluster::internal::leading::no_leader;
 use multiraft_server_cluster::{address, position};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -75,13 +76,6 @@ fn not_enrolled() -> Status {
     let mark = MetadataValue::from_static("1");
     status.metadata_mut().insert(NOT_ENROLLED, mark);
     status
-}
-
-fn no_leader() -> Status {
-    Status::unavailable(
-        "multiraft: the cluster's directory has no leader that this node reaches: existing groups are served, but nothing can be \
-         created, changed or ruled out (see `multiraft node list`)",
-    )
 }
 
 /// An address that others can dial, or else nothing.

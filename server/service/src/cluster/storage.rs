@@ -27,8 +27,6 @@ const CLUSTER: &str = "cluster";
 const PATIENCE: Duration = Duration::from_secs(5);
 /// History is compacted at every so many revisions. Nobody reads it.
 const COMPACTION_STEP: i64 = 256;
-/// Records of one transaction while a directory is filled.
-const SEED_RECORDS: usize = 120;
 
 fn failed(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!(
@@ -44,7 +42,6 @@ fn put(key: impl Into<Bytes>, record: &impl Message) -> PutRequest {
     }
 }
 
-/// The cluster's record comes last: a directory that has it is complete.
 fn puts(records: &Records) -> Vec<PutRequest> {
     let nodes = records.nodes.iter();
     let nodes = nodes.map(|node| put(format!("node/{:010}", node.node_id), node));
@@ -115,20 +112,8 @@ impl Storage {
         Ok(records)
     }
 
-    /// Fills a new directory.
-    pub async fn seed(&self, records: &Records) -> Result<(), Status> {
-        for puts in puts(records).chunks(SEED_RECORDS) {
-            self.transact(puts.to_vec()).await?;
-        }
-        Ok(())
-    }
-
     /// Writes one batch, unless there has been another leader.
     pub async fn write(&self, batch: &Records) -> Result<(), Status> {
-        self.transact(puts(batch)).await
-    }
-
-    async fn transact(&self, puts: Vec<PutRequest>) -> Result<(), Status> {
         let operation = |put| RequestOp {
             request: Some(request_op::Request::RequestPut(put)),
         };
@@ -139,7 +124,7 @@ impl Storage {
                 target_union: Some(TargetUnion::ModRevision(self.fence)),
                 ..Compare::default()
             }],
-            success: puts.into_iter().map(operation).collect(),
+            success: puts(batch).into_iter().map(operation).collect(),
             failure: Vec::new(),
         };
         let revision = match self.propose(Request::Txn(txn)).await? {

@@ -1,0 +1,56 @@
+//! The rules that hold after every batch, also if the rest of its change is never written.
+
+use std::collections::BTreeSet;
+
+use multiraft_proto::cluster::GroupRecord;
+use multiraft_proto::cluster::group_record::State;
+
+use super::Directory;
+use crate::internal::tenant_of;
+use crate::{FIRST_GROUP_ID, is_directory, is_live, members};
+
+impl Directory {
+    /// Panics if a rule is broken. The check visits all records, so only tests call it.
+    #[doc(hidden)]
+    pub fn check_invariants(&self) {
+        self.catalog.check_indexes();
+        for node in self.catalog.nodes() {
+            assert!(node.revision <= self.cluster().revision, "{node:?}");
+            assert!(self.observed.contains_key(&node.node_id), "{node:?}");
+        }
+        for group in self.catalog.groups() {
+            self.check_record(group);
+        }
+    }
+
+    fn check_record(&self, group: &GroupRecord) {
+        let (catalog, cluster, id) = (&self.catalog, self.cluster(), group.group_id);
+        let rule = |holds: bool, fault: &str| assert!(holds, "{fault}: {group:?}");
+        rule(group.revision <= cluster.revision, "a future revision");
+        let mut nodes = BTreeSet::new();
+        let is_distinct = members(group).all(|node| nodes.insert(node));
+        rule(is_distinct, "a node with two roles");
+        if is_directory(id) {
+            let is_current = catalog.directory() == Some(group);
+            return rule(is_live(group) == is_current, "not one directory");
+        }
+        rule(id < cluster.next_group_id, "an id that is still free");
+        let successor = catalog.group(group.successor);
+        rule(group.successor == 0 || successor.is_some(), "no successor");
+        let (directory, tenant) = tenant_of(group, cluster.directory_id);
+        if is_live(group) {
+            let holder = catalog.of_tenant_from(directory, tenant);
+            rule(holder == Some(group), "a tenant with two groups");
+            // Only groups that were bootstrapped by hand can bring a name that is taken.
+            let mut holders = catalog.named(&group.name).iter();
+            let is_alone = holders.all(|other| *other == id || id.min(*other) < FIRST_GROUP_ID);
+            rule(is_alone, "a name with two groups");
+        } else if let Some(successor) = successor {
+            rule(successor.tenant_id == tenant, "half a replacement");
+        }
+        if group.state() == State::Purged {
+            let is_idle = group.r#move.is_none() && group.pending.is_none();
+            rule(is_idle, "work for a purged group");
+        }
+    }
+}
