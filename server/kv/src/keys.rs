@@ -387,5 +387,7 @@ fn after(start: Option<&[u8]>) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (start, Bound::Unbounded)
 }
 
+#[cfg(any(test, feature = "model"))]
+mod invariants;
 #[cfg(test)]
 mod tests;

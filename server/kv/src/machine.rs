@@ -344,6 +344,8 @@ fn damaged(group: GroupId) -> KvError {
     StoreError::Damaged { group, keyspace }.into()
 }
 
+#[cfg(any(test, feature = "model"))]
+mod invariants;
 #[cfg(test)]
 mod model;
 #[cfg(test)]

@@ -299,6 +299,7 @@ proptest! {
         let mut model = Model::new(TERM.0);
         for step in steps {
             bench = check(bench, &mut model, step);
+            bench.machine.check_invariants();
         }
         for revision in 0..=model.revision() + 1 {
             check_range(&bench, &model, &all_at(revision));

@@ -30,6 +30,8 @@ const READ_PAUSE: Duration = Duration::from_millis(20);
 /// Between two looks for new tables: far shorter than a large batch.
 const TABLE_POLL: Duration = Duration::from_millis(1);
 
+/// A group's entries between two checks of the invariants. A check after each would take most of the test's time.
+const CHECK_INTERVAL: u64 = 64;
 /// Rounds of refills after the last entry: each group may be damaged, and more than once.
 const MOST_REFILLS: usize = 20;
 
@@ -172,6 +174,9 @@ impl<'a> Replica<'a> {
                     Err(error) => self.report(id, &error),
                 },
                 Err(error) => self.restart(&error),
+            }
+            if index.0.is_multiple_of(CHECK_INTERVAL) {
+                self.machine.check_invariants();
             }
             applied.insert(id, index);
             println!("{PROGRESS}");

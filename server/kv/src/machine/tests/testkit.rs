@@ -16,6 +16,7 @@ fn open_owned(dir: &Path) -> KvMachine {
 
 /// The keys, the history and the leases of a group.
 fn look(machine: &KvMachine, group: GroupId) -> impl PartialEq + Debug + use<> {
+    machine.check_invariants();
     let lease = |id| {
         let lease = machine.lease(group, Index::ZERO, id).unwrap().1.unwrap();
         (id, (lease.ttl, BTreeSet::from_iter(lease.keys)))

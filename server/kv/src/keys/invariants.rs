@@ -1,0 +1,28 @@
+//! The invariants of a loaded index, for tests.
+
+use super::Keys;
+
+impl Keys {
+    /// Panics unless each history is ordered and swept, and the totals are those of the changes.
+    pub fn check_invariants(&self, revision: i64, swept: i64) {
+        let mut counted = Self::default();
+        for (name, key) in &self.by_name {
+            assert!(key.modified.main <= revision, "from the future: {key:?}");
+            assert_eq!(key.unseen(swept), 0, "missed by a sweep: {key:?}");
+            if let Some(cached) = &key.change {
+                assert!(key.is_live() && cached.revision == key.modified, "{key:?}");
+            }
+            let mut last = None;
+            for change in key.past.iter().chain([&key.newest()]) {
+                assert!(last < Some(change.revision()), "out of order: {key:?}");
+                last = Some(change.revision());
+                counted.changes += 1;
+                counted.bytes += u64::from(change.bytes());
+                counted.sum += change.term();
+            }
+            counted.name_bytes += name.len();
+        }
+        let totals = |keys: &Self| (keys.changes, keys.bytes, keys.sum, keys.name_bytes);
+        assert_eq!(totals(self), totals(&counted));
+    }
+}

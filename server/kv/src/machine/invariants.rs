@@ -1,0 +1,80 @@
+//! The machine's invariants, for tests. Each check visits all keys in memory.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::KvMachine;
+use super::slot::Memory;
+use crate::digest::Sum;
+use crate::group::Group;
+use crate::rows::Setting;
+use crate::span::Span;
+
+impl KvMachine {
+    /// Panics if a group's index, leases, settings or totals contradict each other. Other threads may go on working.
+    #[doc(hidden)]
+    pub fn check_invariants(&self) {
+        for (_, slot) in self.inner.all_slots() {
+            let memory = slot.memory.read();
+            let Some(group) = memory.known() else {
+                continue;
+            };
+            assert!(group.state.compacted <= group.state.revision);
+            assert!(group.summary().swept <= group.state.compacted);
+            assert_eq!(slot.bytes.load(Relaxed), group.bytes(), "the quota's copy");
+            let unstored = group.recent.unstored_bytes();
+            assert_eq!(slot.unstored_bytes.load(Relaxed), unstored);
+            assert!(
+                unstored == 0 || group.unstored.has_edits(),
+                "no checkpoint is due"
+            );
+            check_settings(group);
+            check_leases(group);
+            if matches!(*memory, Memory::Loaded(_)) {
+                group
+                    .keys
+                    .check_invariants(group.state.revision, group.summary().swept);
+            } else {
+                assert_eq!((group.keys.count(), unstored), (0, 0), "an unloaded group");
+            }
+        }
+    }
+}
+
+/// A restart would load the same name, alarms and leases from the rows, and accept their digest.
+fn check_settings(group: &Group) {
+    let (mut sum, mut leases) = (Sum::default(), 0);
+    let (mut name, mut corrupt) = (String::new(), BTreeSet::new());
+    for (key, value) in group.settings.rows() {
+        sum += Sum::of_setting(key, value);
+        match Setting::decode(key, value).expect("a valid row") {
+            Setting::Lease {
+                id,
+                ttl,
+                renewed_by,
+            } => {
+                let lease = group.leases.get(id).expect("the row's lease");
+                assert_eq!((lease.ttl, lease.renewed_by), (ttl, renewed_by));
+                leases += 1;
+            }
+            Setting::Name(stored) => name = stored,
+            Setting::Corrupt(member) => corrupt.extend([member]),
+            Setting::Options(options) => assert_eq!(options, group.options),
+            Setting::Auth(_) => {}
+        }
+    }
+    assert_eq!((&name, &corrupt), (&group.name, &group.corrupt));
+    assert_eq!(leases, group.leases.iter().count());
+    assert_eq!(sum, group.settings.sum());
+}
+
+/// A lease lists exactly the keys that name it.
+fn check_leases(group: &Group) {
+    for (id, lease) in group.leases.iter() {
+        let keys = group.keys.range(Span::From(b""));
+        let own = keys.filter_map(|(name, key)| (key.lease == id).then_some(name));
+        assert!(own.eq(lease.keys.iter().map(|name| &**name)), "lease {id}");
+        let bytes = lease.keys.iter().map(|name| name.len() as u64);
+        assert_eq!(bytes.sum::<u64>(), lease.key_bytes, "lease {id}");
+    }
+}
