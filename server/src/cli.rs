@@ -13,6 +13,7 @@ mod client_args;
 pub(crate) mod cluster;
 mod dev_args;
 mod documentation;
+mod export_file;
 mod failure;
 pub(crate) mod group;
 mod kv;
@@ -40,7 +41,7 @@ pub use group::group_args::{
 pub use group::operator_args::{
     AddArgs, ExportArgs, ImportArgs, MemberArgs, RecoverArgs, ReplicaArgs, RoleName, TransferArgs,
 };
-pub use group::source::SourceArgs;
+pub use group::source_args::SourceArgs;
 pub use kv::KvCommand;
 pub use kv::kv_args::{DelArgs, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, TxnArgs};
 pub use log_args::{LogArgs, LogCommand, LogDirArgs, LogDumpArgs, Quarantine, RepairArgs};

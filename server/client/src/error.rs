@@ -105,4 +105,7 @@ pub enum Warning {
         "node {node} is not enrolled, and is adopted first: its disk cannot go back to an earlier release then"
     )]
     Adopting { node: u32 },
+    #[doc(hidden)]
+    #[error("{0}")]
+    Import(String),
 }

@@ -17,6 +17,8 @@ pub mod event;
 mod failover;
 mod group_ref;
 pub mod groups;
+#[doc(hidden)]
+pub mod import;
 mod options;
 mod survey;
 pub mod text;

@@ -4,9 +4,19 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role as MemberRole;
 use tonic::{Code, Status};
+
+/// As in `group orders (id 7)`.
+#[doc(hidden)]
+pub fn group_title(group: &GroupRecord) -> String {
+    match &*group.name {
+        "" => format!("group {}", group.group_id),
+        name => format!("group {} (id {})", escape(name.as_bytes()), group.group_id),
+    }
+}
 
 /// The bytes on one line: control characters, backslashes and what is not UTF-8 are escaped.
 pub fn escape(bytes: &[u8]) -> String {

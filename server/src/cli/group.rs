@@ -4,7 +4,6 @@ pub(super) mod backup_verbs;
 mod create_verb;
 mod credentials_verb;
 mod delete_verb;
-mod follow;
 pub(super) mod group_args;
 mod list_verb;
 pub(super) mod member_verbs;
@@ -14,8 +13,7 @@ mod policy_args;
 pub(super) mod recover_verb;
 mod replace_verb;
 mod set_verb;
-pub(super) mod source;
-pub(super) mod takeover;
+pub(super) mod source_args;
 pub(super) mod upkeep_verbs;
 
 use clap::Subcommand;

@@ -2,7 +2,23 @@
 
 use std::net::IpAddr;
 
+use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
+
+use super::Failure;
+
+/// Checks the `--confirm` of a replacement.
+pub(super) fn check_confirmed(
+    group: &GroupRef,
+    confirmed: Option<&GroupRef>,
+) -> Result<(), Failure> {
+    if confirmed == Some(group) {
+        return Ok(());
+    }
+    Err(Failure::Usage {
+        message: format!("this replaces all data of group {group}: say so with --confirm {group}"),
+    })
+}
 
 /// A user with a password, as in `root:secret`.
 pub(super) fn parse_user(text: &str) -> Result<(String, String), String> {

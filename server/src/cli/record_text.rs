@@ -6,6 +6,7 @@ use indicatif::HumanBytes;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::policy::Retention;
 use multiraft_proto::cluster::{Changed, GroupRecord, Move, MoveState, NodeRecord};
+pub(super) use multiraft_server_client::text::group_title;
 use multiraft_server_client::text::ids_text;
 use multiraft_server_service::config::values::parse_duration;
 
@@ -32,14 +33,6 @@ pub(super) fn print_warnings(warnings: &[String]) {
 /// One line for each group.
 pub(super) fn lines(groups: &[GroupRecord], line: impl Fn(&GroupRecord) -> String) -> String {
     groups.iter().map(line).collect::<Vec<_>>().join("\n")
-}
-
-/// As in `group orders (id 7)`.
-pub(super) fn group_title(group: &GroupRecord) -> String {
-    match &*group.name {
-        "" => format!("group {}", group.group_id),
-        name => format!("group {} (id {})", escape(name.as_bytes()), group.group_id),
-    }
 }
 
 pub(super) fn runs_on(group: &GroupRecord) -> String {

@@ -16,9 +16,9 @@ pub struct Directory {
     /// The state of the cluster at the time of the connection.
     pub survey: SurveyResponse,
     pub(super) client: Client,
-    pub(super) options: Options,
+    pub(crate) options: Options,
     /// The operation, for error messages.
-    pub(super) what: &'static str,
+    pub(crate) what: &'static str,
 }
 
 impl Directory {

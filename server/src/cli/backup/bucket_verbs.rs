@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::args::{BucketArgs, PointArgs};
 use super::source::{Fallback, Source, TOGETHER, blocking, print_either, with_progress};
-use crate::cli::group::backup_verbs::Destination;
+use crate::cli::export_file::Destination;
 use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_line, print_note};
 

@@ -8,6 +8,8 @@ use multiraft_proto::cluster::GroupRecord;
 use multiraft_server_backup::tenants::{is_backed_up, is_live, tenant_of};
 use multiraft_server_backup::time::Time;
 use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::import::Importer;
+use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target, usable_nodes};
 use multiraft_server_client::text::{groups, ids_text};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -16,8 +18,6 @@ use super::args::{BucketArgs, PointArgs, parse_time};
 use super::former_ids;
 use super::group_restore::{all_groups, directory_id, identity, restored_json, send};
 use super::source::{Fallback, Source, TOGETHER, print_either, with_progress};
-use crate::cli::group::backup_verbs::Importer;
-use crate::cli::group::takeover::{REVISION_GAP, Takeover, Target, usable_nodes};
 use crate::cli::record_text::{group_title, print_warnings};
 use crate::cli::{ConnectionArgs, Failure, print_note};
 
@@ -199,7 +199,6 @@ impl Restore {
         let snapshot = source.fetch(&mut choice).await?;
         let mut directory = Directory::connect(WHAT, &self.args.connection.options()).await?;
         let takeover = Takeover {
-            what: WHAT,
             target: Target::Absent(wanted),
             is_forced: false,
         };

@@ -6,13 +6,14 @@ use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use multiraft_proto::admin::import_request::Part;
-use multiraft_proto::admin::{ImportOptions, ImportRequest};
+use multiraft_proto::admin::ImportOptions;
 use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest, Policy};
 use multiraft_server_backup::restore::Snapshot;
 use multiraft_server_backup::tenants::{is_live, tenant_of};
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target};
+use multiraft_server_client::import::{Importer, Parts, data_part};
 use multiraft_server_service::config::values::parse_group;
 use serde_json::Value;
 
@@ -20,8 +21,7 @@ use super::args::{BucketArgs, PointArgs};
 use super::former_ids;
 use super::now_verb::Uploads;
 use super::source::{Choice, Fallback, Source, blocking, print_either, with_progress};
-use crate::cli::group::backup_verbs::{Importer, Parts};
-use crate::cli::group::takeover::{REVISION_GAP, Takeover, Target, check_confirmed};
+use crate::cli::parsers::check_confirmed;
 use crate::cli::record_text::{group_title, print_warnings, runs_on};
 use crate::cli::{ConnectionArgs, Failure, print_note};
 
@@ -147,7 +147,6 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
     former_ids::skip(&source, &directory).await?;
     print_note(&format!("restoring {}", choice.text()));
     let takeover = Takeover {
-        what: WHAT,
         target,
         is_forced: args.force,
     };
@@ -292,10 +291,7 @@ struct Sending(Parts);
 impl Write for Sending {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let data = &bytes[..bytes.len().min(PART_BYTES)];
-        let sent = self.0.blocking_send(ImportRequest {
-            part: Some(Part::Data(data.to_vec())),
-            options: None,
-        });
+        let sent = self.0.blocking_send(data_part(data.to_vec()));
         sent.map(|()| data.len())
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

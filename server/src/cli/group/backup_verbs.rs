@@ -2,125 +2,34 @@
 
 mod input;
 
-use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
-use std::path::Path;
-use std::time::Duration;
+use std::sync::Arc;
 
 use clap::Args;
 use indicatif::HumanBytes;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::check::MAX_REQUEST_BYTES;
-use multiraft_proto::admin::import_request::Part;
-use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportRequest, ImportResponse};
+use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportResponse};
+use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
-use multiraft_proto::node::{GroupConfig, MemberConfig};
 use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::groups::{add, name_group, new_id, own_member};
+use multiraft_server_client::groups::{add, name_group, new_id};
+use multiraft_server_client::import::follow::{Follower, Leases, Target};
+use multiraft_server_client::import::{Importer, Source};
 use multiraft_server_client::{Client, Error, Failover, GroupRef, Options};
 use multiraft_server_service::api::admin::{CORRUPT_EXPORT, UNCONFIRMED_EXPORT};
-use tempfile::TempPath;
-use tokio::fs::File;
 use tokio::io::{AsyncWriteExt, BufWriter};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Status};
 
-use super::follow::{Follower, Leases, Target};
-use super::source::Source;
+use crate::cli::export_file::{Destination, at_file};
 use crate::cli::output::print_answer;
-use crate::cli::{ExportArgs, Failure, ImportArgs, escape};
+use crate::cli::{ExportArgs, Failure, ImportArgs, escape, print_line};
+use crate::stop::StopSignals;
 
-/// Parts read ahead.
-const PARTS_QUEUED: usize = 4;
-/// How long a failed import waits for the node to confirm that it was aborted.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A snapshot ends with its SHA-256.
 const HASH_BYTES: usize = 32;
-
-fn at_file(path: &Path, source: io::Error) -> Failure {
-    Failure::File {
-        path: path.to_owned(),
-        source,
-    }
-}
-
-/// The directory in which a file is.
-fn directory(path: &Path) -> &Path {
-    let parent = path
-        .parent()
-        .filter(|parent| !parent.as_os_str().is_empty());
-    parent.unwrap_or(Path::new("."))
-}
-
-/// A file under another name until it is whole: nobody else's, so that two copies to one place do not mix. It has all that
-/// the group has, passwords' hashes too, so nobody else may read it. Where it does not become whole it goes.
-fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
-    let mut prefix = path.file_name().map(OsString::from).unwrap_or_default();
-    prefix.push(".");
-    let partial = tempfile::Builder::new()
-        .prefix(&prefix)
-        .suffix(".partial")
-        .tempfile_in(directory(path))?;
-    let (file, name) = partial.into_parts();
-    Ok((File::from_std(file), name))
-}
-
-/// Makes the names of a directory durable, where the file system knows such a thing.
-async fn sync_directory(path: &Path) -> io::Result<()> {
-    let synced = File::open(path).await?.sync_all().await;
-    synced.or_else(|error| match error.kind() {
-        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => Ok(()),
-        _ => Err(error),
-    })
-}
-
-/// The file of an export.
-pub(in crate::cli) struct Destination<'a> {
-    pub path: &'a Path,
-    pub may_exist: bool,
-}
-
-impl<'a> Destination<'a> {
-    fn of(args: &'a ExportArgs) -> Self {
-        Self {
-            path: &args.file,
-            may_exist: args.force,
-        }
-    }
-
-    /// A file that is there already may be the only good backup.
-    pub fn check_absent(&self) -> Result<(), Failure> {
-        if self.may_exist || !self.path.exists() {
-            return Ok(());
-        }
-        Err(Failure::Refused {
-            what: "export",
-            message: format!(
-                "{} is there already: name another file, or replace it with --force",
-                self.path.display()
-            ),
-        })
-    }
-
-    pub fn begin(&self) -> Result<(File, TempPath), Failure> {
-        partial_file(self.path).map_err(|source| at_file(self.path, source))
-    }
-
-    /// Gives a file that is whole and durable its name.
-    pub async fn finish(&self, partial: TempPath) -> Result<(), Failure> {
-        self.check_absent()?; // it may have come meanwhile
-        let at_target = |source| at_file(self.path, source);
-        partial
-            .persist(self.path)
-            .map_err(|error| at_target(error.error))?;
-        sync_directory(directory(self.path))
-            .await
-            .map_err(at_target)
-    }
-}
 
 pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
     let backup = export_file(&args).await?;
@@ -291,7 +200,7 @@ async fn import_and_follow(
     let client = Client::connect(first, &args.connection.options())
         .await?
         .for_work();
-    let source = Source::new(&args.source)?;
+    let source = args.source.source()?;
     let group_id = new_id(&client, &args.group, &args.connection.options()).await?;
     let options = ImportOptions {
         name: match &args.group {
@@ -307,8 +216,8 @@ async fn import_and_follow(
     // From here on the leases of the group would end by themselves.
     let target = Target {
         group: GroupRef::Id(GroupId(group_id)),
-        connection: args.connection.clone(),
-        user: source.user(),
+        options: args.connection.options(),
+        user: args.source.from_user.clone(),
     };
     let leases = args.follow.then(|| Leases::keep(target.clone()));
     if let GroupRef::Name(name) = &args.group {
@@ -338,10 +247,7 @@ async fn import_and_follow(
         None => joining.await,
         Some(leases) => {
             // The etcd does not wait with forgetting its history until all nodes have the group.
-            let following = async {
-                let follower = Follower::new(target, args.group.clone(), source, leases);
-                follower.await?.follow(revision).await
-            };
+            let following = follow(&args, target, source, leases, revision);
             let joining = async {
                 joining.await;
                 std::future::pending::<()>().await;
@@ -360,6 +266,42 @@ async fn import_and_follow(
     told
 }
 
+/// Follows the etcd until a signal comes. A second signal gives up.
+async fn follow(
+    args: &ImportArgs,
+    target: Target,
+    source: Source,
+    leases: Leases,
+    from: i64,
+) -> Result<(), Failure> {
+    let mut signals = StopSignals::new().map_err(|error| Failure::node("import", error))?;
+    let (group, json) = (&args.group, args.connection.json);
+    let mut follower = Follower::new(target, group.clone(), source, leases).await?;
+    if !json {
+        // The group needs its changes also when nobody reads the output.
+        follower.on_progress = |at, behind| match behind {
+            0 => drop(print_line(&format!("revision {at}, nothing behind"))),
+            _ => drop(print_line(&format!("revision {at}, {behind} behind"))),
+        };
+    }
+    let stop = Arc::clone(&follower.stop);
+    let mut following = Box::pin(follower.follow(from));
+    let revision = loop {
+        tokio::select! {
+            () = signals.recv() => stop.notify_one(),
+            revision = &mut following => break revision?,
+        }
+    };
+    let agreed = Backup {
+        revision,
+        ..Backup::default()
+    };
+    let text = format!(
+        "the etcd and group {group} agree at revision {revision}: its clients can go to the group now"
+    );
+    print_answer("import", json, &agreed, &text)
+}
+
 /// Starts a group on one node from the file, or else from the source.
 pub(super) async fn upload(
     importer: &Importer,
@@ -368,18 +310,13 @@ pub(super) async fn upload(
     args: &ImportArgs,
     source: &Source,
 ) -> Result<ImportResponse, Failure> {
-    let response = match &args.file {
-        Some(path) => {
-            importer
-                .import(group_id, options, |to| input::send(path, to))
-                .await?
-        }
-        None => {
-            importer
-                .import(group_id, options, |to| source.send_snapshot(to))
-                .await?
+    let send = |to| async move {
+        match &args.file {
+            Some(path) => input::send(path, to).await,
+            None => Ok(source.send_snapshot(to).await?),
         }
     };
+    let response = importer.import(group_id, options, send).await?;
     warn_of_oversized(&response);
     Ok(response)
 }
@@ -413,7 +350,7 @@ async fn join_all(args: &ImportArgs, member: &Client, group_id: u32, missing: &m
                 missing.retain(|missing| *missing != endpoint);
                 if !args.connection.json {
                     let text = format!("node {} is in group {}", new.node_id, args.group);
-                    crate::cli::print_line(&text).ok(); // the others join also when nobody reads this
+                    print_line(&text).ok(); // the others join also when nobody reads this
                 }
             }
             Err(error) => Failure::from(error).report(),
@@ -459,85 +396,6 @@ fn check_members(
         writeln!(io::stderr(), "{text}").ok();
     }
     Ok(())
-}
-
-/// What a snapshot is sent to: nobody, once the node has answered.
-pub(in crate::cli) type Parts = mpsc::Sender<ImportRequest>;
-
-/// A node at which groups are imported.
-pub(in crate::cli) struct Importer {
-    client: Client,
-    member: MemberConfig,
-}
-
-impl Importer {
-    pub async fn at(client: Client) -> Result<Self, Failure> {
-        let client = client.for_work();
-        let member = own_member(&client, None).await?;
-        Ok(Self { client, member })
-    }
-
-    pub fn node(&self) -> u32 {
-        self.member.node_id
-    }
-
-    /// Starts the group on this node, with the snapshot that `send` sends.
-    pub async fn import<S: Future<Output = Result<(), Failure>>>(
-        &self,
-        group_id: u32,
-        options: ImportOptions,
-        send: impl FnOnce(Parts) -> S,
-    ) -> Result<ImportResponse, Failure> {
-        let (client, own) = (&self.client, self.member.clone());
-        let group = ImportRequest {
-            part: Some(Part::Group(GroupConfig {
-                group_id,
-                members: vec![own],
-            })),
-            options: Some(options),
-        };
-        let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        // An older node would ignore the bump. It refuses a first request that has no group.
-        let bump = group
-            .options
-            .clone()
-            .filter(|options| options.bump_revision > 0);
-        let bump = bump.map(|options| ImportRequest {
-            part: None,
-            options: Some(options),
-        });
-        for request in bump.into_iter().chain([group.clone()]) {
-            sender
-                .try_send(request)
-                .expect("the queue has room for two");
-        }
-        let unfinished = sender.clone();
-        let mut admin = client.admin();
-        let importing = admin.import(Request::new(ReceiverStream::new(receiver)));
-        tokio::pin!(importing);
-        let answer = tokio::select! {
-            answer = &mut importing => answer,
-            result = send(sender) => {
-                if let Err(failure) = result {
-                    // A regular end of the stream would make the data look whole. A second group aborts the import.
-                    let abort = async { tokio::join!(unfinished.send(group), importing) };
-                    tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
-                    return Err(failure);
-                }
-                drop(unfinished);
-                importing.await
-            }
-        };
-        answer.map(Response::into_inner).map_err(|status| {
-            if status.message().contains("first part of an import") {
-                return Failure::Refused {
-                    what: "import",
-                    message: "the node is too old for --bump-revision: upgrade it first".to_owned(),
-                };
-            }
-            client.failure("import", status).into()
-        })
-    }
 }
 
 pub(in crate::cli) fn hex(bytes: &[u8]) -> String {

@@ -3,11 +3,12 @@
 use clap::Args;
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::import::Importer;
+use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target};
 use multiraft_server_service::config::values::parse_group;
 
-use super::backup_verbs::{BumpArgs, Importer, upload};
-use super::source::Source;
-use super::takeover::{REVISION_GAP, Takeover, Target, check_confirmed};
+use super::backup_verbs::{BumpArgs, upload};
+use crate::cli::parsers::check_confirmed;
 use crate::cli::progress::show_progress;
 use crate::cli::record_text::{lines, print_changed, runs_on};
 use crate::cli::{Failure, ImportArgs};
@@ -39,11 +40,10 @@ pub(super) async fn replace(
 ) -> Result<(), Failure> {
     let group = &args.group;
     check_confirmed(group, flags.confirm.as_ref())?;
-    let (bump_revision, source) = (bump.amount()?.max(REVISION_GAP), Source::new(&args.source)?);
+    let (bump_revision, source) = (bump.amount()?.max(REVISION_GAP), args.source.source()?);
     let mut directory = Directory::connect("import", &args.connection.options()).await?;
     let (old, _) = directory.group(group).await?;
     let takeover = Takeover {
-        what: "import",
         target: Target::Live(old.clone()),
         is_forced: flags.force,
     };

@@ -5,11 +5,10 @@ use std::io::{self, Cursor, ErrorKind, Read};
 use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
-use multiraft_proto::admin::ImportRequest;
-use multiraft_proto::admin::import_request::Part;
+use multiraft_server_client::import::{Parts, data_part};
 use tokio::sync::oneshot;
 
-use super::{Parts, at_file};
+use super::at_file;
 use crate::cli::Failure;
 
 /// Data in a part.
@@ -58,11 +57,7 @@ fn send_blocking(path: &Path, to: &Parts) -> io::Result<()> {
         if input.by_ref().take(PART_BYTES).read_to_end(&mut data)? == 0 {
             return Ok(());
         }
-        let request = ImportRequest {
-            part: Some(Part::Data(data)),
-            options: None,
-        };
-        if to.blocking_send(request).is_err() {
+        if to.blocking_send(data_part(data)).is_err() {
             return Ok(());
         }
     }

@@ -10,15 +10,15 @@ use multiraft_proto::etcdserverpb::{
 };
 use tonic::Code;
 
-use super::{Client, Follower, GroupRef, RETRY_PERIOD, passes, warn};
-use crate::cli::Failure;
+use super::{Client, Follower, GroupRef, RETRY_PERIOD, passes};
+use crate::Error;
 
 /// The time of a lease that has ended in the etcd, but whose keys the group still gets: their end comes as well.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
 impl Follower {
     /// Begins a lease in the group that a change of the etcd needs.
-    pub(super) async fn begin_lease(&mut self, id: i64) -> Result<(), Failure> {
+    pub(super) async fn begin_lease(&mut self, id: i64) -> Result<(), Error> {
         let seconds = self.source_lease_seconds(id).await?;
         let ttl = seconds.unwrap_or(ENDED_LEASE_SECONDS);
         self.grant(id, ttl).await?;
@@ -28,7 +28,7 @@ impl Follower {
 
     /// The id of an ended lease may be granted again in the etcd. The group's lease then begins anew with the right time, as soon
     /// as it has no keys: its end makes no revision then.
-    pub(super) async fn correct_lease(&mut self, id: i64) -> Result<(), Failure> {
+    pub(super) async fn correct_lease(&mut self, id: i64) -> Result<(), Error> {
         if !self.guessed.contains(&id) {
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl Follower {
     }
 
     /// The keys of a lease in the group.
-    pub(super) async fn keys_of_lease(&mut self, id: i64) -> Result<Vec<Bytes>, Failure> {
+    pub(super) async fn keys_of_lease(&mut self, id: i64) -> Result<Vec<Bytes>, Error> {
         let lease = self.ask(async |client: &Client, group: &GroupRef| {
             let request = LeaseTimeToLiveRequest { id, keys: true };
             let request = client.group_request(group, request);
@@ -60,7 +60,7 @@ impl Follower {
     }
 
     /// Begins a lease in the group, as it is in the etcd.
-    async fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Failure> {
+    async fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
         loop {
             let request = self
                 .client
@@ -69,7 +69,7 @@ impl Follower {
                 Ok(_) => break,
                 Err(status) if status.message().contains("lease already exists") => break,
                 Err(status) if passes(&status) => self.pause(&status).await?,
-                Err(status) => return Err(self.client.failure("import", status).into()),
+                Err(status) => return Err(self.client.failure("import", status)),
             }
         }
         self.leases.add(id, ttl);
@@ -77,7 +77,7 @@ impl Follower {
         Ok(())
     }
 
-    async fn source_lease_seconds(&mut self, id: i64) -> Result<Option<i64>, Failure> {
+    async fn source_lease_seconds(&mut self, id: i64) -> Result<Option<i64>, Error> {
         loop {
             let asked = async {
                 let link = match self.lease_link.take() {
@@ -91,7 +91,7 @@ impl Follower {
             match asked.await {
                 Ok(seconds) => return Ok(seconds),
                 Err(failure) => tokio::select! {
-                    () = self.signals.recv() => return Err(failure),
+                    () = self.stop.notified() => return Err(failure),
                     () = tokio::time::sleep(RETRY_PERIOD) => {}
                 },
             }
@@ -109,14 +109,14 @@ impl Follower {
         if let (Ok(there), Ok(here)) = (there.await, here.await)
             && there != here.auth_revision
         {
-            warn(
+            self.target.warn(
                 "users or roles of the etcd were changed since the beginning: change them in the group too",
             );
         }
     }
 
     /// Leases without keys begin and end without a revision: the watch does not tell of them.
-    pub(super) async fn compare_leases(&mut self) -> Result<(), Failure> {
+    pub(super) async fn compare_leases(&mut self) -> Result<(), Error> {
         let Some(here) = self.leases.ids() else {
             return Ok(());
         };
@@ -136,7 +136,7 @@ impl Follower {
                 let request = self.client.group_request(&self.target.group, request);
                 match lease.lease_revoke(request).await {
                     Err(status) if status.code() != Code::NotFound => {
-                        return Err(self.client.failure("import", status).into());
+                        return Err(self.client.failure("import", status));
                     }
                     Ok(_) | Err(_) => {
                         self.leases.remove(*id);
@@ -157,7 +157,7 @@ impl Follower {
     }
 
     /// History that the etcd has forgotten is forgotten in the group too: else it would come to its quota.
-    pub(super) async fn compact(&mut self) -> Result<(), Failure> {
+    pub(super) async fn compact(&mut self) -> Result<(), Error> {
         let link = self.source.connect().await?;
         let begin = link.compacted(self.compacted).await?;
         // A group that is behind forgets what it has.
@@ -172,7 +172,7 @@ impl Follower {
         let request = self.client.group_request(&self.target.group, request);
         match self.client.kv().compact(request).await {
             Err(status) if status.code() != Code::OutOfRange => {
-                return Err(self.client.failure("import", status).into());
+                return Err(self.client.failure("import", status));
             }
             Ok(_) | Err(_) => self.compacted = revision,
         }

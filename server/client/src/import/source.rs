@@ -1,14 +1,11 @@
 //! A live etcd that a group takes over from, through its own API.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::Args;
-use multiraft_proto::admin::ImportRequest;
-use multiraft_proto::admin::import_request::Part;
 use multiraft_proto::etcdserverpb::auth_client::AuthClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
@@ -20,16 +17,14 @@ use multiraft_proto::etcdserverpb::{
     LeaseTimeToLiveResponse, RangeRequest, ResponseHeader, SnapshotRequest, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
-use multiraft_server_client::dial;
-use multiraft_server_client::tls::ClientTls;
 use tokio_stream::StreamExt;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
-use super::backup_verbs::Parts;
-use crate::cli::Failure;
-use crate::cli::parsers::parse_user;
+use super::{Parts, data_part, refused};
+use crate::tls::ClientTls;
+use crate::{Error, dial};
 
 /// How long a member may take to answer what it answers at once.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -37,37 +32,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PING_PERIOD: Duration = Duration::from_secs(10);
 /// All keys, as first and last key of a range.
 const ALL: &[u8] = b"\0";
-
-/// How to reach a live etcd.
-#[derive(Debug, Clone, Args)]
-pub struct SourceArgs {
-    /// The client URLs of a live etcd to import instead of a file, separated by commas.
-    #[arg(long, value_name = "URL", value_delimiter = ',')]
-    pub from: Vec<String>,
-    /// The CA that verifies the etcd's certificate (PEM).
-    ///
-    /// It replaces the CAs that this host trusts.
-    #[arg(long, value_name = "FILE", requires = "from")]
-    pub from_cacert: Option<PathBuf>,
-    /// The client certificate to present to the etcd (PEM).
-    #[arg(long, value_name = "FILE", requires = "from_key")]
-    pub from_cert: Option<PathBuf>,
-    /// The private key for --from-cert (PEM).
-    #[arg(long, value_name = "FILE", requires = "from_cert")]
-    pub from_key: Option<PathBuf>,
-    /// The user and password, if the etcd has authentication enabled.
-    ///
-    /// The user must be `root`, or have permission to read all keys.
-    #[arg(
-        long,
-        value_name = "NAME:PASSWORD",
-        requires = "from",
-        env = "MULTIRAFT_FROM_USER",
-        hide_env_values = true,
-        value_parser = parse_user
-    )]
-    pub from_user: Option<(String, String)>,
-}
 
 /// Whose turn among the members it is. A member that accepts connections may still answer nothing: after each failure it is
 /// the next one's.
@@ -90,7 +54,7 @@ impl Turn {
 
 /// A live etcd.
 #[derive(Clone)]
-pub(super) struct Source {
+pub struct Source {
     /// Its members, and how they are called.
     members: Vec<(Endpoint, String)>,
     turn: Turn,
@@ -98,15 +62,19 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// The etcd of these arguments; nothing is asked of it yet.
-    pub(super) fn new(args: &SourceArgs) -> Result<Self, Failure> {
-        let usage = |message: String| Failure::Usage { message };
-        let identity = args.from_cert.as_deref().zip(args.from_key.as_deref());
-        let tls = ClientTls::open(args.from_cacert.as_deref(), identity);
+    /// The etcd at these client URLs. No connection is made yet.
+    pub fn new(
+        urls: &[String],
+        cacert: Option<&Path>,
+        identity: Option<(&Path, &Path)>,
+        user: Option<(String, String)>,
+    ) -> Result<Self, Error> {
+        let usage = |message: String| Error::Usage { message };
+        let tls = ClientTls::open(cacert, identity);
         let tls = tls.map_err(|error| usage(format!("for --from: {error}")))?;
         let tls = tls.or_native_roots();
         let mut members = Vec::new();
-        for name in &args.from {
+        for name in urls {
             let url = if name.contains("://") {
                 name.clone()
             } else {
@@ -128,17 +96,12 @@ impl Source {
         Ok(Self {
             members,
             turn: Turn::default(),
-            user: args.from_user.clone(),
+            user,
         })
     }
 
-    /// Who we are there, by name and password.
-    pub(super) fn user(&self) -> Option<(String, String)> {
-        self.user.clone()
-    }
-
     /// Connects to a member that can be reached.
-    pub(super) async fn connect(&self) -> Result<Link, Failure> {
+    pub(super) async fn connect(&self) -> Result<Link, Error> {
         let mut last = refused("--from is empty".to_owned());
         for _ in &self.members {
             match self.connect_next().await {
@@ -151,7 +114,7 @@ impl Source {
 
     /// Connects to a member that has all that was acknowledged before. One that is behind, or cut off from the others, gives
     /// an old snapshot and old leases without a word.
-    pub(super) async fn connect_current(&self) -> Result<Link, Failure> {
+    pub(super) async fn connect_current(&self) -> Result<Link, Error> {
         let mut last = refused("--from is empty".to_owned());
         for _ in &self.members {
             let link = self.connect().await?;
@@ -163,7 +126,7 @@ impl Source {
         Err(last)
     }
 
-    async fn connect_next(&self) -> Result<Link, Failure> {
+    async fn connect_next(&self) -> Result<Link, Error> {
         let turn = self.turn.now();
         let (member, name) = &self.members[turn % self.members.len()];
         match dial(member).await {
@@ -179,13 +142,13 @@ impl Source {
             Err(source) => {
                 self.turn.end(turn);
                 let endpoint = name.clone();
-                Err(refused(Failure::Connect { endpoint, source }.to_string()))
+                Err(refused(Error::Connect { endpoint, source }.to_string()))
             }
         }
     }
 
     /// Sends a snapshot of it on.
-    pub(super) async fn send_snapshot(&self, to: Parts) -> Result<(), Failure> {
+    pub async fn send_snapshot(&self, to: Parts) -> Result<(), Error> {
         let link = self.connect_current().await?;
         let mut maintenance =
             MaintenanceClient::new(link.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -194,25 +157,12 @@ impl Source {
         let mut parts = parts.map_err(|status| link.failure(&status))?.into_inner();
         while let Some(part) = parts.next().await {
             let part = part.map_err(|status| link.failure(&status))?;
-            let part = Some(Part::Data(part.blob.to_vec()));
-            if to
-                .send(ImportRequest {
-                    part,
-                    options: None,
-                })
-                .await
-                .is_err()
-            {
+            if to.send(data_part(part.blob.to_vec())).await.is_err() {
                 break;
             }
         }
         Ok(())
     }
-}
-
-fn refused(message: String) -> Failure {
-    let what = "import";
-    Failure::Refused { what, message }
 }
 
 /// A connection to one of its members.
@@ -225,7 +175,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    async fn log_in(mut self, user: Option<&(String, String)>) -> Result<Self, Failure> {
+    async fn log_in(mut self, user: Option<&(String, String)>) -> Result<Self, Error> {
         if let Some((name, password)) = user {
             let request = self.quick(AuthenticateRequest {
                 name: name.clone(),
@@ -247,12 +197,12 @@ impl Link {
         request
     }
 
-    pub(super) fn failure(&self, status: &Status) -> Failure {
+    pub(super) fn failure(&self, status: &Status) -> Error {
         self.refusal(status.message())
     }
 
     /// What the member said, if not by a status. The next connection is to another member.
-    pub(super) fn refusal(&self, why: &str) -> Failure {
+    pub(super) fn refusal(&self, why: &str) -> Error {
         let (all, turn) = &self.turn;
         all.end(*turn);
         refused(format!("the etcd at {}: {why}", self.member))
@@ -265,7 +215,7 @@ impl Link {
     }
 
     /// Its newest revision, with all that was acknowledged before.
-    pub(super) async fn revision(&self) -> Result<i64, Failure> {
+    pub(super) async fn revision(&self) -> Result<i64, Error> {
         let header = self.look_at(0).await;
         let header = header.map_err(|status| self.failure(&status))?;
         Ok(header.map_or(0, |header| header.revision))
@@ -284,7 +234,7 @@ impl Link {
     }
 
     /// Rises with each change of users and roles.
-    pub(super) async fn auth_revision(&self) -> Result<u64, Failure> {
+    pub(super) async fn auth_revision(&self) -> Result<u64, Error> {
         let request = self.quick(AuthStatusRequest {});
         let mut auth = AuthClient::new(self.channel.clone());
         let answer = auth.auth_status(request).await;
@@ -293,7 +243,7 @@ impl Link {
     }
 
     /// The ids of all leases that this member knows: ask [`Source::connect_current`] for it.
-    pub(super) async fn leases(&self) -> Result<Vec<i64>, Failure> {
+    pub(super) async fn leases(&self) -> Result<Vec<i64>, Error> {
         let request = self.quick(LeaseLeasesRequest {});
         let mut lease = LeaseClient::new(self.channel.clone());
         let answer = lease.lease_leases(request).await;
@@ -303,7 +253,7 @@ impl Link {
     }
 
     /// For how many seconds a lease is granted; `None`: there is no such one any more.
-    pub(super) async fn lease_seconds(&self, id: i64) -> Result<Option<i64>, Failure> {
+    pub(super) async fn lease_seconds(&self, id: i64) -> Result<Option<i64>, Error> {
         let request = self.quick(LeaseTimeToLiveRequest { id, keys: false });
         let mut lease = LeaseClient::new(self.channel.clone());
         let answer = lease.lease_time_to_live(request).await;
@@ -312,7 +262,7 @@ impl Link {
     }
 
     /// All changes from a revision on.
-    pub(super) async fn watch(&self, start_revision: i64) -> Result<Watched, Failure> {
+    pub(super) async fn watch(&self, start_revision: i64) -> Result<Watched, Error> {
         let create = WatchCreateRequest {
             key: Bytes::from_static(ALL),
             range_end: Bytes::from_static(ALL),
@@ -338,7 +288,7 @@ impl Link {
     ///
     /// A watch from 1 on tells it. Of an etcd that has forgotten nothing such a watch would ask for the whole history, and
     /// the etcd takes no write while it reads that: so it is asked first whether it has forgotten anything new.
-    pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Failure> {
+    pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Error> {
         match self.look_at(known.max(1)).await {
             Ok(_) => return Ok(None),
             Err(status) if is_compacted(&status) => {}

@@ -25,7 +25,6 @@ use tokio::sync::mpsc;
 use tonic::service::Routes;
 
 use super::*;
-use crate::cli::SourceArgs;
 
 /// The group that follows. What stands in for an etcd is the other one, which needs no name.
 const GROUP: GroupId = GROUPS[1];
@@ -111,29 +110,19 @@ impl Served {
 }
 
 fn source(members: &[&Served]) -> Source {
-    let args = SourceArgs {
-        from: members.iter().map(|member| member.url()).collect(),
-        from_cacert: None,
-        from_cert: None,
-        from_key: None,
-        from_user: None,
-    };
-    Source::new(&args).unwrap()
+    let urls: Vec<_> = members.iter().map(|member| member.url()).collect();
+    Source::new(&urls, None, None, None).unwrap()
 }
 
 fn target(nodes: &[&Served]) -> Target {
-    let connection = ConnectionArgs {
-        endpoint: nodes.iter().map(|node| node.address.clone()).collect(),
+    let options = Options {
+        endpoints: nodes.iter().map(|node| node.address.clone()).collect(),
         timeout: Some(TIMEOUT),
-        cacert: None,
-        cert: None,
-        cert_key: None,
-        token: None,
-        json: false,
+        ..Options::default()
     };
     Target {
         group: GroupRef::Id(GROUP),
-        connection,
+        options,
         user: None,
     }
 }
@@ -142,7 +131,7 @@ fn target(nodes: &[&Served]) -> Target {
 async fn follower(etcd: &Served, nodes: &[&Served]) -> (Follower, Watch) {
     let (target, source) = (target(nodes), source(&[etcd]));
     let leases = Leases::keep(target.clone());
-    let watch = Watch::start(source.clone(), 2);
+    let watch = Watch::start(source.clone(), 2, target.clone());
     let follower = Follower::new(target, GroupRef::Id(GROUP), source, leases);
     let mut follower = follower.await.unwrap();
     follower.at = 1;
@@ -271,7 +260,7 @@ async fn a_compaction_at_the_next_revision_may_hide_a_part_of_it() {
     }
     etcd.compact(4).await;
     let told = async |revision| {
-        let mut watch = Watch::start(source(&[&etcd]), revision);
+        let mut watch = Watch::start(source(&[&etcd]), revision, target(&[]));
         loop {
             match watch.next().await {
                 Ok(changes) if changes.events.is_empty() => {} // it has begun
@@ -301,7 +290,7 @@ async fn an_etcd_without_a_leader_for_a_moment_does_not_spoil_the_end() {
         ended = tokio::time::timeout(PATIENCE, follower.end(watch)) => ended,
         () = elects => unreachable!("it is pending"),
     };
-    ended.expect("it ends").unwrap();
+    assert_eq!(ended.expect("it ends").unwrap(), 2);
     assert_eq!(node.revision(), 2);
 }
 

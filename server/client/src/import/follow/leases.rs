@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::Target;
-use crate::cli::Failure;
+use crate::Error;
 
 /// How often leases are looked at.
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
 /// The leases that are kept alive. Dropping it lets them end.
-pub(in crate::cli) struct Leases {
+pub struct Leases {
     kept: Arc<Mutex<Kept>>,
     keeper: JoinHandle<()>,
 }
@@ -30,7 +30,7 @@ struct Kept {
 
 impl Leases {
     /// Keeps all leases of a group alive that it has now.
-    pub(in crate::cli) fn keep(mut target: Target) -> Self {
+    pub fn keep(mut target: Target) -> Self {
         let kept = Arc::new(Mutex::new(Kept::default()));
         let keeper = Arc::clone(&kept);
         Self {
@@ -89,7 +89,7 @@ impl Drop for Leases {
 }
 
 /// Renews leases until the group does not answer.
-async fn keep(target: &Target, kept: &Mutex<Kept>) -> Result<(), Failure> {
+async fn keep(target: &Target, kept: &Mutex<Kept>) -> Result<(), Error> {
     let client = target.connect().await?;
     if !kept.lock().is_complete {
         let request = client.group_request(&target.group, LeaseLeasesRequest {});

@@ -6,43 +6,29 @@ use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{
     Changed, DeleteGroupRequest, GroupRecord, ReplaceGroupRequest, RestoreGroupRequest,
 };
-use multiraft_server_client::GroupRef;
-use multiraft_server_client::cluster::{Directory, Progress};
 
-use crate::cli::Failure;
-use crate::cli::record_text::{group_title, print_warnings};
+use crate::cluster::{Directory, Progress};
+use crate::text::{escape, group_title};
+use crate::{Error, Warning};
 
 /// The least distance from the tenant's last known revision. It covers the writes during the import, and those that a replica lacks.
-pub(in crate::cli) const REVISION_GAP: u64 = 1_000_000_000;
+pub const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The tenant that gets the import.
-pub(in crate::cli) enum Target {
+pub enum Target {
     /// The tenant of this group, which is replaced.
     Live(GroupRecord),
     /// A tenant without a live group, as this record describes it.
     Absent(GroupRecord),
 }
 
-pub(in crate::cli) struct Takeover {
-    pub what: &'static str,
+pub struct Takeover {
     pub target: Target,
     pub is_forced: bool,
 }
 
-pub(in crate::cli) fn check_confirmed(
-    group: &GroupRef,
-    confirmed: Option<&GroupRef>,
-) -> Result<(), Failure> {
-    if confirmed == Some(group) {
-        return Ok(());
-    }
-    Err(Failure::Usage {
-        message: format!("this replaces all data of group {group}: say so with --confirm {group}"),
-    })
-}
-
 /// The nodes that can take a replica. A new leader of the directory has not heard from all nodes yet.
-pub(in crate::cli) fn usable_nodes(directory: &Directory) -> Vec<u32> {
+pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
     let up = directory
         .survey
         .nodes
@@ -61,7 +47,7 @@ impl Takeover {
         directory: &Directory,
         bump_revision: u64,
         known: i64,
-    ) -> Result<ImportOptions, Failure> {
+    ) -> Result<ImportOptions, Error> {
         let (group, highest) = match &self.target {
             Target::Live(group) => (group, self.highest_revision(directory, group).await?),
             Target::Absent(group) => (group, 0),
@@ -74,13 +60,13 @@ impl Takeover {
     }
 
     /// Takes all steps. `fill` imports the group with a given id at the node `importer`.
-    pub async fn run<F: Future<Output = Result<ImportResponse, Failure>>>(
+    pub async fn run<E: From<Error>, F: Future<Output = Result<ImportResponse, E>>>(
         &self,
         directory: &mut Directory,
         importer: u32,
         fill: impl FnOnce(u32) -> F,
         on_progress: impl FnMut(&Progress),
-    ) -> Result<Changed, Failure> {
+    ) -> Result<Changed, E> {
         let new = self
             .step(directory, importer, (0, 0))
             .await?
@@ -94,7 +80,7 @@ impl Takeover {
             Ok(response.backup.map_or(0, |backup| backup.revision))
         };
         match Box::pin(filling).await {
-            Ok(revision) => self.step(directory, 0, (new.group_id, revision)).await,
+            Ok(revision) => Ok(self.step(directory, 0, (new.group_id, revision)).await?),
             Err(failure) => {
                 self.undo(directory, &new).await;
                 Err(failure)
@@ -107,7 +93,7 @@ impl Takeover {
         directory: &Directory,
         importer: u32,
         (import_id, first_revision): (u32, i64),
-    ) -> Result<Changed, Failure> {
+    ) -> Result<Changed, Error> {
         Ok(match &self.target {
             Target::Live(old) => {
                 let request = ReplaceGroupRequest {
@@ -141,14 +127,15 @@ impl Takeover {
             Ok(_) => "the import is undone".to_owned(),
             Err(error) => format!("the next attempt deletes {}: {error}", group_title(new)),
         };
-        print_warnings(&[match &self.target {
+        let text = match &self.target {
             Target::Live(old) => format!("{} is unchanged, and {import}", group_title(old)),
             Target::Absent(_) => import,
-        }]);
+        };
+        warn(directory, &text);
     }
 
     /// An upload can take long, and is in vain if the planner then finds no nodes for the voters.
-    fn check_nodes(&self, directory: &Directory, voters: u32) -> Result<(), Failure> {
+    fn check_nodes(&self, directory: &Directory, voters: u32) -> Result<(), Error> {
         let usable = usable_nodes(directory).len();
         if usable >= voters as usize {
             return Ok(());
@@ -159,8 +146,8 @@ impl Takeover {
             }
             Target::Live(_) | Target::Absent(_) => "",
         };
-        Err(Failure::Refused {
-            what: self.what,
+        Err(Error::Refused {
+            what: directory.what,
             message: format!(
                 "the new group needs {voters} active nodes that are up, and `multiraft node list` shows {usable}: start, \
                  activate or add nodes{fewer}"
@@ -173,7 +160,7 @@ impl Takeover {
         &self,
         directory: &Directory,
         group: &GroupRecord,
-    ) -> Result<i64, Failure> {
+    ) -> Result<i64, Error> {
         let statuses = directory.statuses(&[group.group_id.into()]).await?;
         let replicas = statuses.iter().flat_map(|status| &status.groups);
         let revision = replicas.map(|replica| replica.revision).max().unwrap_or(0);
@@ -181,15 +168,19 @@ impl Takeover {
             let cause = format!("no replica of {} tells its revision", group_title(group));
             if !self.is_forced {
                 let message = format!("{cause}: start or upgrade its nodes, or add --force");
-                return Err(Failure::Refused {
-                    what: self.what,
+                return Err(Error::Refused {
+                    what: directory.what,
                     message,
                 });
             }
-            print_warnings(&[format!(
-                "{cause}: the bump must exceed the number of writes since the snapshot"
-            )]);
+            let advice = "the bump must exceed the number of writes since the snapshot";
+            warn(directory, &format!("{cause}: {advice}"));
         }
         Ok(revision)
     }
+}
+
+fn warn(directory: &Directory, text: &str) {
+    let line = format!("warning: {}", escape(text.as_bytes()));
+    directory.options.warn(Warning::Import(line));
 }

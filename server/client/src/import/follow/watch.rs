@@ -4,9 +4,8 @@ use multiraft_proto::mvccpb::Event;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::{RETRY_PERIOD, warn};
-use crate::cli::Failure;
-use crate::cli::group::source::Source;
+use super::{RETRY_PERIOD, Source, Target, refused};
+use crate::Error;
 
 /// Responses read ahead; one has 1,000 revisions at most.
 const RESPONSES_QUEUED: usize = 4;
@@ -21,19 +20,19 @@ pub(super) struct Changes {
 
 /// The task that listens. Dropping it ends it.
 pub(super) struct Watch {
-    changes: mpsc::Receiver<Result<Changes, Failure>>,
+    changes: mpsc::Receiver<Result<Changes, Error>>,
     listener: JoinHandle<()>,
 }
 
 impl Watch {
     /// Listens from this revision on.
-    pub fn start(source: Source, mut revision: i64) -> Self {
+    pub fn start(source: Source, mut revision: i64, target: Target) -> Self {
         let (sender, changes) = mpsc::channel(RESPONSES_QUEUED);
         let listener = tokio::spawn(async move {
             let mut is_told = false;
             while let Err(failure) = listen(&source, &mut revision, &mut is_told, &sender).await {
                 if !is_told {
-                    warn(&format!("{failure}; trying again"));
+                    target.warn(&format!("{failure}; trying again"));
                     is_told = true;
                 }
                 tokio::time::sleep(RETRY_PERIOD).await;
@@ -46,14 +45,9 @@ impl Watch {
     ///
     /// # Errors
     /// The history that is needed is gone.
-    pub async fn next(&mut self) -> Result<Changes, Failure> {
+    pub async fn next(&mut self) -> Result<Changes, Error> {
         let next = self.changes.recv().await;
-        next.unwrap_or_else(|| {
-            Err(Failure::Refused {
-                what: "import",
-                message: "the watch has ended".to_owned(),
-            })
-        })
+        next.unwrap_or_else(|| Err(refused("the watch has ended".to_owned())))
     }
 }
 
@@ -68,8 +62,8 @@ async fn listen(
     source: &Source,
     next: &mut i64,
     is_told: &mut bool,
-    to: &mpsc::Sender<Result<Changes, Failure>>,
-) -> Result<(), Failure> {
+    to: &mpsc::Sender<Result<Changes, Error>>,
+) -> Result<(), Error> {
     let link = source.connect().await?;
     // From the one before: older etcds (before 3.4.34 and 3.5.16) forget with a compaction at a revision also what that very
     // revision has deleted, and tell the rest of it as if it were all. So that compaction must count.
@@ -83,8 +77,7 @@ async fn listen(
                  begin anew",
                 response.compact_revision
             );
-            let what = "import";
-            to.send(Err(Failure::Refused { what, message })).await.ok(); // nobody listens any more
+            to.send(Err(refused(message))).await.ok(); // nobody listens any more
             return Ok(());
         }
         if response.canceled {

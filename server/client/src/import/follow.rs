@@ -10,25 +10,23 @@
 //! - No request takes effect twice, whatever breaks: see [`replay`].
 
 use std::collections::BTreeSet;
-use std::io::{self, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use multiraft_proto::admin::Backup;
 use multiraft_proto::etcdserverpb::{
     LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
 use multiraft_proto::mvccpb::Event;
-use multiraft_server_client::{Client, GroupRef};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use self::replay::{is_deletion, key_of, leases_of};
 use self::watch::{Changes, Watch};
+use super::refused;
 use super::source::{Link, Source};
-use crate::cli::output::print_answer;
-use crate::cli::{ConnectionArgs, Failure, print_line};
-use crate::stop::StopSignals;
+use crate::{Client, Error, GroupRef, Options, Warning};
 
 mod beside;
 mod leases;
@@ -37,7 +35,7 @@ mod replay;
 mod tests;
 mod watch;
 
-pub(super) use leases::Leases;
+pub use leases::Leases;
 
 /// How often leases are compared, and it is said how far the group is behind.
 const TELL_PERIOD: Duration = Duration::from_secs(5);
@@ -54,23 +52,27 @@ const LAST_QUIET: Duration = Duration::from_secs(1);
 
 /// Where the group is, and who we are there.
 #[derive(Clone)]
-pub(super) struct Target {
+pub struct Target {
     /// By its id, which stays.
     pub group: GroupRef,
-    pub connection: ConnectionArgs,
+    pub options: Options,
     /// The etcd's users are the group's.
     pub user: Option<(String, String)>,
 }
 
 impl Target {
+    fn warn(&self, text: &str) {
+        self.options.warn(Warning::Import(text.to_owned()));
+    }
+
     /// The node that was reached has failed: the next connection is to another one. A node that accepts connections may
     /// still answer nothing.
     fn pass_over(&mut self) {
-        self.connection.endpoint.rotate_left(1);
+        self.options.endpoints.rotate_left(1);
     }
 
-    async fn connect(&self) -> Result<Client, Failure> {
-        let mut client = Client::connect_any(&self.connection.options()).await?;
+    async fn connect(&self) -> Result<Client, Error> {
+        let mut client = Client::connect_any(&self.options).await?;
         if let Some(user) = self.user.clone() {
             client.log_in(&self.group, user).await?;
         }
@@ -79,7 +81,7 @@ impl Target {
 }
 
 /// A group on its way behind an etcd.
-pub(super) struct Follower {
+pub struct Follower {
     target: Target,
     /// As it was named to us.
     shown: GroupRef,
@@ -90,7 +92,10 @@ pub(super) struct Follower {
     guessed: BTreeSet<i64>,
     /// The connection that has last told a lease's time. Each event of a guessed lease asks.
     lease_link: Option<Link>,
-    signals: StopSignals,
+    /// The first notification ends the replication after the last change. A second one gives up.
+    pub stop: Arc<Notify>,
+    /// Receives the group's revision, and the number of revisions that it lacks.
+    pub on_progress: fn(i64, i64),
     /// The revision at which the group is.
     at: i64,
     /// The newest of the etcd that is known.
@@ -101,13 +106,12 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    pub(super) async fn new(
+    pub async fn new(
         target: Target,
         shown: GroupRef,
         source: Source,
         leases: Leases,
-    ) -> Result<Self, Failure> {
-        let signals = StopSignals::new().map_err(|error| Failure::node("import", error))?;
+    ) -> Result<Self, Error> {
         Ok(Self {
             client: target.connect().await?,
             target,
@@ -116,7 +120,8 @@ impl Follower {
             leases,
             guessed: BTreeSet::new(),
             lease_link: None,
-            signals,
+            stop: Arc::default(),
+            on_progress: |_, _| {},
             at: 0,
             newest: 0,
             compacted: 0,
@@ -124,14 +129,14 @@ impl Follower {
         })
     }
 
-    /// Brings each change after this revision into the group, until the process is told to stop.
-    pub(super) async fn follow(mut self, from: i64) -> Result<(), Failure> {
+    /// Brings each change after this revision into the group, until [`Self::stop`]. Returns the last revision.
+    pub async fn follow(mut self, from: i64) -> Result<i64, Error> {
         (self.at, self.newest) = (from, from);
-        let mut watch = Watch::start(self.source.clone(), from + 1);
+        let mut watch = Watch::start(self.source.clone(), from + 1, self.target.clone());
         let mut tell = tokio::time::interval(TELL_PERIOD);
         loop {
             tokio::select! {
-                () = self.signals.recv() => return self.end(watch).await,
+                () = self.stop.notified() => return self.end(watch).await,
                 changes = watch.next() => self.take(changes?).await?,
                 _ = tell.tick() => {
                     self.tell();
@@ -145,7 +150,7 @@ impl Follower {
     }
 
     /// The clients of the etcd have stopped: the group gets the last changes.
-    async fn end(mut self, mut watch: Watch) -> Result<(), Failure> {
+    async fn end(mut self, mut watch: Watch) -> Result<i64, Error> {
         let mut tell = tokio::time::interval(TELL_PERIOD);
         let mut is_quiet = false;
         let mut reached: Option<Instant> = None;
@@ -163,13 +168,14 @@ impl Follower {
                 .take_if(|reached| reached.elapsed() >= WARN_PERIOD)
                 .is_some()
             {
-                warn("the etcd is still written to: stop its clients, or give up with Ctrl-C");
+                self.target
+                    .warn("the etcd is still written to: stop its clients, or give up with Ctrl-C");
             }
             let mut deadline = Instant::now() + LAST_PATIENCE;
             while self.at < last {
                 let behind = format!("the etcd is at {last}");
                 tokio::select! {
-                    () = self.signals.recv() => return Err(self.incomplete(&behind)),
+                    () = self.stop.notified() => return Err(self.incomplete(&behind)),
                     () = tokio::time::sleep_until(deadline) => return Err(self.incomplete(&behind)),
                     _ = tell.tick() => self.tell(),
                     changes = watch.next() => {
@@ -183,19 +189,11 @@ impl Follower {
         self.settle_leases().await?;
         self.check_revision().await?;
         self.compare_users().await;
-        let agreed = Backup {
-            revision: self.at,
-            ..Backup::default()
-        };
-        let text = format!(
-            "the etcd and group {} agree at revision {}: its clients can go to the group now",
-            self.shown, self.at
-        );
-        print_answer("import", self.target.connection.json, &agreed, &text)
+        Ok(self.at)
     }
 
     /// The newest revision of the etcd, which may have to be asked for some time.
-    async fn newest_there(&mut self) -> Result<i64, Failure> {
+    async fn newest_there(&mut self) -> Result<i64, Error> {
         let deadline = Instant::now() + LAST_PATIENCE;
         loop {
             let asked = async { self.source.connect().await?.revision().await };
@@ -211,7 +209,7 @@ impl Follower {
     }
 
     /// The leases are those of the etcd, and all renewed, so that their owners have time to come.
-    async fn settle_leases(&mut self) -> Result<(), Failure> {
+    async fn settle_leases(&mut self) -> Result<(), Error> {
         let deadline = Instant::now() + LAST_PATIENCE;
         while let Err(failure) = self.compare_leases().await {
             let unknown = format!("its leases may not be those of the etcd: {failure}");
@@ -226,9 +224,9 @@ impl Follower {
     }
 
     /// Waits a little before something is tried again; too late, or when told to stop, it fails with this.
-    async fn wait_until(&mut self, deadline: Instant, why: &str) -> Result<(), Failure> {
+    async fn wait_until(&mut self, deadline: Instant, why: &str) -> Result<(), Error> {
         tokio::select! {
-            () = self.signals.recv() => Err(self.incomplete(why)),
+            () = self.stop.notified() => Err(self.incomplete(why)),
             () = tokio::time::sleep_until(deadline) => Err(self.incomplete(why)),
             () = tokio::time::sleep(RETRY_PERIOD) => Ok(()),
         }
@@ -240,19 +238,14 @@ impl Follower {
         let is_due = self.told.is_none_or(|(told, was_behind)| {
             is_behind || was_behind || told.elapsed() >= QUIET_PERIOD
         });
-        if !is_due || self.target.connection.json {
+        if !is_due {
             return;
         }
         self.told = Some((Instant::now(), is_behind));
-        let (at, behind) = (self.at, self.newest - self.at);
-        let text = match behind {
-            0 => format!("revision {at}, nothing behind"),
-            _ => format!("revision {at}, {behind} behind"),
-        };
-        print_line(&text).ok(); // the group needs its changes also when nobody reads this any more
+        (self.on_progress)(self.at, self.newest - self.at);
     }
 
-    async fn take(&mut self, changes: Changes) -> Result<(), Failure> {
+    async fn take(&mut self, changes: Changes) -> Result<(), Error> {
         self.newest = self.newest.max(changes.newest);
         for events in changes
             .events
@@ -275,7 +268,7 @@ impl Follower {
     }
 
     /// Makes one revision.
-    async fn replay(&mut self, revision: i64, events: &[Event]) -> Result<(), Failure> {
+    async fn replay(&mut self, revision: i64, events: &[Event]) -> Result<(), Error> {
         for id in events
             .iter()
             .filter_map(|event| Some(event.kv.as_ref()?.lease))
@@ -310,7 +303,7 @@ impl Follower {
     }
 
     /// If these are the deletions of all keys of a lease: that lease. Many keys end so at once.
-    async fn lease_of_all(&mut self, events: &[Event]) -> Result<Option<i64>, Failure> {
+    async fn lease_of_all(&mut self, events: &[Event]) -> Result<Option<i64>, Error> {
         if !events.iter().all(is_deletion) {
             return Ok(None);
         }
@@ -324,7 +317,7 @@ impl Follower {
     }
 
     /// Keys of the group, without their values.
-    async fn keys(&mut self, key: Bytes, range_end: Bytes) -> Result<RangeResponse, Failure> {
+    async fn keys(&mut self, key: Bytes, range_end: Bytes) -> Result<RangeResponse, Error> {
         let request = RangeRequest {
             key,
             range_end,
@@ -339,7 +332,7 @@ impl Follower {
     }
 
     /// Sends a request until the group is at this revision.
-    async fn insist(&mut self, revision: i64, step: Step) -> Result<(), Failure> {
+    async fn insist(&mut self, revision: i64, step: Step) -> Result<(), Error> {
         loop {
             let sent = step.send(&self.client, &self.target.group).await;
             let reached = match sent {
@@ -373,65 +366,62 @@ impl Follower {
         }
     }
 
-    async fn revision(&mut self) -> Result<i64, Failure> {
+    async fn revision(&mut self) -> Result<i64, Error> {
         let nothing = self.keys(Bytes::from_static(b"\0"), Bytes::new()).await?;
         Ok(nothing.header.map_or(0, |header| header.revision))
     }
 
-    async fn check_revision(&mut self) -> Result<(), Failure> {
+    async fn check_revision(&mut self) -> Result<(), Error> {
         match self.revision().await? {
             reached if reached == self.at => Ok(()),
             reached => Err(self.disturbed(reached, self.at)),
         }
     }
 
-    fn disturbed(&self, reached: i64, revision: i64) -> Failure {
+    fn disturbed(&self, reached: i64, revision: i64) -> Error {
         self.refuse(&format!(
             "it is at revision {reached} and not at {revision}: somebody else writes to it. It is no copy any more; \
              delete it and begin anew"
         ))
     }
 
-    fn incomplete(&self, why: &str) -> Failure {
+    fn incomplete(&self, why: &str) -> Error {
         self.refuse(&format!("it has all up to revision {}, but {why}", self.at))
     }
 
-    fn refuse(&self, why: &str) -> Failure {
-        Failure::Refused {
-            what: "import",
-            message: format!("group {}: {why}", self.shown),
-        }
+    fn refuse(&self, why: &str) -> Error {
+        refused(format!("group {}: {why}", self.shown))
     }
 
     /// Asks the group until it answers.
     async fn ask<T>(
         &mut self,
         ask: impl AsyncFn(&Client, &GroupRef) -> Result<tonic::Response<T>, Status>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         loop {
             match ask(&self.client, &self.target.group).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) if passes(&status) => self.pause(&status).await?,
-                Err(status) => return Err(self.client.failure("import", status).into()),
+                Err(status) => return Err(self.client.failure("import", status)),
             }
         }
     }
 
     /// Waits a little, and goes to another node.
-    async fn pause(&mut self, status: &Status) -> Result<(), Failure> {
+    async fn pause(&mut self, status: &Status) -> Result<(), Error> {
         let message = status.message();
         let advice = if message.contains("space exceeded") {
             " (its nodes need more room, or a higher `serve --group-quota`)"
         } else {
             ""
         };
-        warn(&format!(
+        self.target.warn(&format!(
             "group {}: {message}{advice}; trying again",
             self.shown
         ));
         loop {
             tokio::select! {
-                () = self.signals.recv() => {
+                () = self.stop.notified() => {
                     return Err(self.refuse(&format!("it is at revision {} or one later, and does not answer: {message}", self.at)));
                 }
                 () = tokio::time::sleep(RETRY_PERIOD) => {}
@@ -448,11 +438,6 @@ impl Follower {
         let connected = self.target.connect().await;
         connected.map(|client| self.client = client).is_ok()
     }
-}
-
-/// Says it on standard error; there is nowhere left to tell that this is closed.
-fn warn(text: &str) {
-    writeln!(io::stderr(), "{text}").ok();
 }
 
 /// What makes a revision.

@@ -1,0 +1,103 @@
+//! The upload of a snapshot to one node.
+
+use std::time::Duration;
+
+use multiraft_proto::admin::import_request::Part;
+use multiraft_proto::admin::{ImportOptions, ImportRequest, ImportResponse};
+use multiraft_proto::node::{GroupConfig, MemberConfig};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response};
+
+use super::refused;
+use crate::groups::own_member;
+use crate::{Client, Error};
+
+/// Parts read ahead.
+const PARTS_QUEUED: usize = 4;
+/// How long a failed import waits for the node to confirm that it was aborted.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a snapshot is sent to: nobody, once the node has answered.
+pub type Parts = mpsc::Sender<ImportRequest>;
+
+pub fn data_part(data: Vec<u8>) -> ImportRequest {
+    ImportRequest {
+        part: Some(Part::Data(data)),
+        options: None,
+    }
+}
+
+/// A node at which groups are imported.
+pub struct Importer {
+    client: Client,
+    member: MemberConfig,
+}
+
+impl Importer {
+    pub async fn at(client: Client) -> Result<Self, Error> {
+        let client = client.for_work();
+        let member = own_member(&client, None).await?;
+        Ok(Self { client, member })
+    }
+
+    pub fn node(&self) -> u32 {
+        self.member.node_id
+    }
+
+    /// Starts the group on this node, with the snapshot that `send` sends.
+    pub async fn import<E: From<Error>, S: Future<Output = Result<(), E>>>(
+        &self,
+        group_id: u32,
+        options: ImportOptions,
+        send: impl FnOnce(Parts) -> S,
+    ) -> Result<ImportResponse, E> {
+        let (client, own) = (&self.client, self.member.clone());
+        let group = ImportRequest {
+            part: Some(Part::Group(GroupConfig {
+                group_id,
+                members: vec![own],
+            })),
+            options: Some(options),
+        };
+        let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
+        // An older node would ignore the bump. It refuses a first request that has no group.
+        let bump = group
+            .options
+            .clone()
+            .filter(|options| options.bump_revision > 0);
+        let bump = bump.map(|options| ImportRequest {
+            part: None,
+            options: Some(options),
+        });
+        for request in bump.into_iter().chain([group.clone()]) {
+            sender
+                .try_send(request)
+                .expect("the queue has room for two");
+        }
+        let unfinished = sender.clone();
+        let mut admin = client.admin();
+        let importing = admin.import(Request::new(ReceiverStream::new(receiver)));
+        tokio::pin!(importing);
+        let answer = tokio::select! {
+            answer = &mut importing => answer,
+            result = send(sender) => {
+                if let Err(failure) = result {
+                    // A regular end of the stream would make the data look whole. A second group aborts the import.
+                    let abort = async { tokio::join!(unfinished.send(group), importing) };
+                    tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
+                    return Err(failure);
+                }
+                drop(unfinished);
+                importing.await
+            }
+        };
+        answer.map(Response::into_inner).map_err(|status| {
+            if status.message().contains("first part of an import") {
+                let message = "the node is too old for --bump-revision: upgrade it first";
+                return refused(message.to_owned()).into();
+            }
+            client.failure("import", status).into()
+        })
+    }
+}

@@ -1,0 +1,14 @@
+//! Procedures that fill a group from a snapshot or a live etcd. This module is no part of the public API.
+
+pub mod follow;
+mod importer;
+mod source;
+pub mod takeover;
+
+pub use importer::{Importer, Parts, data_part};
+pub use source::Source;
+
+fn refused(message: String) -> crate::Error {
+    let what = "import";
+    crate::Error::Refused { what, message }
+}
