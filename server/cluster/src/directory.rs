@@ -55,7 +55,8 @@ pub struct Directory {
     /// The newest report of each group that the next tick looks at.
     sightings: BTreeMap<u32, Sighting>,
     /// The replicas that nodes lack, by group and node, with the revision of the record that lists them.
-    absences: BTreeMap<(u32, u32), u64>,
+    /// `None`: the absence is accepted, and waits for a move to be undone.
+    absences: BTreeMap<(u32, u32), Option<u64>>,
     /// The groups that are reported from a second history.
     rivals: BTreeMap<u32, Rival>,
     /// The groups that have a move.
@@ -138,7 +139,7 @@ impl Directory {
         self.absences.extend(
             absent
                 .into_iter()
-                .map(|(group, revision)| ((group, node), revision)),
+                .map(|(group, revision)| ((group, node), Some(revision))),
         );
         for seen in groups {
             // A rival's report must not hide that of the recorded leader.

@@ -103,9 +103,9 @@ impl Directory {
     pub(super) fn after_absences(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for ((id, node), revision) in std::mem::take(&mut self.absences) {
             let old = changed.get(&id).or(self.catalog.group(id));
-            let Some(old) =
-                old.filter(|old| old.revision == revision && old.state() != State::Purged)
-            else {
+            let Some(old) = old.filter(|old| {
+                revision.is_none_or(|it| it == old.revision) && old.state() != State::Purged
+            }) else {
                 continue;
             };
             let mut new = old.clone();
@@ -123,6 +123,10 @@ impl Directory {
                     ..step
                 });
                 new.r#move = other.or(Some(removal));
+                // Else: 1. the move is undone; 2. the planner starts it again before the node's next report; 3. this never ends.
+                if other.is_some_and(|step| step.from != node) {
+                    self.absences.insert((id, node), None);
+                }
             }
             if new != *old {
                 changed.insert(id, new);

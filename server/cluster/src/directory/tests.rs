@@ -412,3 +412,48 @@ fn a_restore_after_a_purge_keeps_the_revocations() {
     });
     assert_eq!(change.unwrap().groups[0].policy, policy);
 }
+
+#[test]
+fn a_voter_without_a_replica_goes_before_an_undone_move_starts_again() {
+    let mut directory = cluster(3, 1);
+    let mut record = directory.catalog.group(FIRST_GROUP_ID).unwrap().clone();
+    record.voters = 1;
+    record.r#move = Some(Move {
+        from: 3,
+        ..Move::default()
+    });
+    write(
+        &mut directory,
+        Change::of_group(&GroupRecord::default(), record),
+    );
+    let revision = directory.cluster().revision;
+    let mut round = |report: ReportRequest| {
+        directory.observe(ReportRequest {
+            node: directory.catalog.node(2).cloned(),
+            copy: Some(directory.cluster()),
+            ..report
+        });
+        let change = directory.tick(directory.now);
+        write(&mut directory, change);
+        directory.catalog.group(FIRST_GROUP_ID).unwrap().clone()
+    };
+    let undone = round(ReportRequest {
+        absent: [(FIRST_GROUP_ID, revision)].into(),
+        ..ReportRequest::default()
+    });
+    assert!(undone.r#move.unwrap().is_undone);
+    let seen = Sighting {
+        group_id: FIRST_GROUP_ID,
+        revision: undone.revision,
+        nodes: undone.nodes,
+        ..Sighting::default()
+    };
+    let next = round(ReportRequest {
+        groups: vec![seen],
+        ..ReportRequest::default()
+    });
+    assert_eq!(
+        next.r#move.map(|step| (step.from, step.is_undone)),
+        Some((2, false))
+    );
+}
