@@ -7,7 +7,7 @@ use std::{env, error, fs};
 
 use prost::Message;
 
-const FILES: [&str; 18] = [
+const FILES: [&str; 19] = [
     "atomix/multiraft/v1/config.proto",
     "atomix/multiraft/v1/node.proto",
     "authpb/auth.proto",
@@ -23,6 +23,7 @@ const FILES: [&str; 18] = [
     "multiraft/cluster/v1/records.proto",
     "multiraft/console/v1/console.proto",
     "multiraft/kv/v1/command.proto",
+    "multiraft/peer/v1/inquiry.proto",
     "mvccpb/kv.proto",
     "v3electionpb/v3election.proto",
     "v3lockpb/v3lock.proto",

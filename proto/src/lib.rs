@@ -37,6 +37,8 @@ pub use generated::multiraft::admin::v1 as admin;
 pub use generated::multiraft::cluster::v1 as cluster;
 pub use generated::multiraft::console::v1 as console;
 pub use generated::multiraft::kv::v1 as kv_command;
+#[doc(hidden)]
+pub use generated::multiraft::peer::v1 as peer;
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 
 /// All the `.proto` files, comments included, as an encoded `google.protobuf.FileDescriptorSet`:

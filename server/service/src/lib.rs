@@ -9,7 +9,11 @@
 //! |---|---|
 //! | [`node`] | Opens the data directory, and wires and stops the parts |
 //! | [`api`] | gRPC services and HTTP pages |
+//! | `peers` | The inquiries of other nodes |
+//! | `console` | The nodes' reports, and their diagnosis |
 //! | `net` | Listeners, dispatch of requests, forwarding to peers |
+//! | `operations` | The procedures that handlers call |
+//! | `tasks` | Background maintenance of groups |
 //! | `backup` | Uploads to the bucket of the continuous backup |
 //! | `cluster` | Enrolment, the directory's leader, and the moves of replicas |
 //! | [`groups`] | The path from a handler to a group's log and state |
@@ -29,10 +33,14 @@ pub mod api;
 mod backup;
 mod cluster;
 pub mod config;
+mod console;
 pub mod error;
 pub mod groups;
 mod methods;
 mod net;
 pub mod node;
+mod operations;
+mod peers;
+mod tasks;
 pub mod telemetry;
 pub mod transcode;

@@ -14,6 +14,10 @@ use self::Kind::{
 };
 use crate::config::Role::{self, Operate, Read, Write};
 
+/// The version of etcd whose API this is: clients choose by it what they ask for.
+pub const ETCD_VERSION: &str = "3.7.0";
+/// The same without its patch number.
+pub(crate) const CLUSTER_VERSION: &str = "3.7";
 /// A flag and a length stand before each message of gRPC.
 pub(crate) const PREFIX_BYTES: usize = 5;
 

@@ -40,27 +40,24 @@ use crate::access::tenant_authority::TenantKeys;
 use crate::access::tls::{Certificates, Uncertified};
 use crate::access::{Access, SharedAccess};
 use crate::admission::address::ConnectionRate;
-use crate::api::admin::AdminService;
-use crate::api::console::ConsoleService;
 use crate::api::http::metrics::Metrics;
 use crate::api::http::metrics::cluster::ClusterMetrics;
 use crate::api::http::metrics::group::Probes;
-use crate::api::router::{Telemetry, serve};
-use crate::backup;
+use crate::api::router::serve;
 use crate::config::memory::MemoryShares;
 use crate::config::{Config, EtcdMember, NodeSettings, PeerIdentity, TlsPolicy, Tuning};
+use crate::console::{Console, Reporter};
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::events::EventHub;
 use crate::groups::local::HostBackend;
-use crate::groups::{
-    Backend, Gate, NodeInfo, NodeParts, auto_compaction, condition, corruption, log_size,
-    saturation, scrub,
-};
-use crate::net::listener::{Listener, files_for_clients};
+use crate::groups::{Backend, Gate, NodeInfo, NodeParts, condition};
+use crate::net::listener::Listener;
 use crate::net::{forward, group_ports};
-use crate::telemetry::calls::CallMetrics;
+use crate::operations::Operations;
+use crate::tasks::{auto_compaction, corruption, log_size, saturation, scrub};
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
+use crate::{backup, peers};
 
 /// How long a node that stops waits for the next leaders of what it leads.
 const HAND_OVER: Duration = Duration::from_secs(5);
@@ -155,6 +152,7 @@ fn raft_advice(error: &multiraft_transport::Error) -> String {
 /// A node that serves.
 pub struct Node {
     parts: NodeParts,
+    operations: Arc<Operations>,
     health: HealthReporter,
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
@@ -252,14 +250,13 @@ impl Node {
             certificates: tls.clone(),
         };
         set_limits(&parts, config);
-        let requests = Arc::<CallMetrics>::default();
         let readiness = Arc::<Readiness>::default();
-        let admin = Arc::new(AdminService::with_bucket(parts.clone(), bucket));
+        let operations = Operations::new(parts.clone(), bucket);
         let page = Arc::new(Metrics {
-            cluster: ClusterMetrics::new(admin.agent.clone(), admin.shipper.clone()),
+            cluster: ClusterMetrics::new(operations.agent.clone(), operations.shipper.clone()),
             readiness: readiness.clone(),
             registry: registry(&parts, &snapshots),
-            calls: requests.clone(),
+            calls: Arc::default(),
             probes: Probes::default(),
             node: parts.clone(),
             counted: None.into(),
@@ -268,28 +265,26 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
-        enrolment::meet_cluster(&admin.agent, &settings, !parts.events.is_empty()).await?;
-        let console = ConsoleService::new(admin.clone());
+        enrolment::meet_cluster(&operations.agent, &settings, !parts.events.is_empty()).await?;
+        let reporter = Arc::new(Reporter::new(operations.clone()));
+        let console = Console::new(reporter.clone());
         let mut watching = watch(&parts, config, &health, collector);
-        admin.agent.spawn(&mut watching);
-        if let Some((shipper, closer)) = admin.shipper.clone().zip(closer) {
+        operations.agent.spawn(&mut watching);
+        if let Some((shipper, closer)) = operations.shipper.clone().zip(closer) {
             watching.spawn(shipper.run(closer));
         }
-        watching.spawn(console.clone().run());
+        watching.spawn(peers::serve(reporter));
+        watching.spawn(console.clone().keep_history());
         watching.spawn(readiness.run(parts.clone()));
-        let figures = Telemetry {
-            metrics: page,
-            requests,
-            console,
-        };
         let toll = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
-        let mut port = Listener::new(api, tls, files_for_clients(), toll);
+        let mut port = Listener::new(api, tls, process::files_for_clients(), toll);
         watching.spawn(group_ports::keep(parts.clone(), port.doors()));
         doors::open(&settings, &mut port, &mut watching).await?;
-        let server = serve(admin, health_service, figures, port, stopped)?;
+        let server = serve(&operations, health_service, page, console, port, stopped)?;
         announce(&parts.about);
         Ok(Self {
             parts,
+            operations,
             health,
             stop,
             server,

@@ -8,6 +8,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// Released paths of items that are in a higher layer.
+const RE_EXPORTS: [&str; 2] = [
+    "pub use crate::tasks::auto_compaction::compact;",
+    "pub use crate::tasks::corruption::watch;",
+];
+
 fn source() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
 }
@@ -34,7 +40,7 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
 fn imports<'a>(text: &str, depth: usize, layers: &'a [String]) -> Vec<&'a str> {
     let lines = text
         .lines()
-        .filter(|line| !line.trim_start().starts_with("//"));
+        .filter(|line| !line.trim_start().starts_with("//") && !RE_EXPORTS.contains(&line.trim()));
     let code = lines.collect::<Vec<_>>().join("\n");
     let mut named = Vec::new();
     // An inline test module is one step deeper, and its longer prefix ends with this one.
@@ -94,4 +100,20 @@ fn each_spelling_of_an_import_is_found() {
     ] {
         assert_eq!(imports(code, 2, &layers()), ["api"], "{code}");
     }
+}
+
+#[test]
+fn no_struct_of_the_api_holds_a_service() {
+    let mut services = 0;
+    for file in files(source().join("api")) {
+        for item in fs::read_to_string(&file).unwrap().split("struct ").skip(1) {
+            let item = item.split("\n\n").next().unwrap();
+            let mut words = item.split(|c: char| !c.is_alphanumeric());
+            let name = words.next().unwrap();
+            services += usize::from(name.ends_with("Service"));
+            let held = words.find(|word| word.ends_with("Service"));
+            assert_eq!(held, None, "{name} in {}", file.display());
+        }
+    }
+    assert!(services >= 12, "only {services} services were found");
 }

@@ -31,7 +31,7 @@
 //! | | Expensive writes, and their cost | concurrency, rate | group | `Admission::expensive_writes` | `groups::gate::work` |
 //! | | Store reads on a thread | concurrency, rate | group and lane | `Admission::store_reads` | `groups::gate` |
 //! | | Password hashes | concurrency, rate | group, node | `Admission::password_hashes` | `api::etcd::auth` |
-//! | | Exports and imports | concurrency | group, node | `Admission::backups` | `api::admin::backup` |
+//! | | Exports and imports | concurrency | group, node | `Admission::backups` | `operations::backup` |
 //! | Proposing | Free disk space | free bytes | node | the state machine | `groups::local` |
 //! | | Queued proposals | the engine's budget | node | the host | `multiraft_engine::host` |
 //! | Response | Response bytes | budget, fair queue | group | `Admission::responses` | [`responses`] |

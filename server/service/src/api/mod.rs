@@ -1,4 +1,4 @@
-//! The gRPC services and HTTP pages. A handler translates a request, calls a group or the host, and translates the result.
+//! The gRPC services and HTTP pages. A handler decodes a request, calls the gate or one operation, and encodes the result.
 
 pub mod admin;
 pub mod console;
@@ -12,3 +12,10 @@ pub(crate) mod router;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+
+type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
+
+/// How long a call may wait for other nodes.
+fn patience<T>(request: &tonic::Request<T>) -> std::time::Duration {
+    crate::groups::convert::patience(request.metadata()).unwrap_or(crate::operations::PATIENCE)
+}

@@ -38,43 +38,39 @@ use super::http::metrics::Metrics;
 use super::{console, guard};
 use crate::api::admin::AdminService;
 use crate::api::node::NodeService;
-use crate::groups::{Backend, NodeParts};
+use crate::console::Console;
+use crate::groups::Backend;
 use crate::methods::{self, is_grpc};
 use crate::net::dispatch;
 use crate::net::dispatch::Dispatcher;
 use crate::net::forward::Forwarder;
 use crate::net::listener::Listener;
-use crate::telemetry::calls::CallMetrics;
-
-/// What the node counts.
-pub(crate) struct Telemetry {
-    pub metrics: Arc<Metrics>,
-    pub requests: Arc<CallMetrics>,
-    pub console: Arc<ConsoleService>,
-}
+use crate::operations::Operations;
 
 /// Serves until `stopped`.
 pub(crate) fn serve(
-    admin: Arc<AdminService>,
+    operations: &Arc<Operations>,
     health_service: HealthServer<impl Health>,
-    figures: Telemetry,
+    metrics: Arc<Metrics>,
+    console: Arc<Console>,
     port: Listener,
     stopped: oneshot::Receiver<()>,
 ) -> Result<JoinHandle<()>, tonic_reflection::server::Error> {
-    let node = admin.node.clone();
-    let agent = Arc::clone(&admin.agent);
+    let node = operations.node.clone();
+    let agent = Arc::clone(&operations.agent);
     let failed = node.host.metrics().fenced.clone();
-    let pages = health::router(node.gate.clone(), figures.metrics);
+    let requests = Arc::clone(&metrics.calls);
+    let pages = health::router(node.gate.clone(), metrics);
     let keys = KvServer::new(KvService::new(node.gate.clone()))
         .max_decoding_message_size(node.gate.settings().message_bytes());
     let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
-    let routes = services(admin, health_service)?
-        .add_service(ConsoleServer::from_arc(figures.console.clone()))
+    let routes = services(Arc::clone(operations), health_service)?
+        .add_service(ConsoleServer::new(ConsoleService(console.clone())))
         .add_service(keys.clone())
         .into_axum_router()
         .merge(streamed::router(&node.gate))
         .layer(guard);
-    let console = console::router(routes.clone(), figures.console);
+    let console = console::router(routes.clone(), console);
     let dispatcher = Dispatcher {
         keys: Some(keys),
         others: routes
@@ -84,7 +80,7 @@ pub(crate) fn serve(
         access: node.gate.backend().access().cloned(),
         routes: Some(node.gate.backend().routes().clone()),
         forwarder: Some(Forwarder::new(node.clone(), agent)),
-        requests: figures.requests,
+        requests,
         admission: Arc::clone(&node.gate.admission),
         failed,
     };
@@ -95,7 +91,7 @@ pub(crate) fn serve(
 }
 
 fn services(
-    admin: Arc<AdminService>,
+    operations: Arc<Operations>,
     health_service: HealthServer<impl Health>,
 ) -> Result<Routes, tonic_reflection::server::Error> {
     let reflection = || {
@@ -103,18 +99,22 @@ fn services(
             .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let NodeParts {
-        host, events, gate, ..
-    } = admin.node.clone();
-    let cluster = ClusterService::new(gate.clone(), admin.clone());
-    let maintenance = MaintenanceService::new(gate.clone(), host.clone(), admin.clone());
-    let node_service = NodeServer::new(NodeService::new(host, events).with_admin(admin.clone()));
+    let gate = operations.node.gate.clone();
+    let cluster = ClusterService {
+        gate: gate.clone(),
+        operations: operations.clone(),
+    };
+    let maintenance = MaintenanceService {
+        gate: gate.clone(),
+        host: operations.node.host.clone(),
+        operations: operations.clone(),
+    };
     Ok(Routes::new(health_service)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
-        .add_service(node_service)
-        .add_service(DirectoryServer::new(DirectoryService(admin.clone())))
-        .add_service(AdminServer::from_arc(admin))
+        .add_service(NodeServer::new(NodeService(operations.lifecycle())))
+        .add_service(DirectoryServer::new(DirectoryService(operations.clone())))
+        .add_service(AdminServer::new(AdminService(operations)))
         .add_service(AuthServer::new(AuthService::new(gate.clone())))
         .add_service(WatchService::new(gate.clone()))
         .add_service(LeaseServer::new(LeaseService::new(gate.clone())))

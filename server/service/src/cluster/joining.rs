@@ -167,26 +167,8 @@ impl Agent {
         }
     }
 
-    /// The answer to an inquiry. `None`: it is not that of a joining node.
-    pub fn answer_joiner(
-        self: &std::sync::Arc<Self>,
-        inquiry: &[u8],
-    ) -> Option<impl Future<Output = Vec<u8>> + use<>> {
-        let (agent, question) = (self.clone(), JoinQuestion::decode(inquiry).ok()?.question?);
-        Some(async move {
-            let answer = agent
-                .answer(question)
-                .await
-                .unwrap_or_else(|status| JoinAnswer {
-                    code: status.code().into(),
-                    message: status.message().to_owned(),
-                    ..JoinAnswer::default()
-                });
-            answer.encode_to_vec()
-        })
-    }
-
-    async fn answer(&self, question: Question) -> Result<JoinAnswer, Status> {
+    /// The response to a joining node.
+    pub async fn answer_joiner(&self, question: Question) -> Result<JoinAnswer, Status> {
         if !self.is_enrolled() {
             return Err(Status::failed_precondition(
                 "the node there has no directory yet: run `multiraft cluster init`",

@@ -9,7 +9,6 @@
 mod diagnosis;
 mod directory;
 mod history;
-mod http;
 mod identity;
 pub mod merge;
 mod report;
@@ -20,30 +19,31 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use multiraft_proto::admin::group_status::Role as ReplicaRole;
 use multiraft_proto::cluster::node_record::Wish;
-use multiraft_proto::console::console_server::Console;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::{
     GroupRequest, GroupResponse, IdentitiesRequest, Inquiry, Node, OverviewRequest,
-    OverviewResponse, Problem, Replica, Report, UpkeepRequest, UpkeepResponse,
+    OverviewResponse, Problem, Replica, Report, UpkeepRequest,
 };
+use multiraft_proto::peer::peer_request::Subject;
+use multiraft_proto::peer::{PeerRequest, Usage};
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
 use multiraft_transport::inquiry::INQUIRY_TIME;
 use prost::Message;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use self::directory::Directory;
-pub(crate) use self::http::router;
 use self::identity::Conflict;
-use self::report::Reporter;
-use self::tenants::{Question, Table, Usage};
-use crate::api::admin::AdminService;
+pub(crate) use self::report::Reporter;
+use self::tenants::Table;
+pub(crate) use self::tenants::usage;
 use crate::config::Role;
 use crate::groups::NodeParts;
 
@@ -58,8 +58,8 @@ const RETIRED_PATIENCE: Duration = Duration::from_millis(500);
 /// Nodes that are asked, whatever their peers tell. Enrolled nodes are asked in any case.
 const MOST_NODES: usize = 256;
 
-/// The service.
-pub(crate) struct ConsoleService {
+/// Gathers and merges the nodes' reports.
+pub(crate) struct Console {
     reporter: Arc<Reporter>,
     seen: Mutex<CachedOverview>,
     /// A peer serves only a few inquiries at a time.
@@ -86,52 +86,73 @@ struct View {
     tenants: Arc<Table>,
 }
 
-impl ConsoleService {
-    pub fn new(admin: Arc<AdminService>) -> Arc<Self> {
+impl Console {
+    pub fn new(reporter: Arc<Reporter>) -> Arc<Self> {
         Arc::new(Self {
-            reporter: Arc::new(Reporter::new(admin)),
+            reporter,
             seen: Mutex::default(),
             group_turns: Semaphore::new(2),
         })
     }
 
-    /// Keeps the history and answers peers, until it is dropped.
-    pub async fn run(self: Arc<Self>) {
-        let agent = &self.reporter.admin.agent;
-        let answering = async {
-            let (mut inquiries, mut tasks) =
-                (self.reporter.node().transport.inquiries(), JoinSet::new());
-            while let Some(mut inquiry) = inquiries.recv().await {
-                while tasks.try_join_next().is_some() {}
-                let backend = self.reporter.node().gate.backend();
-                if let Some(answer) = backend.answer_peer(inquiry.from, &inquiry.question) {
-                    drop(inquiry.answer.send(answer));
-                    continue;
-                }
-                if let Some(answer) = agent.answer_joiner(&inquiry.question) {
-                    tasks.spawn(async move { drop(inquiry.answer.send(answer.await)) });
-                    continue;
-                }
-                if Question::decode(&inquiry.question[..]).is_ok_and(|asked| asked.usage) {
-                    let admin = Arc::clone(&self.reporter.admin);
-                    tasks.spawn(async move {
-                        drop(inquiry.answer.send(Usage::of(&admin).encode_to_vec()));
-                    });
-                    continue;
-                }
-                let about = Inquiry::decode(&inquiry.question[..])
-                    .ok()
-                    .and_then(|asked| asked.about);
-                let reporter = Arc::clone(&self.reporter);
-                tasks.spawn(async move {
-                    tokio::select! {
-                        report = reporter.answer(inquiry.from, about) => drop(inquiry.answer.send(report.encode_to_vec())),
-                        () = inquiry.answer.closed() => {}
-                    }
-                });
-            }
-        };
-        tokio::join!(answering, self.reporter.history.keep(self.reporter.node()));
+    pub fn node(&self) -> &NodeParts {
+        self.reporter.node()
+    }
+
+    /// Samples the node's rates, until it is dropped.
+    pub async fn keep_history(self: Arc<Self>) {
+        self.reporter.history.keep(self.node()).await;
+    }
+
+    pub async fn overview(&self) -> OverviewResponse {
+        self.look().await.overview.clone()
+    }
+
+    /// The table of tenants, as JSON.
+    pub async fn tenants(&self) -> Bytes {
+        self.look().await.tenants.json.clone()
+    }
+
+    /// A group's replicas and problems. Only an operator sees its watches and leases.
+    pub async fn group(&self, named: GroupRef, role: Role) -> Result<GroupResponse, Status> {
+        let view = self.look().await;
+        let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
+        let recorded =
+            directory.and_then(|directory| directory.catalog.find(&named.to_string()).ok());
+        let asked =
+            recorded.map_or_else(|| named.to_string(), |record| record.group_id.to_string());
+        let mut replicas = self.replicas(nodes, asked).await;
+        let found = replicas
+            .iter()
+            .find_map(|replica| Some(replica.status.as_ref()?.group_id));
+        let id = found.ok_or_else(|| {
+            Status::not_found(format!("no node that answers has the group {named}"))
+        })?;
+        if matches!(named, GroupRef::Name(_)) && recorded.is_none() {
+            replicas = self.replicas(nodes, id.to_string()).await; // a replica without data knows no name
+        }
+        for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
+            replica.watches.clear();
+            replica.leases.clear();
+        }
+        let mut problems = diagnosis::of_group(&replicas, nodes, directory);
+        let conflicts = &self.seen.lock().await.conflicts;
+        let own = conflicts
+            .iter()
+            .filter(|conflict| conflict.groups().contains(&id));
+        diagnosis::add_conflicts(&mut problems, own, nodes);
+        Ok(GroupResponse { replicas, problems })
+    }
+
+    /// Runs an action on any node, and returns its outcome.
+    pub async fn upkeep(&self, request: UpkeepRequest) -> Result<String, Status> {
+        let view = self.look().await;
+        let id = request.node_id;
+        let node = view.overview.nodes.iter().find(|node| node.node_id == id);
+        let node = node.ok_or_else(|| Status::not_found(format!("no group has a node {id}")))?;
+        let report = self.ask(id, &node.raft_address, About::Upkeep(request));
+        let failed = |error| Status::unavailable(format!("node {id}: {error}"));
+        Ok(report.await.map_err(failed)?.outcome)
     }
 
     /// The report of any node, or why there is none.
@@ -177,12 +198,9 @@ impl ConsoleService {
         directory: Option<&Directory>,
     ) -> BTreeMap<u32, Report> {
         let (mut reports, mut asking) = (BTreeMap::<u32, Report>::new(), JoinSet::new());
-        let own = &self.reporter.node().about;
-        let peers = self
-            .reporter
-            .peers()
-            .into_iter()
-            .map(|peer| (peer.node_id, peer.address));
+        let own = &self.node().about;
+        let peers = self.node().transport.peers().into_iter();
+        let peers = peers.map(|(node, address)| (node.get(), address.to_string()));
         let record = |id| directory?.catalog.node(id);
         let enrolled = directory
             .iter()
@@ -237,28 +255,21 @@ impl ConsoleService {
     async fn usages(&self, reports: &BTreeMap<u32, Report>) -> Vec<Usage> {
         let nodes = reports.values().flat_map(|report| &report.node);
         let asking = nodes.filter(|node| node.silence.is_empty()).map(|node| {
-            let (own, id, address) = (
-                Arc::clone(&self.reporter.admin),
-                node.node_id,
-                node.raft_address.clone(),
-            );
+            let own = Arc::clone(&self.reporter.operations);
+            let (id, address) = (node.node_id, node.raft_address.clone());
             async move {
                 let node = NodeId::new(id)?;
                 if node == own.node.about.node {
-                    return Some(Usage::of(&own));
+                    return Some(usage(&own));
                 }
-                let asked = inquire(
-                    &own.node,
-                    (node, &address),
-                    Question { usage: true },
-                    PATIENCE,
-                )
-                .await;
-                asked
-                    .inspect_err(
-                        |error| tracing::debug!(%node, error, "the peer's usage is unknown"),
-                    )
-                    .ok()
+                let request = PeerRequest {
+                    subject: Some(Subject::Usage(true)),
+                    ..PeerRequest::default()
+                };
+                let asked = inquire(&own.node, (node, &address), request, PATIENCE).await;
+                let log =
+                    |error: &String| tracing::debug!(%node, error, "the peer's usage is unknown");
+                asked.inspect_err(log).ok()
             }
         });
         let usages = asking.collect::<JoinSet<_>>().join_all().await;
@@ -268,15 +279,15 @@ impl ConsoleService {
     async fn look(&self) -> Arc<View> {
         let mut seen = self.seen.lock().await;
         if seen.at.is_none_or(|at| at.elapsed() >= FRESH) {
-            let mut directory = Directory::copy(self.reporter.node());
+            let mut directory = Directory::copy(self.node());
             let (reports, survey) = tokio::join!(
                 self.gather(&seen.reports, directory.as_ref()),
-                self.reporter.admin.agent.survey()
+                self.reporter.operations.agent.survey()
             );
             if let (Some(directory), Ok(survey)) = (&mut directory, survey) {
                 directory.survey = survey;
             }
-            let own = self.reporter.node().about.node.get();
+            let own = self.node().about.node.get();
             let mut tenants = Arc::clone(&seen.view.tenants);
             if !tenants.is_fresh() {
                 tenants =
@@ -372,15 +383,6 @@ impl ConsoleService {
         }
     }
 
-    fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
-        Ok(self
-            .reporter
-            .node()
-            .gate
-            .role(request.extensions())?
-            .unwrap_or(Role::Read))
-    }
-
     /// The replicas of a group. A node that fails to answer is marked as silent: it may well have one.
     async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
         let _turn = self.group_turns.acquire().await;
@@ -431,76 +433,4 @@ async fn inquire<A: Message + Default>(
         .inquire(peer, &address, &question, patience)
         .await;
     A::decode(&answer.map_err(|error| error.to_string())?[..]).map_err(|error| error.to_string())
-}
-
-#[tonic::async_trait]
-impl Console for ConsoleService {
-    async fn overview(
-        &self,
-        request: Request<OverviewRequest>,
-    ) -> Result<Response<OverviewResponse>, Status> {
-        let role = self
-            .role(&request)?
-            .flag()
-            .trim_start_matches('-')
-            .to_owned();
-        Ok(Response::new(OverviewResponse {
-            role,
-            ..self.look().await.overview.clone()
-        }))
-    }
-
-    async fn group(
-        &self,
-        request: Request<GroupRequest>,
-    ) -> Result<Response<GroupResponse>, Status> {
-        let (role, named) = (
-            self.role(&request)?,
-            request.into_inner().group.parse::<GroupRef>()?,
-        );
-        let view = self.look().await;
-        let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
-        let recorded =
-            directory.and_then(|directory| directory.catalog.find(&named.to_string()).ok());
-        let asked =
-            recorded.map_or_else(|| named.to_string(), |record| record.group_id.to_string());
-        let mut replicas = self.replicas(nodes, asked).await;
-        let found = replicas
-            .iter()
-            .find_map(|replica| Some(replica.status.as_ref()?.group_id));
-        let id = found.ok_or_else(|| {
-            Status::not_found(format!("no node that answers has the group {named}"))
-        })?;
-        if matches!(named, GroupRef::Name(_)) && recorded.is_none() {
-            replicas = self.replicas(nodes, id.to_string()).await; // a replica without data knows no name
-        }
-        for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
-            replica.watches.clear();
-            replica.leases.clear();
-        }
-        let mut problems = diagnosis::of_group(&replicas, nodes, directory);
-        let conflicts = &self.seen.lock().await.conflicts;
-        let own = conflicts
-            .iter()
-            .filter(|conflict| conflict.groups().contains(&id));
-        diagnosis::add_conflicts(&mut problems, own, nodes);
-        Ok(Response::new(GroupResponse { replicas, problems }))
-    }
-
-    async fn upkeep(
-        &self,
-        request: Request<UpkeepRequest>,
-    ) -> Result<Response<UpkeepResponse>, Status> {
-        let (request, view) = (request.into_inner(), self.look().await);
-        let id = request.node_id;
-        let node = view.overview.nodes.iter().find(|node| node.node_id == id);
-        let node = node.ok_or_else(|| Status::not_found(format!("no group has a node {id}")))?;
-        let report = self
-            .ask(id, &node.raft_address, About::Upkeep(request))
-            .await;
-        let outcome = report
-            .map_err(|error| Status::unavailable(format!("node {id}: {error}")))?
-            .outcome;
-        Ok(Response::new(UpkeepResponse { outcome }))
-    }
 }

@@ -6,8 +6,6 @@ use std::time::{Duration, Instant, SystemTime};
 use multiraft_engine::shard::GroupSummary;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
-use multiraft_proto::admin::PeerStatus;
-use multiraft_proto::admin::admin_server::Admin;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::inquiry::About;
 use multiraft_proto::console::upkeep_request::Action;
@@ -17,16 +15,16 @@ use multiraft_proto::console::{
 };
 use multiraft_server_client::event::describe;
 use tokio::sync::Mutex;
-use tonic::{Request, Status};
+use tonic::Status;
 
 use super::diagnosis::LAG_ENTRIES;
 use super::history::History;
 use super::identity;
 use super::merge::{MOST_BUSIEST, MOST_EVENTS, MOST_SLOW, is_directory, pack};
-use crate::api::admin::AdminService;
 use crate::config::is_near_quota;
 use crate::groups::condition::condition;
 use crate::groups::{Backend, NodeParts, convert};
+use crate::operations::Operations;
 use crate::telemetry::process;
 
 /// Watches, leases and failing groups that are told of.
@@ -38,9 +36,9 @@ const FRESH: Duration = Duration::from_millis(500);
 const LOG_FRESH: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
-pub(super) struct Reporter {
-    pub admin: Arc<AdminService>,
-    pub history: History,
+pub(crate) struct Reporter {
+    pub operations: Arc<Operations>,
+    pub(super) history: History,
     report: Cached<Report>,
     identities: Cached<Identities>,
     log: Cached<Arc<LogSpace>>,
@@ -59,9 +57,9 @@ impl<T: Clone> Cached<T> {
 }
 
 impl Reporter {
-    pub fn new(admin: Arc<AdminService>) -> Self {
+    pub fn new(operations: Arc<Operations>) -> Self {
         Self {
-            admin,
+            operations,
             history: History::default(),
             report: Cached::default(),
             identities: Cached::default(),
@@ -70,64 +68,31 @@ impl Reporter {
     }
 
     pub fn node(&self) -> &NodeParts {
-        &self.admin.node
+        &self.operations.node
     }
 
     pub async fn answer(&self, from: NodeId, about: Option<About>) -> Report {
-        let report = match about {
-            Some(About::Overview(_)) => Ok(self.report.get(FRESH, self.overview()).await),
-            Some(About::Group(asked)) => {
-                self.replica(from, &asked.group)
-                    .await
-                    .map(|replica| Report {
-                        replica,
-                        ..Report::default()
-                    })
-            }
-            Some(About::Upkeep(asked)) => {
-                self.upkeep(from, asked.action).await.map(|outcome| Report {
-                    outcome,
-                    ..Report::default()
-                })
-            }
-            Some(About::Identities(_)) => Ok(Report {
-                identities: Some(
-                    self.identities
-                        .get(FRESH, identity::report(self.node()))
-                        .await,
-                ),
+        self.try_answer(from, about)
+            .await
+            .unwrap_or_else(|status| Report {
+                error: status.message().to_owned(),
                 ..Report::default()
-            }),
-            None => Err(Status::unimplemented(
-                "its version does not know the question",
-            )),
-        };
-        report.unwrap_or_else(|status| Report {
-            error: status.message().to_owned(),
-            ..Report::default()
-        })
+            })
     }
 
-    pub fn peers(&self) -> Vec<PeerStatus> {
-        let (connected, clients) = (
-            self.node().events.connected(),
-            self.node().transport.client_addresses(),
-        );
-        let peers = self
-            .node()
-            .transport
-            .peers()
-            .into_iter()
-            .map(|(node, address)| PeerStatus {
-                node_id: node.get(),
-                address: address.to_string(),
-                connected: connected.contains(&node),
-                api_address: clients
-                    .get(&node)
-                    .map(ToString::to_string)
-                    .unwrap_or_default(),
-            });
-        peers.collect()
+    async fn try_answer(&self, from: NodeId, about: Option<About>) -> Result<Report, Status> {
+        let unknown = || Status::unimplemented("its version does not know the question");
+        let mut report = Report::default();
+        match about.ok_or_else(unknown)? {
+            About::Overview(_) => report = self.report.get(FRESH, self.overview()).await,
+            About::Group(asked) => report.replica = self.replica(from, &asked.group).await?,
+            About::Upkeep(asked) => report.outcome = self.upkeep(from, asked.action).await?,
+            About::Identities(_) => {
+                let identities = self.identities.get(FRESH, identity::report(self.node()));
+                report.identities = Some(identities.await);
+            }
+        }
+        Ok(report)
     }
 
     async fn overview(&self) -> Report {
@@ -170,7 +135,7 @@ impl Reporter {
             .as_secs()
             .cast_signed();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let space = self.admin.log_status(&*self.space().await);
+        let space = self.operations.log_status(&*self.space().await);
         let (missing, failing) = (
             gate.backend().missing_replicas(),
             gate.backend().failures.lasting(),
@@ -182,7 +147,7 @@ impl Reporter {
                 group_id: group.0,
                 member_id: member.get(),
             });
-        let is_enrolled = self.admin.agent.is_enrolled();
+        let is_enrolled = self.operations.agent.is_enrolled();
         let tenants =
             (summaries.iter()).filter(|summary| !(is_enrolled && is_directory(summary.group.0)));
         let node = Node {
@@ -214,7 +179,7 @@ impl Reporter {
             missing_replicas: count(missing.len()),
             replaying_replicas: count(gate.backend().long_replays()),
             failing: failing.collect(),
-            backup: self.admin.shipper.as_ref().map(|shipper| shipper.status()),
+            backup: self.operations.shipper.as_ref().map(|it| it.status()),
             ..Node::default()
         };
         // A missing replica counts like one that is cut off.
@@ -222,7 +187,7 @@ impl Reporter {
         groups.sort();
         Report {
             node: Some(node),
-            peers: self.peers(),
+            peers: self.operations.peer_statuses(self.node().transport.peers()),
             groups: Some(pack(&groups)),
             names,
             activity: Some(self.activity()),
@@ -394,8 +359,8 @@ impl Reporter {
             tracing::info!(target: "audit", call = "Upkeep", peer = %from, ?action);
         }
         Ok(match action {
-            Action::Drain(request) => {
-                let done = self.admin.drain(Request::new(request)).await?.into_inner();
+            Action::Drain(_) => {
+                let done = self.operations.drain().await;
                 format!(
                     "Groups handed over: {}. Groups that the node still leads: {}.",
                     done.moved,
@@ -403,20 +368,15 @@ impl Reporter {
                 )
             }
             Action::Snapshot(request) => {
-                let done = self
-                    .admin
-                    .make_snapshot(Request::new(request))
-                    .await?
-                    .into_inner();
-                format!("The snapshot covers the log up to entry {}.", done.index)
+                let group = convert::group_id(request.group_id)?;
+                let index = self.operations.snapshot_of(group).await?.snapshot.0;
+                format!("The snapshot covers the log up to entry {index}.")
             }
             Action::Transfer(request) => {
-                let done = self
-                    .admin
-                    .transfer_leadership(Request::new(request))
-                    .await?
-                    .into_inner();
-                format!("Node {} leads in term {}.", request.node_id, done.term)
+                let group = convert::group_id(request.group_id)?;
+                let to = convert::node_id(request.node_id)?;
+                let done = self.operations.transfer_leadership(group, to).await?;
+                format!("Node {} leads in term {}.", request.node_id, done.term.0)
             }
         })
     }

@@ -1,91 +1,52 @@
 //! The table of tenants: the name, size, limits, load and nodes of each group.
 //!
-//! Each node reports figures that it has in memory, so no group is woken or loaded. The inquiry uses field numbers from 120 on.
-//! A version that does not know it answers with field 1 alone, which decodes as an empty [`Usage`].
+//! Each node reports figures that it has in memory, so no group is woken or loaded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use multiraft_proto::console::Report;
+use multiraft_proto::peer::{ReplicaUsage, Usage};
 use multiraft_server_cluster::{is_directory, members};
-use prost::Message;
 
 use super::directory::Directory;
 use super::merge::unpack;
-use crate::api::admin::AdminService;
 use crate::config::is_at_quota;
 use crate::groups::Backend;
+use crate::operations::Operations;
 
 /// A table is shown again for this time per row, so that its cost per second does not grow with the cluster.
 const FRESH_PER_ROW: Duration = Duration::from_millis(1);
 
-/// Asks a node for its [`Usage`].
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Question {
-    #[prost(bool, tag = "120")]
-    pub usage: bool,
-}
-
-/// The replicas of one node.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Usage {
-    #[prost(message, repeated, tag = "120")]
-    replicas: Vec<ReplicaUsage>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct ReplicaUsage {
-    #[prost(uint32, tag = "1")]
-    group: u32,
-    /// Empty if the directory has the name.
-    #[prost(string, tag = "2")]
-    name: String,
-    #[prost(uint64, tag = "3")]
-    bytes: u64,
-    #[prost(uint64, tag = "4")]
-    quota: u64,
-    /// Request units per second.
-    #[prost(double, tag = "5")]
-    rate: f64,
-    #[prost(uint32, tag = "6")]
-    rate_limit: u32,
-    #[prost(bool, tag = "7")]
-    is_throttled: bool,
-    /// At a leader with a bucket: the age of the oldest write that is not in it, in seconds.
-    #[prost(uint64, optional, tag = "8")]
-    backup_lag: Option<u64>,
-}
-
-impl Usage {
-    pub fn of(AdminService { node, shipper, .. }: &AdminService) -> Self {
-        let (backend, machine) = (node.gate.backend(), node.host.machine());
-        let loads = node.gate.tenants().busiest(usize::MAX).into_iter();
-        let loads: HashMap<_, _> = loads
-            .map(|(group, rate, is_throttled)| (group, (rate, is_throttled)))
-            .collect();
-        let replicas = machine.survey().into_iter().map(|(group, bytes, _)| {
-            let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
-            let is_recorded = backend.catalog().group(group.0).is_some();
-            ReplicaUsage {
-                group: group.0,
-                name: machine
-                    .name(group)
-                    .filter(|_| !is_recorded)
-                    .unwrap_or_default(),
-                bytes,
-                quota: backend.group_quota(group),
-                rate,
-                rate_limit: backend.group_rate(group),
-                is_throttled,
-                backup_lag: shipper
-                    .as_ref()
-                    .and_then(|shipper| Some(shipper.lag(group)?.as_secs())),
-            }
-        });
-        Self {
-            replicas: replicas.collect(),
+/// The usage of this node's replicas.
+pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
+    let (backend, machine) = (node.gate.backend(), node.host.machine());
+    let loads = node.gate.tenants().busiest(usize::MAX).into_iter();
+    let loads: HashMap<_, _> = loads
+        .map(|(group, rate, is_throttled)| (group, (rate, is_throttled)))
+        .collect();
+    let replicas = machine.survey().into_iter().map(|(group, bytes, _)| {
+        let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
+        let is_recorded = backend.catalog().group(group.0).is_some();
+        ReplicaUsage {
+            group: group.0,
+            name: machine
+                .name(group)
+                .filter(|_| !is_recorded)
+                .unwrap_or_default(),
+            bytes,
+            quota: backend.group_quota(group),
+            rate,
+            rate_limit: backend.group_rate(group),
+            is_throttled,
+            backup_lag: shipper
+                .as_ref()
+                .and_then(|shipper| Some(shipper.lag(group)?.as_secs())),
         }
+    });
+    Usage {
+        replicas: replicas.collect(),
     }
 }
 
@@ -186,6 +147,7 @@ impl Table {
 #[cfg(test)]
 mod tests {
     use multiraft_proto::console::{Health, Node};
+    use prost::Message;
 
     use super::super::merge::{overview, pack};
     use super::*;

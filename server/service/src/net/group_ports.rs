@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::GroupId;
-use tokio::net::TcpListener;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::door::{Door, Doors};
-use super::listener::files_for_clients;
 use crate::groups::route::host_of;
 use crate::groups::{Backend, NodeParts};
 
@@ -51,7 +49,7 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
                 let shifted = backend.shifted_port(port)?;
                 if let Entry::Vacant(place) = open.entry((group, port)) {
                     let door = Door::of_group(group);
-                    let accepting = doors.clone().accept(listen(&node, port).await?, door);
+                    let accepting = doors.clone().accept(backend.listen(port).await?, door);
                     place.insert(tasks.spawn(accepting));
                 }
                 let host = host_of(&node.about.api_address)
@@ -79,29 +77,4 @@ pub(crate) async fn keep(node: NodeParts, doors: Doors) {
             () = tokio::time::sleep(RETRY_PERIOD), if has_failures => {}
         }
     }
-}
-
-/// Tries a new port. New ports take at most half of the clients' files, so that clients can still connect.
-pub(crate) async fn bind(node: &NodeParts, port: u16) -> Result<TcpListener, String> {
-    let most = files_for_clients() / 2;
-    if node.gate.backend().ports().len() >= most {
-        return Err(format!(
-            "node {} has open files for only {most} group ports: raise its limit (LimitNOFILE, ulimit -n)",
-            node.about.node
-        ));
-    }
-    listen(node, port).await
-}
-
-/// Listens where this node serves a group's port.
-async fn listen(node: &NodeParts, port: u16) -> Result<TcpListener, String> {
-    let backend = node.gate.backend();
-    let (host, port) = (backend.listen_host(), backend.shifted_port(port)?);
-    let bound = TcpListener::bind((host, port)).await;
-    bound.map_err(|error| {
-        format!(
-            "node {} cannot listen on port {port} of {host}: {error}",
-            node.about.node
-        )
-    })
 }

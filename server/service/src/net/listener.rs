@@ -17,7 +17,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use multiraft_logdb::raise_open_files;
 use multiraft_transport::pending::holder;
 use multiraft_transport::socket::Bound;
 use multiraft_transport::throttle::Throttle;
@@ -39,18 +38,10 @@ use crate::admission::address::{ConnectionRate, FrameCredit, FrameLimiter};
 use crate::admission::pacing::{Batches, Pacer};
 use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 
-/// What a process may open where the system does not say.
-const USUAL_FILES: u64 = 1024;
 /// How long a client may take to show who it is, and which HTTP it speaks.
 const GREETING_TIME: Duration = Duration::from_secs(10);
 /// How HTTP/2 begins. Behind it, and from the first byte that differs, hyper has timers of its own.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-
-/// The files that clients of the API may take. A quarter is left to log, store and peers.
-pub(crate) fn files_for_clients() -> usize {
-    let files = raise_open_files().unwrap_or(USUAL_FILES);
-    usize::try_from(files - files / 4).unwrap_or(usize::MAX)
-}
 
 /// See the module's documentation.
 pub(crate) struct Listener {

@@ -19,7 +19,6 @@ use tonic::Status;
 #[doc(hidden)]
 pub use self::recovery::restored_digest;
 use super::{Node, NodeError, authentication};
-use crate::api::admin::AdminService;
 use crate::config::{EtcdMember, PeerIdentity};
 use crate::groups::convert;
 use crate::groups::local::peers::members_at;
@@ -105,8 +104,7 @@ impl Node {
             Entry::Join(members) => self.join(members).await,
             Entry::Restore(members, file) => self.restore(members, file).await,
             Entry::Import(members, file) => {
-                let admin = AdminService::new(self.parts.clone());
-                admin.copy_in_file(group, members, &file).await
+                self.operations.copy_in_file(group, members, &file).await
             }
         }
     }

@@ -11,7 +11,7 @@ use multiraft_server_client::groups::{Invitation, NewMember};
 use multiraft_server_client::{Error, Options};
 use tonic::{Code, Status};
 
-use super::AdminService;
+use super::Operations;
 use crate::groups::{Backend, convert};
 
 /// How long a client waits for the role of a member that is in the group already. The member goes on without him.
@@ -21,12 +21,12 @@ const MEETING_PATIENCE: Duration = Duration::from_secs(2);
 /// Tries of about a minute in which a member with much to catch up with gets its role.
 const MOST_TRIES: usize = 60;
 
-impl AdminService {
+impl Operations {
     /// Has the node at this address join a group. The address is its Raft address, if another group here has it as a
     /// member, or that of its API. Returns when it is a member: if the group is large, its role comes later.
     ///
     /// Where no node can be told to join, the address is [invited](Invitation).
-    pub(crate) async fn add(
+    pub async fn add(
         &self,
         group: GroupId,
         address: &PeerAddress,

@@ -18,7 +18,9 @@ use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::backup::{self, BEGINNING, Bump};
 use multiraft_proto::admin::import_request::Part;
-use multiraft_proto::admin::{ImportOptions, ImportRequest, ImportResponse};
+use multiraft_proto::admin::{
+    BackUpRequest, BackUpResponse, ImportOptions, ImportRequest, ImportResponse,
+};
 use multiraft_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
@@ -30,11 +32,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use self::upload::Upload;
-use super::{AdminService, LOOK_PERIOD};
+use super::{LOOK_PERIOD, Operations};
 use crate::admission::{MOST_BACKUPS, MOST_BACKUPS_OF_GROUP};
-use crate::api::etcd::ETCD_VERSION;
 use crate::error::BackendError;
 use crate::groups::{Backend, convert};
+use crate::methods::ETCD_VERSION;
 
 /// Data in a part.
 const PART_BYTES: usize = 256 << 10;
@@ -56,9 +58,45 @@ fn is_too_slow(taken: Duration, bytes: u64) -> bool {
     taken > STALLED + Duration::from_secs(bytes / LEAST_RATE)
 }
 
-impl AdminService {
+/// A group's backup, and the state of the replica that it comes from.
+pub(crate) struct Export {
+    pub parts: ReceiverStream<Result<SnapshotResponse, Status>>,
+    pub is_confirmed: bool,
+    pub is_corrupt: bool,
+}
+
+impl Operations {
+    /// Uploads to the bucket now.
+    pub async fn back_up(&self, request: BackUpRequest) -> Result<BackUpResponse, Status> {
+        self.agent.cluster()?;
+        let Some(shipper) = &self.shipper else {
+            return Err(Status::failed_precondition(
+                "the node has no bucket: start it with --backup-url",
+            ));
+        };
+        Ok(shipper.back_up(request).await)
+    }
+
+    /// Exports a group. A backup that may be stale needs no quorum.
+    pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
+        self.group(group).await?;
+        let (index, is_confirmed) = if may_be_stale {
+            let point = self.node.gate.copy_point(group).await?;
+            (point.index, point.is_confirmed)
+        } else {
+            let read = self.node.host.read_index(group).await;
+            let index = read.map_err(|error| Status::unavailable(error.to_string()))?;
+            (index, true)
+        };
+        Ok(Export {
+            parts: self.copy_out(group, index)?,
+            is_confirmed,
+            is_corrupt: self.node.gate.is_corrupt(group).await,
+        })
+    }
+
     /// A copy of a group that has applied at least this entry.
-    pub(crate) fn copy_out(
+    pub fn copy_out(
         &self,
         group: GroupId,
         needed: Index,
@@ -116,7 +154,7 @@ impl AdminService {
     }
 
     /// Starts a group from a copy.
-    pub(super) async fn copy_in(
+    pub async fn copy_in(
         &self,
         mut parts: Streaming<ImportRequest>,
     ) -> Result<ImportResponse, Status> {
@@ -137,7 +175,7 @@ impl AdminService {
     }
 
     /// The same from a file of this machine.
-    pub(crate) async fn copy_in_file(
+    pub async fn copy_in_file(
         &self,
         group: GroupId,
         membership: Membership,

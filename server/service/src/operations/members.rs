@@ -16,7 +16,7 @@ use multiraft_proto::node::MemberConfig;
 use multiraft_server_cluster::internal::recovery::check_survivor;
 use tonic::Status;
 
-use super::{AdminService, PATIENCE};
+use super::{Operations, PATIENCE};
 use crate::groups::convert;
 
 /// Between two tries of a change that the leader does not take yet.
@@ -32,8 +32,8 @@ pub(crate) enum OnRefusal {
     Fail(&'static str),
 }
 
-impl AdminService {
-    pub(crate) async fn promote(
+impl Operations {
+    pub async fn promote(
         &self,
         group: GroupId,
         node: NodeId,
@@ -61,11 +61,7 @@ impl AdminService {
         Ok(members)
     }
 
-    pub(super) async fn demote(
-        &self,
-        group: GroupId,
-        node: NodeId,
-    ) -> Result<Vec<MemberConfig>, Status> {
+    pub async fn demote(&self, group: GroupId, node: NodeId) -> Result<Vec<MemberConfig>, Status> {
         match self.role(group, node).await? {
             Some(MemberRole::Learner | MemberRole::Voter) => {}
             Some(MemberRole::Witness) => {
@@ -82,11 +78,7 @@ impl AdminService {
         self.change(group, change, is_learner).await
     }
 
-    pub(crate) async fn remove(
-        &self,
-        group: GroupId,
-        node: NodeId,
-    ) -> Result<Vec<MemberConfig>, Status> {
+    pub async fn remove(&self, group: GroupId, node: NodeId) -> Result<Vec<MemberConfig>, Status> {
         if self.role(group, node).await?.is_some() {
             self.lead_without(group, node).await?;
         }
@@ -96,7 +88,7 @@ impl AdminService {
     }
 
     /// The others reach a member at another address from now on.
-    pub(crate) async fn relocate(
+    pub async fn relocate(
         &self,
         group: GroupId,
         node: NodeId,
@@ -207,7 +199,7 @@ impl AdminService {
     }
 
     /// Goes on with what is left of a group.
-    pub(super) async fn recover(
+    pub async fn recover(
         &self,
         request: RecoverQuorumRequest,
     ) -> Result<RecoverQuorumResponse, Status> {

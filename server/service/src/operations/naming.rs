@@ -7,23 +7,18 @@ use multiraft_proto::cluster::UpdateGroupRequest;
 use multiraft_proto::kv_command::GroupName;
 use tonic::Status;
 
-use super::AdminService;
+use super::Operations;
 use crate::groups::status::refused;
 use crate::groups::{Backend, convert};
 
-impl AdminService {
+impl Operations {
     /// Through the group's log, so that each member has the name with the group's state.
-    pub(super) async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
+    pub async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let NameGroupRequest { name, replaces, .. } = request;
+        let backend = self.node.gate.backend();
         if self.agent.is_enrolled() {
-            let recorded = self
-                .node
-                .gate
-                .backend()
-                .catalog()
-                .group(group.0)
-                .map(|record| record.name.clone());
+            let recorded = (backend.catalog().group(group.0)).map(|record| record.name.clone());
             if recorded.is_some_and(|recorded| recorded != replaces && recorded != name) {
                 return Err(refused(Refusal::Renamed));
             }
@@ -42,12 +37,7 @@ impl AdminService {
         }
         let request = command::Request::Name(GroupName { name, replaces });
         let command = encode_command(request).map_err(refused)?;
-        let outcome = self
-            .node
-            .gate
-            .backend()
-            .propose(group, command, None)
-            .await?;
+        let outcome = backend.propose(group, command, None).await?;
         match outcome.result.map_err(refused)? {
             Response::Named => Ok(()),
             other => {

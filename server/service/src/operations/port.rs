@@ -6,13 +6,13 @@ use multiraft_proto::cluster::update_group_request::Setting;
 use multiraft_proto::cluster::{Policy, UpdateGroupRequest};
 use tonic::Status;
 
-use super::AdminService;
+use super::Operations;
 use crate::groups::convert;
-use crate::net::group_ports;
+use crate::telemetry::process::files_for_clients;
 
-impl AdminService {
+impl Operations {
     /// Through the directory, or else through the group's log, so that each member has the port with the group's state.
-    pub(super) async fn set_port(&self, request: SetGroupPortRequest) -> Result<(), Status> {
+    pub async fn set_port(&self, request: SetGroupPortRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let port = u16::try_from(request.port).map_err(|_| {
             Status::invalid_argument(format!("port {} is outside 1..=65535", request.port))
@@ -28,8 +28,7 @@ impl AdminService {
             )));
         }
         if port != 0 {
-            let tried = group_ports::bind(&self.node, port).await;
-            drop(tried.map_err(Status::failed_precondition)?);
+            self.try_port(port).await?;
         }
         if self.agent.is_enrolled() {
             let request = UpdateGroupRequest {
@@ -44,5 +43,18 @@ impl AdminService {
         }
         let change = OptionChange::Port(port);
         self.node.gate.change_options(group, change).await.map(drop)
+    }
+
+    /// Refuses a port that this node could not open. Ports take at most half of the clients' files.
+    pub(super) async fn try_port(&self, port: u16) -> Result<(), Status> {
+        let (backend, most) = (self.node.gate.backend(), files_for_clients() / 2);
+        if backend.ports().len() >= most {
+            return Err(Status::failed_precondition(format!(
+                "node {} has open files for only {most} group ports: raise its limit (LimitNOFILE, ulimit -n)",
+                self.node.about.node
+            )));
+        }
+        let bound = backend.listen(port).await;
+        bound.map(drop).map_err(Status::failed_precondition)
     }
 }

@@ -16,15 +16,15 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_transport::Error;
 use tonic::Status;
 
-use super::AdminService;
+use super::Operations;
 use crate::groups::convert;
 
 /// How long a correction waits for a quorum. The caller may not have bootstrapped the other members yet.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(20);
 
-impl AdminService {
+impl Operations {
     /// Gives a group the addresses of `wanted`, if it has the same members in the same roles.
-    pub(crate) async fn readdress(
+    pub(super) async fn readdress(
         &self,
         group: GroupId,
         wanted: &Membership,
@@ -72,7 +72,7 @@ impl AdminService {
 
     /// Warns of a new group that lists this node's API address. A refusal would break groups that work: those with one member,
     /// and those whose nodes another group connects.
-    pub(crate) fn warn_of_api_address(&self, group: GroupId, membership: &Membership) {
+    pub(super) fn warn_of_api_address(&self, group: GroupId, membership: &Membership) {
         let about = &self.node.about;
         let own = membership.members.get(&about.node);
         if own.is_some_and(|own| own.address.to_string() == about.api_address) {

@@ -3,24 +3,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use multiraft_engine::shard::GroupStatus;
-use multiraft_engine::traits::Log;
+use multiraft_engine::traits::{Log, PeerAddress};
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
-use multiraft_proto::admin::{LogStatus, PeerStatus, StatusResponse};
+use multiraft_proto::admin::{LogStatus, PeerStatus, StatusRequest, StatusResponse};
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use tonic::Status;
 
-use super::AdminService;
+use super::Operations;
 use crate::error::BackendError;
 use crate::groups::condition::condition;
 use crate::groups::convert;
 
 const REVISION_PATIENCE: Duration = Duration::from_millis(100);
 
-impl AdminService {
+impl Operations {
     /// The group of this name. If it is not here any more, the refusal tells its id.
-    pub(super) fn group_named(&self, name: String) -> Result<GroupId, Status> {
+    fn group_named(&self, name: String) -> Result<GroupId, Status> {
         let once = self.node.host.machine().group_once_named(&name);
         let found = self.node.gate.find(GroupRef::Name(name));
         found.map_err(|error| {
@@ -34,15 +33,19 @@ impl AdminService {
     }
 
     /// What this node knows of itself and of these groups, or of all if none is named.
-    pub(super) async fn tell_status(&self, wanted: &[GroupId]) -> Result<StatusResponse, Status> {
-        let groups = self.node.host.status(wanted).await;
+    pub async fn status(&self, request: StatusRequest) -> Result<StatusResponse, Status> {
+        let mut wanted: Vec<GroupId> = request.group_ids.into_iter().map(GroupId).collect();
+        for name in request.names {
+            wanted.push(self.group_named(name)?);
+        }
+        let groups = self.node.host.status(&wanted).await;
         let is_missing = |id: &&GroupId| !groups.iter().any(|g| g.group == **id);
         if let Some(missing) = wanted.iter().find(is_missing) {
             let refusal = Status::not_found(format!("group {missing} is not on this node"));
             return Err(about(*missing, refusal));
         }
-        let revision = match wanted {
-            [group] => self.revision(*group).await,
+        let revision = match wanted[..] {
+            [group] => self.revision(group).await,
             _ => None,
         };
         let space = self.node.log_space().await;
@@ -66,6 +69,9 @@ impl AdminService {
             }
             shown
         });
+        let members = groups.iter().flat_map(|group| &group.membership.members);
+        let others = members.filter(|(node, _)| **node != self.node.about.node);
+        let peers = others.map(|(node, member)| (*node, member.address.clone()));
         Ok(StatusResponse {
             node_id: self.node.about.node.get(),
             cluster_id: self.node.about.cluster_id,
@@ -77,7 +83,7 @@ impl AdminService {
             raft_address: self.node.about.raft_address.clone(),
             data_dir: self.node.about.data_dir.clone(),
             groups: shown.collect(),
-            peers: self.peers(&groups),
+            peers: self.peer_statuses(peers.collect()),
             log: Some(self.log_status(&space)),
             condition: condition(&self.node.host, &self.node.log).into(),
         })
@@ -97,7 +103,7 @@ impl AdminService {
         tokio::time::timeout(REVISION_PATIENCE, known).await.ok()?
     }
 
-    pub(crate) fn log_status(&self, space: &LogSpace) -> LogStatus {
+    pub fn log_status(&self, space: &LogSpace) -> LogStatus {
         let (GroupId(pinned_by), pinned_bytes) = space.pinned_by.unwrap_or((GroupId(0), 0));
         LogStatus {
             file_bytes: space.file_bytes,
@@ -109,26 +115,17 @@ impl AdminService {
         }
     }
 
-    /// The other members of these groups.
-    fn peers(&self, groups: &[GroupStatus]) -> Vec<PeerStatus> {
+    /// The connections and API addresses of these peers.
+    pub fn peer_statuses(&self, peers: BTreeMap<NodeId, PeerAddress>) -> Vec<PeerStatus> {
         let connected = self.node.events.connected();
         let clients = self.node.transport.client_addresses();
-        let members = groups.iter().flat_map(|group| &group.membership.members);
-        let others = members.filter(|(node, _)| **node != self.node.about.node);
-        let peers: BTreeMap<NodeId, PeerStatus> = others
-            .map(|(&node, member)| {
-                let peer = PeerStatus {
-                    node_id: node.get(),
-                    address: member.address.to_string(),
-                    connected: connected.contains(&node),
-                    api_address: clients
-                        .get(&node)
-                        .map_or_else(String::new, ToString::to_string),
-                };
-                (node, peer)
-            })
-            .collect();
-        peers.into_values().collect()
+        let statuses = peers.into_iter().map(|(node, address)| PeerStatus {
+            node_id: node.get(),
+            address: address.to_string(),
+            connected: connected.contains(&node),
+            api_address: (clients.get(&node)).map_or_else(String::new, ToString::to_string),
+        });
+        statuses.collect()
     }
 }
 

@@ -1,17 +1,18 @@
-//! Snapshots on demand, short logs, and a node that leads nothing.
+//! Snapshots on demand, short logs, and leadership transfers.
 
 use multiraft_engine::host::HandedOver;
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::shard::GroupStatus;
-use multiraft_engine::types::{GroupId, Index};
+use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_proto::admin::{DrainResponse, KeptLeadership};
 use tonic::Status;
 
-use super::{AdminService, PATIENCE};
+use super::{Operations, PATIENCE};
+use crate::groups::convert;
 
-impl AdminService {
+impl Operations {
     /// Makes a snapshot of all that is applied of a group here, if there is none.
-    pub(super) async fn snapshot_of(&self, group: GroupId) -> Result<GroupStatus, Status> {
+    pub async fn snapshot_of(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let status = self.group(group).await?;
         if status.member_role == Some(MemberRole::Witness) {
             return Err(Status::failed_precondition(format!(
@@ -26,7 +27,7 @@ impl AdminService {
 
     /// Forgets a group's log up to its newest snapshot, which has all that is applied; a witness, which has
     /// none, all that is applied. Returns the first entry that is left.
-    pub(super) async fn compact(&self, group: GroupId) -> Result<Index, Status> {
+    pub async fn compact(&self, group: GroupId) -> Result<Index, Status> {
         let status = self.group(group).await?;
         let end = if status.member_role == Some(MemberRole::Witness) {
             status.applied
@@ -39,7 +40,7 @@ impl AdminService {
     }
 
     /// Hands over all that this node leads, all groups at once.
-    pub(super) async fn lead_nothing(&self) -> DrainResponse {
+    pub async fn drain(&self) -> DrainResponse {
         let HandedOver { moved, kept } = self.node.host.drain(PATIENCE).await;
         let kept = kept.into_iter().map(|(group, reason)| KeptLeadership {
             group_id: group.0,
@@ -49,5 +50,20 @@ impl AdminService {
             moved: u32::try_from(moved).unwrap_or(u32::MAX),
             kept: kept.collect(),
         }
+    }
+
+    /// Makes a voter with data the leader of its group.
+    pub async fn transfer_leadership(
+        &self,
+        group: GroupId,
+        to: NodeId,
+    ) -> Result<GroupStatus, Status> {
+        let status = self.group(group).await?;
+        if convert::role_in(&status, to) != Some(MemberRole::Voter) {
+            return Err(Status::failed_precondition(format!(
+                "node {to} cannot lead group {group}: it is no voter with data there"
+            )));
+        }
+        self.hand_over(group, to).await
     }
 }

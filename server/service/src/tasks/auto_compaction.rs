@@ -15,9 +15,9 @@ use multiraft_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::backend::Backend;
-use super::gate::Gate;
 use crate::config::Retention;
+use crate::groups::backend::Backend;
+use crate::groups::gate::Gate;
 
 /// Looks at a group within the time that its history is kept.
 const LOOKS: u32 = 10;

@@ -22,8 +22,8 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::backend::Backend;
-use super::gate::Gate;
+use crate::groups::backend::Backend;
+use crate::groups::gate::Gate;
 
 /// A period has so many phases, and a group's id selects one. That spreads the entries of many groups evenly.
 const PHASES: u32 = 20;

@@ -15,7 +15,7 @@ use multiraft_engine::types::GroupId;
 use multiraft_kv::KvMachine;
 use multiraft_logdb::LogDb;
 
-use super::events::EventHub;
+use crate::groups::events::EventHub;
 
 const PERIOD: Duration = Duration::from_secs(2);
 /// The node's limit is so many of a group's byte thresholds, and [`BYTES_PER_GROUP`] for each group.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backend::Backend;
+use crate::groups::backend::Backend;
 
 const PERIOD: Duration = Duration::from_secs(1);
 

@@ -4,7 +4,17 @@ use std::fs::read_to_string;
 use std::path::Path;
 use std::time::Duration;
 
+use multiraft_logdb::raise_open_files;
 use rustix::time::{ClockId, clock_gettime};
+
+/// What a process may open where the system does not say.
+const USUAL_FILES: u64 = 1024;
+
+/// The files that clients of the API may take. A quarter is left to log, store and peers.
+pub(crate) fn files_for_clients() -> usize {
+    let files = raise_open_files().unwrap_or(USUAL_FILES);
+    usize::try_from(files - files / 4).unwrap_or(usize::MAX)
+}
 
 pub fn resident_bytes() -> Option<u64> {
     kibibytes_in(Path::new("/proc/self/status"), "VmRSS:")

@@ -13,11 +13,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use tonic::{Code, Status};
 
-use super::ConsoleService;
 use crate::access::audit_refusal;
 use crate::api::guard::check_node_port;
 use crate::api::http::json;
 use crate::config::Role;
+use crate::console::Console;
 use crate::groups::route::{Authority, host_of};
 use crate::groups::{Backend, NodeParts};
 use crate::methods::console_paths;
@@ -68,8 +68,8 @@ const FILES: [(&str, &str, &str); 13] = [
 const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 /// The page, in front of these services.
-pub fn router(services: Router, console: Arc<ConsoleService>) -> Router {
-    let node = console.reporter.node().clone();
+pub fn router(services: Router, console: Arc<Console>) -> Router {
+    let node = console.node().clone();
     let mut router = Router::new().route(TENANTS, post(tenants).with_state(console));
     for (path, kind, text) in FILES {
         let headers = [
@@ -137,12 +137,12 @@ fn admit(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
     allowed.inspect_err(|_| audit_refusal(path, &head.extensions))
 }
 
-async fn tenants(State(console): State<Arc<ConsoleService>>, head: Parts) -> Response {
-    let admitted = admit(console.reporter.node(), TENANTS, &head);
+async fn tenants(State(console): State<Arc<Console>>, head: Parts) -> Response {
+    let admitted = admit(console.node(), TENANTS, &head);
     if let Err(status) = admitted.and_then(|()| check_node_port(&head.extensions)) {
         return refusal(&status);
     }
-    let json = console.look().await.tenants.json.clone();
+    let json = console.tenants().await;
     ([(header::CONTENT_TYPE, "application/json")], json).into_response()
 }
 

@@ -16,6 +16,7 @@ use multiraft_proto::etcdserverpb::{
     MemberUpdateRequest, MemberUpdateResponse,
 };
 use multiraft_proto::node::member_config::Role;
+use multiraft_proto::peer::Entry;
 use multiraft_server_client::GROUP_METADATA;
 use multiraft_server_client::groups::Invitation;
 use multiraft_transport::ports::PeerPorts;
@@ -24,21 +25,20 @@ use tonic::codegen::http::Uri;
 use tonic::{Request, Response as Reply, Status};
 
 use self::reach::Choice;
-use crate::api::admin::{AdminService, OnRefusal, is_unstarted, url_exists};
+use crate::api::admin::AdminService;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::local::addresses::Entry;
 use crate::groups::route::{Authority, PortGroup, host_of};
+use crate::operations::{OnRefusal, Operations, is_unstarted, url_exists};
 
 const NOT_IN_SYNC: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// The service.
 pub struct ClusterService<B> {
-    gate: Gate<B>,
-    /// Changes memberships, with the same care as for operators.
-    admin: Arc<AdminService>,
+    pub(crate) gate: Gate<B>,
+    pub(crate) operations: Arc<Operations>,
 }
 
 /// How the client that asks for members has reached this node.
@@ -49,8 +49,10 @@ struct RequestOrigin {
 
 impl<B: Backend> ClusterService<B> {
     /// Behind this gate, on the node of that service.
+    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
     pub fn new(gate: Gate<B>, admin: Arc<AdminService>) -> Self {
-        Self { gate, admin }
+        let operations = Arc::clone(&admin.0);
+        Self { gate, operations }
     }
 
     fn asked<T>(&self, request: &Request<T>) -> Result<RequestOrigin, Status> {
@@ -62,7 +64,14 @@ impl<B: Backend> ClusterService<B> {
 
     fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
         if let Some(PortGroup(group)) = request.extensions().get() {
-            let port = self.admin.node.gate.backend().ports().get(group).copied();
+            let port = self
+                .operations
+                .node
+                .gate
+                .backend()
+                .ports()
+                .get(group)
+                .copied();
             return Ok(Choice::Port(port));
         }
         if self.gate.mode().sole_group().is_some() {
@@ -90,8 +99,8 @@ impl<B: Backend> ClusterService<B> {
 
     /// The members as etcd shows them. A witness serves no client, so it has no client URL.
     fn members(&self, membership: &Membership, asked: &RequestOrigin) -> Vec<Member> {
-        let own = self.admin.node.about.node;
-        let peers = self.admin.node.gate.backend().peer_entries();
+        let own = self.operations.node.about.node;
+        let peers = self.operations.node.gate.backend().peer_entries();
         let url = |node: NodeId, role: MemberRole| {
             let address = if role == MemberRole::Witness {
                 return None;
@@ -102,7 +111,7 @@ impl<B: Backend> ClusterService<B> {
             };
             Some(format!(
                 "{}://{address}",
-                scheme(self.admin.node.about.has_tls)
+                scheme(self.operations.node.about.has_tls)
             ))
         };
         let members = membership.members.iter();
@@ -137,7 +146,7 @@ impl<B: Backend> ClusterService<B> {
     fn peer_urls(&self, node: NodeId, stored: &PeerAddress, peer: Option<&Entry>) -> Vec<String> {
         let own = self.gate.mode().member();
         let advertised = match own {
-            Some(own) if node == self.admin.node.about.node => &own.peer_urls[..],
+            Some(own) if node == self.operations.node.about.node => &own.peer_urls[..],
             _ => peer.map_or(&[][..], |peer| &peer.peer_urls),
         };
         if [false, true]
@@ -149,7 +158,7 @@ impl<B: Backend> ClusterService<B> {
         let ports = own
             .map(|own| &own.peer_ports)
             .filter(|ports| !ports.listeners.is_empty());
-        let has_tls = self.admin.node.transport.certificate().is_some()
+        let has_tls = self.operations.node.transport.certificate().is_some()
             && ports.is_none_or(PeerPorts::has_tls);
         vec![socket::url(stored, has_tls)]
     }
@@ -179,13 +188,13 @@ impl<B: Backend> ClusterService<B> {
     /// to every node: if it is a peer's, this node gives the address that it advertises.
     fn own_address(&self, asked: &RequestOrigin, peers: &BTreeMap<u32, Entry>) -> String {
         let Some(authority) = &asked.authority else {
-            return self.admin.node.about.api_address.clone();
+            return self.operations.node.about.api_address.clone();
         };
         let mut of_peers = peers
             .values()
             .filter_map(|peer| asked.choice.address_at(peer));
         let is_peers = of_peers.any(|address| address.eq_ignore_ascii_case(authority));
-        let own = self.admin.node.gate.backend().own_entry();
+        let own = self.operations.node.gate.backend().own_entry();
         let advertised = own.and_then(|own| asked.choice.address_at(&own));
         advertised
             .filter(|_| is_peers)
@@ -193,7 +202,7 @@ impl<B: Backend> ClusterService<B> {
     }
 
     fn membership(&self, group: GroupId) -> Result<Membership, Status> {
-        let membership = self.admin.node.events.membership(group);
+        let membership = self.operations.node.events.membership(group);
         Ok(membership.ok_or(BackendError::UnknownGroup(group))?)
     }
 
@@ -265,10 +274,8 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Reply<MemberAddResponse>, Status> {
-        let (asked, group) = (
-            self.asked(&request)?,
-            self.gate.admit(&request, Need::Root).await?,
-        );
+        let asked = self.asked(&request)?;
+        let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let address = self.free_address(group, &request.peer_ur_ls, None)?;
         let role = if request.is_learner {
@@ -276,7 +283,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         } else {
             Role::Member
         };
-        let added = u64::from(self.admin.add(group, &address, role).await?.get());
+        let added = u64::from(self.operations.add(group, &address, role).await?.get());
         let members = self.members(&self.membership(group)?, &asked);
         let member = members.iter().find(|member| member.id == added).cloned();
         let header = self.gate.header(group, 0);
@@ -305,7 +312,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
                 "etcdserver: re-configuration failed due to not enough started members",
             ));
         }
-        self.admin.remove(group, member).await?;
+        self.operations.remove(group, member).await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);
         Ok(Reply::new(MemberRemoveResponse { header, members }))
@@ -315,14 +322,12 @@ impl<B: Backend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Reply<MemberUpdateResponse>, Status> {
-        let (asked, group) = (
-            self.asked(&request)?,
-            self.gate.admit(&request, Need::Root).await?,
-        );
+        let asked = self.asked(&request)?;
+        let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let member = self.member(group, request.id)?;
         let address = self.free_address(group, &request.peer_ur_ls, Some(member))?;
-        self.admin.relocate(group, member, address).await?;
+        self.operations.relocate(group, member, address).await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);
         Ok(Reply::new(MemberUpdateResponse { header, members }))
@@ -351,7 +356,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
         self.check_promotable(group, member)?;
-        self.admin
+        self.operations
             .promote(group, member, OnRefusal::Fail(NOT_IN_SYNC))
             .await?;
         let members = self.members(&self.membership(group)?, &asked);

@@ -24,7 +24,6 @@ use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response as Reply, Status};
 
-use super::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::admission::{Cost, Lane};
 use crate::api::admin::AdminService;
 use crate::config::Role;
@@ -33,6 +32,8 @@ use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::route::PortGroup;
 use crate::groups::status::refused;
+use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
+use crate::operations::Operations;
 
 /// How long handing over may take.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -41,15 +42,20 @@ const LOOK_PERIOD: Duration = Duration::from_millis(20);
 
 /// The service.
 pub struct MaintenanceService<B> {
-    gate: Gate<B>,
-    host: Arc<Host<KvMachine>>,
-    admin: Arc<AdminService>,
+    pub(crate) gate: Gate<B>,
+    pub(crate) host: Arc<Host<KvMachine>>,
+    pub(crate) operations: Arc<Operations>,
 }
 
 impl<B: Backend> MaintenanceService<B> {
     /// Behind this gate, on the host that it leads to.
+    #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
     pub fn new(gate: Gate<B>, host: Arc<Host<KvMachine>>, admin: Arc<AdminService>) -> Self {
-        Self { gate, host, admin }
+        Self {
+            gate,
+            host,
+            operations: Arc::clone(&admin.0),
+        }
     }
 
     async fn replica(&self, group: GroupId) -> Result<GroupStatus, Status> {
@@ -260,7 +266,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             return Err(refused(Refusal::Corrupt));
         }
         let tenant = self.gate.tenant(group);
-        let paced = self.admin.copy_out(group, index)?.then(move |part| {
+        let paced = self.operations.copy_out(group, index)?.then(move |part| {
             let tenant = Arc::clone(&tenant);
             async move {
                 tenant.bucket.wait(Lane::Background).await;

@@ -11,7 +11,4 @@ pub(crate) mod streamed;
 pub(crate) mod wait_queue;
 pub mod watch;
 
-/// The version of etcd whose API this is: clients choose by it what they ask for.
-pub const ETCD_VERSION: &str = "3.7.0";
-/// The same without its patch number.
-pub(crate) const CLUSTER_VERSION: &str = "3.7";
+pub use crate::methods::ETCD_VERSION;

@@ -3,7 +3,7 @@
 use multiraft_proto::console::{Health, Node, Problem};
 
 use super::{MOST_LISTED, endpoints, label, last_resort, list, problem, remedy};
-use crate::api::console::identity::Conflict;
+use crate::console::identity::Conflict;
 
 /// Adds the first conflicts to problems that are sorted worst first.
 pub fn add_conflicts<'a>(

@@ -15,8 +15,8 @@ use super::{
     LAG_ENTRIES, at_quota, command, endpoints, is_down, is_up, last_resort, list, partition,
     planner, problem, remedy, start, title,
 };
-use crate::api::console::directory::Directory;
 use crate::config::{is_at_quota, is_near_quota};
+use crate::console::directory::Directory;
 
 const REJOINS: &str = "Wait: the replica rejoins when the other voters have a quorum, and no other process has its node's id. A member of `multiraft etcd` must be removed and added again.";
 

@@ -10,7 +10,7 @@ use multiraft_proto::console::{Health, Node, Problem, Remedy};
 use multiraft_server_client::text::groups;
 
 use super::{MOST_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
-use crate::api::console::directory::Directory;
+use crate::console::directory::Directory;
 
 /// The problems that a survey shows.
 pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {

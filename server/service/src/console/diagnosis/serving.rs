@@ -186,7 +186,7 @@ mod tests {
     use multiraft_proto::console::{BackupStatus, FailingGroup};
 
     use super::*;
-    use crate::api::console::merge::{overview, pack};
+    use crate::console::merge::{overview, pack};
 
     fn titles(first: Node, connected: bool) -> Vec<String> {
         let health = if connected {

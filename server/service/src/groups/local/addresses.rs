@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
+use multiraft_proto::peer::{Entry, PeerRequest, PeerResponse};
 use multiraft_server_client::GroupRef;
 use multiraft_transport::TcpTransport;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::task::JoinSet;
 
 use super::HostBackend;
-use super::peers::{Answer, Question};
+use super::peers::inquire;
 use crate::config::{Config, NO_GROUP, NodeSettings};
 use crate::groups::checked_file;
 
-/// In the data directory: an encoded [`Answer`], then its CRC-32.
+/// In the data directory: an encoded [`PeerResponse`], then its CRC-32.
 const FILE: &str = "client-addresses";
 /// Above this number, the entries of nodes that no group names are dropped.
 const MOST_ENTRIES: usize = 1024;
@@ -33,49 +33,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(64);
 /// The pause before a failed write is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What is known of one node.
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Entry {
-    #[prost(uint32, tag = "1")]
-    pub node: u32,
-    /// Empty in a node's own entry: its peers have the address from the handshake.
-    #[prost(string, tag = "2")]
-    pub host: String,
-    #[prost(uint32, tag = "3")]
-    pub port: u32,
-    /// Its `--group-domain`s. Empty if its version does not report them.
-    #[prost(string, repeated, tag = "4")]
-    pub domains: Vec<String>,
-    /// Its `--default-group`. Zero if its version does not report it.
-    #[prost(uint32, tag = "5")]
-    pub default_group: u32,
-    /// Its `--default-group`, if that is a name.
-    #[prost(string, tag = "6")]
-    pub default_name: String,
-    /// Its `--group-port-offset`.
-    #[prost(uint32, tag = "7")]
-    pub port_offset: u32,
-    /// Its name, if it stands in for an etcd member.
-    #[prost(string, tag = "8")]
-    pub name: String,
-    /// The client URLs of that member.
-    #[prost(string, repeated, tag = "9")]
-    pub client_urls: Vec<String>,
-    /// Its advertised peer URLs.
-    #[prost(string, repeated, tag = "10")]
-    pub peer_urls: Vec<String>,
-}
-
-impl Entry {
-    pub fn address(&self) -> Option<PeerAddress> {
-        let port = u16::try_from(self.port).ok().filter(|port| *port > 0)?;
-        let host = self.host.clone();
-        Some(PeerAddress { host, port })
-    }
-
-    fn set_address(&mut self, address: &PeerAddress) {
-        (self.host, self.port) = (address.host.clone(), address.port.into());
-    }
+/// Where the node of an entry serves clients, if that is known.
+pub(crate) fn client_address(entry: &Entry) -> Option<PeerAddress> {
+    let port = u16::try_from(entry.port).ok().filter(|port| *port > 0)?;
+    let host = entry.host.clone();
+    Some(PeerAddress { host, port })
 }
 
 pub(super) struct Directory {
@@ -132,12 +94,12 @@ impl Directory {
         for (node, address) in addresses {
             let entry = peers.entry(node.get()).or_default();
             entry.node = node.get();
-            entry.set_address(&address);
+            (entry.host, entry.port) = (address.host, address.port.into());
         }
     }
 
     /// Records a peer's answer. Its entries of other nodes only fill gaps: they may be older than those here.
-    fn note_answer(&self, from: NodeId, answer: Answer) {
+    fn note_answer(&self, from: NodeId, answer: PeerResponse) {
         let mut peers = self.peers.lock();
         if let Some(known) = peers.get_mut(&from.get()) {
             let mut entries = answer.directory.iter();
@@ -152,7 +114,7 @@ impl Directory {
             };
         }
         for entry in answer.directory {
-            if entry.node != self.own.node && entry.address().is_some() {
+            if entry.node != self.own.node && client_address(&entry).is_some() {
                 peers.entry(entry.node).or_insert(entry);
             }
         }
@@ -235,14 +197,14 @@ async fn ask(
     transport: Arc<TcpTransport>,
     node: NodeId,
     address: PeerAddress,
-) -> Option<(NodeId, Answer)> {
-    let question = Question {
+) -> Option<(NodeId, PeerResponse)> {
+    let question = PeerRequest {
         directory: true,
-        ..Question::default()
+        ..PeerRequest::default()
     };
     let mut pause = FIRST_PAUSE;
     for _ in 0..ATTEMPTS {
-        match question.ask(&transport, node, &address).await {
+        match inquire(&transport, node, &address, &question).await {
             Ok(answer) => return Some((node, answer)),
             Err(error) => tracing::debug!(%node, %error, "the peer's group domains are unknown"),
         }
@@ -253,13 +215,13 @@ async fn ask(
 }
 
 fn read(path: &Path) -> io::Result<Vec<Entry>> {
-    Ok(checked_file::read::<Answer>(path)?.directory)
+    Ok(checked_file::read::<PeerResponse>(path)?.directory)
 }
 
 fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
-    let answer = Answer {
+    let answer = PeerResponse {
         directory,
-        ..Answer::default()
+        ..PeerResponse::default()
     };
     checked_file::write(path, &answer)
 }

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use multiraft_engine::types::{GroupId, Index, NodeId};
+use multiraft_proto::peer::{LeaseRequest, LeaseResponse, PeerRequest};
 use multiraft_transport::TcpTransport;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::oneshot;
 
 use super::HostBackend;
-use super::peers::Question;
+use super::peers::inquire;
 use crate::error::BackendError;
 use crate::groups::Backend;
 
@@ -26,26 +26,8 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// The pause before a question without an answer is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct LeaseQuestion {
-    #[prost(uint32, tag = "1")]
-    group: u32,
-    /// The entry that the leader must have applied.
-    #[prost(uint64, tag = "2")]
-    needed: u64,
-    #[prost(int64, tag = "3")]
-    id: i64,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct LeaseAnswer {
-    /// `None`: the node does not lead the group, or cannot answer yet.
-    #[prost(uint64, optional, tag = "1")]
-    remaining_millis: Option<u64>,
-}
-
 /// A question, and the sender for its answer. `None` is sent if the node's version does not know the question.
-type Waiting = (LeaseQuestion, oneshot::Sender<Option<LeaseAnswer>>);
+type Waiting = (LeaseRequest, oneshot::Sender<Option<LeaseResponse>>);
 
 /// The questions that wait for each node. A node has an entry while a task sends its questions.
 #[derive(Default)]
@@ -77,12 +59,12 @@ impl Batches {
     /// Sends batches until none is left. The senders of a failed batch are dropped.
     async fn send(self: Arc<Self>, transport: Arc<TcpTransport>, node: NodeId) {
         while let Some(batch) = self.take(node) {
-            let question = Question {
+            let question = PeerRequest {
                 leases: batch.iter().map(|(question, _)| *question).collect(),
-                ..Question::default()
+                ..PeerRequest::default()
             };
             if let Some(address) = transport.peers().get(&node)
-                && let Ok(answer) = question.ask(&transport, node, address).await
+                && let Ok(answer) = inquire(&transport, node, address, &question).await
             {
                 let mut answers = answer.leases.into_iter();
                 for (_, sender) in batch {
@@ -123,7 +105,7 @@ impl HostBackend {
         let (asked, (sender, answer)) = (Instant::now(), oneshot::channel());
         if let Some(transport) = &self.transport {
             let (GroupId(group), Index(needed)) = (group, needed);
-            let question = LeaseQuestion { group, needed, id };
+            let question = LeaseRequest { group, needed, id };
             self.lease_batches
                 .push(transport, leader, (question, sender));
         } else {
@@ -146,11 +128,11 @@ impl HostBackend {
     }
 
     /// Only a member of the group gets an answer.
-    pub(super) fn answer_lease(&self, from: NodeId, question: &LeaseQuestion) -> LeaseAnswer {
+    pub(super) fn answer_lease(&self, from: NodeId, question: &LeaseRequest) -> LeaseResponse {
         let (group, needed) = (GroupId(question.group), Index(question.needed));
         let remaining = self.remaining_as_leader(group, needed, question.id);
         let remaining = remaining.filter(|_| self.is_member(group, from.get().into()));
-        LeaseAnswer {
+        LeaseResponse {
             remaining_millis: remaining.and_then(|time| time.as_millis().try_into().ok()),
         }
     }

@@ -1,13 +1,11 @@
-//! Questions that nodes ask each other on behalf of their clients.
-//!
-//! They travel as inquiries, beside those of the console, and use field numbers from 100 on. A version that does not know
-//! them answers with field 1 alone, so its [`Answer`] decodes as empty.
+//! The inquiries about groups and client addresses: how they are sent, and what this node responds.
 
 use std::time::Duration;
 
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::peer::{PeerRequest, PeerResponse};
 use multiraft_transport::credentials::Credentials;
 use multiraft_transport::inquiry::visit;
 use multiraft_transport::ports::PeerPorts;
@@ -15,57 +13,19 @@ use multiraft_transport::{Error, TcpTransport};
 use prost::Message;
 
 use super::HostBackend;
-use super::addresses::Entry;
-use super::lease_times::{LeaseAnswer, LeaseQuestion};
 
 /// How long a peer may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Question {
-    /// Asks for [`Answer::directory`].
-    #[prost(bool, tag = "100")]
-    pub directory: bool,
-    #[prost(message, repeated, tag = "101")]
-    pub leases: Vec<LeaseQuestion>,
-    /// Asks for [`Answer::membership`] of this group.
-    #[prost(uint32, tag = "102")]
-    pub members_of: u32,
-    /// Asks for nothing but an answer.
-    #[prost(bool, tag = "103")]
-    pub is_probe: bool,
-    /// Tells whether the sender's disk lacks room for new data.
-    #[prost(bool, optional, tag = "104")]
-    pub lacks_room: Option<bool>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Answer {
-    /// The peer's own entry, and those that it has learned.
-    #[prost(message, repeated, tag = "100")]
-    pub directory: Vec<Entry>,
-    /// One for each lease of the question, in the same order.
-    #[prost(message, repeated, tag = "101")]
-    pub leases: Vec<LeaseAnswer>,
-    /// An encoded [`Membership`]; empty if the peer lacks the group.
-    #[prost(bytes = "vec", tag = "102")]
-    pub membership: Vec<u8>,
-    /// The term of that group.
-    #[prost(uint64, tag = "103")]
-    pub term: u64,
-}
-
-impl Question {
-    pub async fn ask(
-        &self,
-        transport: &TcpTransport,
-        node: NodeId,
-        address: &PeerAddress,
-    ) -> Result<Answer, Error> {
-        let question = self.encode_to_vec();
-        let answer = transport.inquire(node, address, &question, TIMEOUT).await?;
-        Answer::decode(&answer[..]).map_err(|_| Error::Malformed("the answer to an inquiry"))
-    }
+pub(super) async fn inquire(
+    transport: &TcpTransport,
+    node: NodeId,
+    address: &PeerAddress,
+    request: &PeerRequest,
+) -> Result<PeerResponse, Error> {
+    let request = request.encode_to_vec();
+    let response = transport.inquire(node, address, &request, TIMEOUT).await?;
+    PeerResponse::decode(&response[..]).map_err(|_| Error::Malformed("the answer to an inquiry"))
 }
 
 /// The cluster id and a group's members, from the node at an address. `guess` is the expected cluster and node.
@@ -75,15 +35,15 @@ pub(crate) async fn members_at(
     address: &PeerAddress,
     group: GroupId,
 ) -> Result<(u64, Membership), String> {
-    let question = Question {
+    let question = PeerRequest {
         members_of: group.0,
-        ..Question::default()
+        ..PeerRequest::default()
     };
     let question = question.encode_to_vec();
     let asked = tokio::time::timeout(TIMEOUT, visit(visitor, guess, address, &question));
     let asked = asked.await.unwrap_or(Err(Error::Silent));
     let (cluster_id, answer) = asked.map_err(|error| error.to_string())?;
-    let answer = Answer::decode(&answer[..]).unwrap_or_default();
+    let answer = PeerResponse::decode(&answer[..]).unwrap_or_default();
     let membership =
         Membership::decode(&answer.membership).map_err(|_| "it knows no members yet")?;
     Ok((cluster_id, membership))
@@ -96,20 +56,20 @@ pub(crate) async fn view_of(
     address: &PeerAddress,
     group: GroupId,
 ) -> Option<(u64, Membership)> {
-    let question = Question {
+    let question = PeerRequest {
         members_of: group.0,
-        ..Question::default()
+        ..PeerRequest::default()
     };
-    let answer = question.ask(transport, peer, address).await.ok()?;
+    let answer = inquire(transport, peer, address, &question).await.ok()?;
     Some((answer.term, Membership::decode(&answer.membership).ok()?))
 }
 
 impl HostBackend {
     /// The time that a peer takes to answer. `None`: it does not.
     pub(crate) async fn round_trip(&self, peer: NodeId, address: &PeerAddress) -> Option<Duration> {
-        let probe = Question {
+        let probe = PeerRequest {
             is_probe: true,
-            ..Question::default()
+            ..PeerRequest::default()
         };
         let (transport, probe) = (self.transport.as_ref()?, probe.encode_to_vec());
         transport
@@ -118,11 +78,9 @@ impl HostBackend {
             .ok()
     }
 
-    /// The answer to a peer's inquiry. `None`: the inquiry is the console's.
-    pub(crate) fn answer_peer(&self, from: NodeId, inquiry: &[u8]) -> Option<Vec<u8>> {
-        let question = Question::decode(inquiry).ok();
-        let question = question.filter(|question| *question != Question::default())?;
-        let mut answer = Answer::default();
+    /// The response to a request without a subject.
+    pub(crate) fn answer_peer(&self, from: NodeId, question: &PeerRequest) -> PeerResponse {
+        let mut answer = PeerResponse::default();
         if let Some(lacks_room) = question.lacks_room {
             self.full_peers.on_notice(from, lacks_room);
         }
@@ -140,6 +98,6 @@ impl HostBackend {
         }
         let leases = question.leases.iter();
         answer.leases = leases.map(|lease| self.answer_lease(from, lease)).collect();
-        Some(answer.encode_to_vec())
+        answer
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
+use tokio::net::TcpListener;
 
 use super::HostBackend;
 
@@ -23,9 +24,12 @@ impl HostBackend {
         self.records.ports(self.about.node, logged)
     }
 
-    /// The host on which the API and the groups' ports listen.
-    pub(crate) fn listen_host(&self) -> &str {
-        &self.ports.host
+    /// Listens where this node serves a group's port.
+    pub(crate) async fn listen(&self, port: u16) -> Result<TcpListener, String> {
+        let (node, host, port) = (self.about.node, &*self.ports.host, self.shifted_port(port)?);
+        let failure =
+            |error| format!("node {node} cannot listen on port {port} of {host}: {error}");
+        TcpListener::bind((host, port)).await.map_err(failure)
     }
 
     /// The port on which this node serves a group that has this one.

@@ -11,13 +11,14 @@ use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::raft::quorum::{VoteResult, joint_vote};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::peer::PeerRequest;
 use multiraft_transport::TcpTransport;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::HostBackend;
-use super::peers::Question;
+use super::peers::inquire;
 use crate::groups::Backend;
 
 /// A node repeats its notice this often while it lacks room.
@@ -97,11 +98,11 @@ async fn notify(
 ) -> NodeId {
     loop {
         let is_full = *lacks_room.borrow();
-        let notice = Question {
+        let notice = PeerRequest {
             lacks_room: Some(is_full),
-            ..Question::default()
+            ..PeerRequest::default()
         };
-        let sent = notice.ask(&transport, peer, &address).await;
+        let sent = inquire(&transport, peer, &address, &notice).await;
         if !is_full {
             return peer;
         }

@@ -15,7 +15,6 @@ use multiraft_kv::backup::{self, BEGINNING};
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-use crate::api::admin::AdminService;
 use crate::config::EtcdMember;
 use crate::groups::{Backend, convert};
 use crate::node::Node;
@@ -83,7 +82,7 @@ impl Node {
     #[doc(hidden)]
     pub async fn force_new_cluster(&self) -> Result<(), Status> {
         let (host, group, own) = (&self.parts.host, EtcdMember::GROUP, self.parts.about.node);
-        let (admin, mut has_begun) = (AdminService::new(self.parts.clone()), false);
+        let mut has_begun = false;
         let replica = async || {
             let found = host.status(&[group]).await.pop();
             found
@@ -102,7 +101,7 @@ impl Node {
                 // A sole voter needs no recovery, but it may have learners.
                 let members = replica().await?.membership.members;
                 match members.into_keys().find(|node| *node != own) {
-                    Some(other) => drop(admin.remove(group, other).await?),
+                    Some(other) => drop(self.operations.remove(group, other).await?),
                     None => break,
                 }
             } else if !has_begun {

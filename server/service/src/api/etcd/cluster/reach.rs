@@ -6,9 +6,10 @@
 
 use std::net::IpAddr;
 
+use multiraft_proto::peer::Entry;
 use multiraft_server_client::GroupRef;
 
-use crate::groups::local::addresses::Entry;
+use crate::groups::local::addresses::client_address;
 
 /// The group domain of every node.
 const LOCALHOST: &str = "localhost";
@@ -33,7 +34,7 @@ pub(super) enum Choice {
 impl Choice {
     /// Host and port for the client. `None`: no host name chooses its group on that node.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
-        let mut address = peer.address()?;
+        let mut address = client_address(peer)?;
         let (label, shared_domain) = match self {
             Self::Default(GroupRef::Id(group)) if ![0, group.0].contains(&peer.default_group) => {
                 (format!("g{group}"), None)

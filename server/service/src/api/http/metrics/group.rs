@@ -23,8 +23,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 use super::gauge;
-use crate::api::etcd::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::groups::{Backend, NodeParts};
+use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::telemetry::counts::GroupCounts;
 
 /// The shortest time between two probes of one peer, and between two looks for deleted groups.

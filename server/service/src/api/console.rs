@@ -1,0 +1,50 @@
+//! `multiraft.console.v1.Console`, and the console's page.
+
+mod http;
+
+use std::sync::Arc;
+
+use multiraft_proto::console::{
+    GroupRequest, GroupResponse, OverviewRequest, OverviewResponse, UpkeepRequest, UpkeepResponse,
+    console_server,
+};
+use tonic::{Request, Response, Status};
+
+pub(crate) use self::http::router;
+use super::Reply;
+use crate::config::Role;
+use crate::console::Console;
+
+/// Helpers for the readers of an overview.
+pub mod merge {
+    pub use crate::console::merge::{is_directory, unpack};
+}
+
+pub(crate) struct ConsoleService(pub Arc<Console>);
+
+impl ConsoleService {
+    fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
+        let role = self.0.node().gate.role(request.extensions())?;
+        Ok(role.unwrap_or(Role::Read))
+    }
+}
+
+#[tonic::async_trait]
+impl console_server::Console for ConsoleService {
+    async fn overview(&self, request: Request<OverviewRequest>) -> Reply<OverviewResponse> {
+        let flag = self.role(&request)?.flag();
+        let role = flag.trim_start_matches('-').to_owned();
+        let overview = self.0.overview().await;
+        Ok(Response::new(OverviewResponse { role, ..overview }))
+    }
+
+    async fn group(&self, request: Request<GroupRequest>) -> Reply<GroupResponse> {
+        let (role, named) = (self.role(&request)?, request.get_ref().group.parse()?);
+        self.0.group(named, role).await.map(Response::new)
+    }
+
+    async fn upkeep(&self, request: Request<UpkeepRequest>) -> Reply<UpkeepResponse> {
+        let outcome = self.0.upkeep(request.into_inner()).await?;
+        Ok(Response::new(UpkeepResponse { outcome }))
+    }
+}

@@ -1,0 +1,57 @@
+//! Reads and changes of the directory's records.
+
+use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::{
+    Changed, GroupRecord, ListGroupsRequest, ListGroupsResponse, group_record,
+};
+use multiraft_server_cluster::{is_directory, is_live};
+use tonic::{Code, Status};
+
+use super::Operations;
+
+impl Operations {
+    /// Submits an order. A new port is tried first, because the directory knows only those of groups and nodes.
+    pub async fn change_directory(&self, order: Order) -> Result<Changed, Status> {
+        self.agent.cluster()?;
+        let policy = match &order {
+            Order::CreateGroups(request) => request.policy,
+            Order::UpdateGroup(request) => request.policy,
+            _ => None,
+        };
+        let backend = self.node.gate.backend();
+        let port = policy.and_then(|policy| u16::try_from(policy.port).ok());
+        let is_new = |port: &u16| *port != 0 && !backend.catalog().ports().contains_key(port);
+        if let Some(port) = port.filter(is_new) {
+            self.try_port(port).await?;
+        }
+        Ok(self.agent.submit(order).await?.changed.unwrap_or_default())
+    }
+
+    pub async fn list_groups(
+        &self,
+        request: ListGroupsRequest,
+    ) -> Result<ListGroupsResponse, Status> {
+        self.agent.cluster()?;
+        let confirmed = self.agent.confirm().await;
+        let catalog = self.node.gate.backend().catalog();
+        let find = |group: &String| match (catalog.find(group), &confirmed) {
+            (Err(status), Err(doubt)) if status.code() == Code::NotFound => Err(doubt.clone()),
+            (found, _) => found.cloned(),
+        };
+        let is_listed = |group: &&GroupRecord| {
+            let is_deleted = group.state() == group_record::State::Deleted;
+            !is_directory(group.group_id)
+                && (is_live(group) || (is_deleted && request.with_deleted))
+        };
+        let groups = if request.groups.is_empty() {
+            catalog.groups().filter(is_listed).cloned().collect()
+        } else {
+            request.groups.iter().map(find).collect::<Result<_, _>>()?
+        };
+        Ok(ListGroupsResponse {
+            groups,
+            nodes: catalog.nodes().cloned().collect(),
+            cluster_id: self.node.about.cluster_id,
+        })
+    }
+}

@@ -1,0 +1,154 @@
+//! Replicas that a controller or an operator bootstraps, joins and removes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::error::BootstrapError;
+use multiraft_engine::host::Host;
+use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::types::GroupId;
+use multiraft_kv::KvMachine;
+use tonic::Status;
+
+use super::Operations;
+use crate::cluster::Agent;
+use crate::groups::convert;
+use crate::groups::events::EventHub;
+
+type Groups = Vec<(GroupId, Membership)>;
+pub(crate) type Refusals = Vec<(GroupId, Status)>;
+
+/// What a bootstrap does once the host has started its groups.
+#[derive(Clone, Copy)]
+pub(crate) enum BootstrapMode {
+    /// It registers a new group in the directory, and corrects the addresses of an existing one within this time.
+    Confirmed(Duration),
+    /// It returns. The steward registers the groups later, so an id that other nodes took first is not reported.
+    Bulk,
+}
+
+/// The operations that also work on a bare host.
+pub(crate) struct Lifecycle {
+    pub host: Arc<Host<KvMachine>>,
+    pub events: Arc<EventHub>,
+    /// `None`: the host takes no part in a directory, and corrects no addresses.
+    pub operations: Option<Arc<Operations>>,
+}
+
+impl Operations {
+    pub fn lifecycle(self: &Arc<Self>) -> Lifecycle {
+        Lifecycle {
+            host: Arc::clone(&self.node.host),
+            events: Arc::clone(&self.node.events),
+            operations: Some(Arc::clone(self)),
+        }
+    }
+}
+
+impl Lifecycle {
+    fn agent(&self) -> Option<&Agent> {
+        Some(&self.operations.as_ref()?.agent)
+    }
+
+    /// Starts groups with their initial members.
+    pub async fn bootstrap(&self, mut groups: Groups, mode: BootstrapMode) -> Refusals {
+        let check =
+            |(group, _): &(GroupId, _)| Some((*group, self.agent()?.check_new(*group).err()?));
+        let taken: Refusals = groups.iter().filter_map(check).collect();
+        groups.retain(|(group, _)| taken.iter().all(|(other, _)| other != group));
+        let is_new = |(group, _): &(GroupId, _)| self.events.term(*group).is_none();
+        let are_new: Vec<bool> = groups.iter().map(is_new).collect();
+        let failed = self.host.bootstrap_all(groups.clone()).await;
+        let mut refused = Vec::new();
+        if let (BootstrapMode::Confirmed(patience), Some(operations)) = (mode, &self.operations) {
+            for ((group, membership), is_new) in groups.into_iter().zip(are_new) {
+                let mut result = Ok(());
+                match failed.iter().find(|(other, _)| *other == group) {
+                    None => operations.warn_of_api_address(group, &membership),
+                    Some((_, BootstrapError::Exists(_))) => {
+                        result = operations.readdress(group, &membership, patience).await
+                    }
+                    Some((_, error)) => result = Err(convert::bootstrap_status(error)),
+                }
+                if is_new && result.is_ok() {
+                    let registered = operations.agent.note_new(group, &membership).await;
+                    result = registered.inspect_err(|_| self.host.discard(group));
+                }
+                refused.extend(result.err().map(|status| (group, status)));
+            }
+        } else {
+            self.agent().into_iter().for_each(Agent::note_new_groups);
+            refused = refusals(&failed, convert::bootstrap_status);
+        }
+        refused.into_iter().chain(taken).collect()
+    }
+
+    /// Joins a group, and waits until this node has its role.
+    pub async fn join(
+        &self,
+        group: GroupId,
+        membership: Membership,
+        patience: Duration,
+    ) -> Result<(), Status> {
+        if let Some(agent) = self.agent() {
+            agent.pin_to_join(group, &membership).await?;
+        }
+        let joining = self.host.join(group, membership);
+        let Ok(joined) = tokio::time::timeout(patience, joining).await else {
+            return Err(self.join_timed_out(group).await);
+        };
+        joined.map_err(|error| convert::join_status(&error))
+    }
+
+    pub async fn join_all(&self, groups: Groups, patience: Duration) -> Result<Refusals, Status> {
+        if let Some(agent) = self.agent() {
+            for (group, membership) in &groups {
+                agent.pin_to_join(*group, membership).await?;
+            }
+        }
+        let failed = self.host.join_all(groups, patience).await;
+        Ok(refusals(&failed, convert::join_status))
+    }
+
+    /// What became of a join that took too long.
+    async fn join_timed_out(&self, group: GroupId) -> Status {
+        let status = self.host.status(&[group]).await;
+        if status.iter().any(|status| status.leader.is_some()) {
+            Status::deadline_exceeded(format!(
+                "this node is catching up with group {group}, and goes on: call again to have its role"
+            ))
+        } else {
+            Status::unavailable(format!(
+                "no leader of group {group} answered: are the members listed with their Raft \
+                 addresses, and do they run?"
+            ))
+        }
+    }
+
+    /// Removes this node from a group. The last member also deletes the group's record.
+    pub async fn leave(&self, group: GroupId, patience: Duration) -> Result<(), Status> {
+        let members = (self.events.membership(group)).map(|membership| membership.members.len());
+        let mut is_last = false;
+        if let Some(agent) = self.agent().filter(|_| members.is_some()) {
+            agent.pin(group).await?;
+            is_last = members == Some(1) && agent.is_last_member(group).await;
+        }
+        let leaving = tokio::time::timeout(patience, self.host.leave(group));
+        let left = leaving.await.map_err(|_| {
+            Status::unavailable(format!(
+                "no quorum of group {group} answered in time: it may still take this node out; call again \
+                 when more members run, until it is known"
+            ))
+        })?;
+        left.map_err(|error| convert::leave_status(&error))?;
+        if let Some(agent) = self.agent().filter(|_| is_last) {
+            agent.note_end(group).await;
+        }
+        Ok(())
+    }
+}
+
+fn refusals<E>(failed: &[(GroupId, E)], status: fn(&E) -> Status) -> Refusals {
+    let refusals = failed.iter().map(|(group, error)| (*group, status(error)));
+    refusals.collect()
+}

@@ -1,0 +1,103 @@
+//! The procedures behind the node's own services and etcd's membership calls.
+//!
+//! An operation retries until this node sees its result, so a caller may repeat one that was cut off.
+
+mod adding;
+mod backup;
+mod directory;
+pub mod lifecycle;
+mod members;
+mod naming;
+mod port;
+mod readdress;
+mod status;
+mod upkeep;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use multiraft_engine::shard::GroupStatus;
+use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_server_backup::bucket::Bucket;
+use parking_lot::Mutex;
+use tonic::Status;
+
+pub(crate) use self::adding::{is_unstarted, url_exists};
+pub(crate) use self::members::OnRefusal;
+use crate::backup::Shipper;
+use crate::cluster::Agent;
+use crate::groups::NodeParts;
+
+/// How long a call waits for what it has asked for, if its client does not give up sooner.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// How often it looks.
+const LOOK_PERIOD: Duration = Duration::from_millis(20);
+/// Looks after which it asks again: a leader gives up handing over after an election timeout.
+const LOOKS_PER_REQUEST: u32 = 50;
+
+/// The operations of a running node. Its services share one value.
+pub(crate) struct Operations {
+    pub node: NodeParts,
+    /// The node's part in the cluster's directory.
+    pub agent: Arc<Agent>,
+    /// `None`: the node has no bucket.
+    pub shipper: Option<Arc<Shipper>>,
+    /// Groups that are being imported.
+    imports: Arc<Mutex<BTreeSet<GroupId>>>,
+}
+
+impl Operations {
+    pub fn new(node: NodeParts, bucket: Option<Arc<Bucket>>) -> Arc<Self> {
+        let backup = node.gate.settings().backup.clone().zip(bucket);
+        Arc::new(Self {
+            shipper: backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket)),
+            agent: Agent::new(node.clone()),
+            node,
+            imports: Arc::default(),
+        })
+    }
+
+    /// The state of a group that must be here.
+    async fn group(&self, group: GroupId) -> Result<GroupStatus, Status> {
+        let found = self.node.host.status(&[group]).await.pop();
+        found.ok_or_else(|| Status::not_found(format!("group {group} is not on this node")))
+    }
+
+    /// Asks for something until the group's state shows that it is so.
+    async fn insist(
+        &self,
+        group: GroupId,
+        ask: impl Fn(),
+        is_so: impl Fn(&GroupStatus) -> bool,
+    ) -> Result<GroupStatus, Status> {
+        let insisting = async {
+            let mut looks = 0;
+            loop {
+                let status = self.group(group).await?;
+                if is_so(&status) {
+                    return Ok(status);
+                }
+                if looks == 0 {
+                    ask();
+                }
+                looks = (looks + 1) % LOOKS_PER_REQUEST;
+                tokio::time::sleep(LOOK_PERIOD).await;
+            }
+        };
+        let too_long = |_| {
+            Status::unavailable(format!(
+                "group {group} did not get there: look at its status"
+            ))
+        };
+        tokio::time::timeout(PATIENCE, insisting)
+            .await
+            .map_err(too_long)?
+    }
+
+    /// Has `to` lead a group.
+    async fn hand_over(&self, group: GroupId, to: NodeId) -> Result<GroupStatus, Status> {
+        let ask = || self.node.host.transfer_leadership(group, to);
+        self.insist(group, ask, |s| s.leader == Some(to)).await
+    }
+}

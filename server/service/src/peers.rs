@@ -1,0 +1,74 @@
+//! Serves the inquiries of peers. A new request between enrolled nodes belongs in the gRPC service `Peer` instead.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use multiraft_proto::cluster::JoinAnswer;
+use multiraft_proto::cluster::join_question::Question;
+use multiraft_proto::console::inquiry::About;
+use multiraft_proto::peer::PeerRequest;
+use multiraft_proto::peer::peer_request::Subject;
+use multiraft_transport::inquiry::Inquiry;
+use prost::Message;
+use tokio::task::JoinSet;
+
+use crate::console::{Reporter, usage};
+
+/// A request, by the part of the node that responds.
+#[derive(Debug, PartialEq)]
+enum Request {
+    Groups(PeerRequest),
+    Join(Question),
+    Usage,
+    /// `None`: the request is malformed, or unknown to this version.
+    Report(Option<About>),
+}
+
+fn decode(bytes: &[u8]) -> Request {
+    let mut request = PeerRequest::decode(bytes).unwrap_or_default();
+    match request.subject.take() {
+        _ if request != PeerRequest::default() => Request::Groups(request),
+        Some(Subject::Enrol(node)) => Request::Join(Question::Enrol(node)),
+        Some(Subject::Adopt(address)) => Request::Join(Question::Adopt(address)),
+        Some(Subject::Seat(seat)) => Request::Join(Question::Seat(seat)),
+        Some(Subject::Usage(true)) => Request::Usage,
+        Some(Subject::Overview(asked)) => Request::Report(Some(About::Overview(asked))),
+        Some(Subject::Group(asked)) => Request::Report(Some(About::Group(asked))),
+        Some(Subject::Upkeep(asked)) => Request::Report(Some(About::Upkeep(asked))),
+        Some(Subject::Identities(asked)) => Request::Report(Some(About::Identities(asked))),
+        Some(Subject::Usage(false)) | None => Request::Report(None),
+    }
+}
+
+/// Serves until it is dropped. The transport bounds the number of open inquiries.
+pub(crate) async fn serve(reporter: Arc<Reporter>) {
+    let (mut inquiries, mut tasks) = (reporter.node().transport.inquiries(), JoinSet::new());
+    while let Some(inquiry) = inquiries.recv().await {
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(respond(Arc::clone(&reporter), inquiry));
+    }
+}
+
+async fn respond(reporter: Arc<Reporter>, mut inquiry: Inquiry) {
+    let (operations, backend) = (&reporter.operations, reporter.node().gate.backend());
+    let response = match decode(&inquiry.question) {
+        Request::Groups(request) => backend.answer_peer(inquiry.from, &request).encode_to_vec(),
+        Request::Join(request) => {
+            let response = operations.agent.answer_joiner(request).await;
+            let response = response.unwrap_or_else(|status| JoinAnswer {
+                code: status.code().into(),
+                message: status.message().to_owned(),
+                ..JoinAnswer::default()
+            });
+            response.encode_to_vec()
+        }
+        Request::Usage => usage(operations).encode_to_vec(),
+        Request::Report(about) => tokio::select! {
+            report = reporter.answer(inquiry.from, about) => report.encode_to_vec(),
+            () = inquiry.answer.closed() => return,
+        },
+    };
+    drop(inquiry.answer.send(response));
+}
