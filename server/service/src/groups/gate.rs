@@ -1,5 +1,6 @@
 //! The way of every request of the etcd API: its group, the log or a confirmed read, and who answers.
 
+pub(crate) mod call;
 mod counting;
 mod fence;
 mod identity;
@@ -185,20 +186,25 @@ impl<B: Backend> Gate<B> {
     ///
     /// Some clients want no answer where the group has no leader, not even an old one.
     pub fn sender<T>(&self, request: &Request<T>) -> Result<(GroupId, Credentials), Status> {
-        let group = self.group(request)?;
+        let call = self.call(request)?;
+        self.check_served(call.group, request.metadata())?;
+        Ok((call.group, call.credentials.clone()))
+    }
+
+    fn check_served(&self, group: GroupId, metadata: &MetadataMap) -> Result<(), Status> {
         if self
             .node()
             .is_some_and(|node| self.backend.records().is_sealed(group, node))
         {
             return Err(BackendError::Elsewhere(group).into());
         }
-        if needs_leader(request.metadata())
+        if needs_leader(metadata)
             && !self.backend.has_leader(group)
             && self.backend.check_local(group).is_ok()
         {
             return Err(BackendError::NoLeader.into());
         }
-        Ok((group, self.credentials(request)?))
+        Ok(())
     }
 
     /// Puts a request into the group's log, and waits until it is applied here. Whether who sends it may have that is

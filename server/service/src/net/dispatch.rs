@@ -56,6 +56,7 @@ use crate::admission::request_body::RequestBody;
 use crate::admission::{Admission, request_body};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::convert;
+use crate::groups::gate::call::ResolvedCall;
 use crate::groups::route::{PortGroup, Routes, keep_authority};
 use crate::methods::{self, Kind, Method, Shape, is_grpc};
 use crate::telemetry::calls::{Call, CallMetrics, code_in};
@@ -106,9 +107,7 @@ where
         let (open, from) = client.open(method, request.headers());
         let known = self.identify(&mut request, method, client, from);
         let is_call = is_grpc(&request);
-        let call = is_call
-            .then(|| self.begin(&mut request, method, &open))
-            .flatten();
+        let (call, resolved) = self.begin(&mut request, method, &open);
         let timeout = convert::timeout(request.headers()).filter(|_| is_call);
         let is_own = matches!(method.kind, Kind::Node(_));
         let outcome = match is_call {
@@ -188,6 +187,7 @@ where
         ResponseFuture {
             answer,
             call,
+            resolved,
             open: Some(open),
             time,
             is_own,
@@ -212,19 +212,20 @@ where
         }
     }
 
-    /// Counts a call for the node, and for its group if it has one here.
+    /// Resolves a call. Counts it for the node, and for its group if it has one here.
     fn begin(
         &self,
         request: &mut Request<Incoming>,
         method: Method,
         open: &OpenCall,
-    ) -> Option<Call> {
-        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcds());
-        if let Some(counts) = forwarder.and_then(|forwarder| forwarder.counts(request)) {
-            open.group.get_or_init(|| counts);
+    ) -> (Option<Call>, Option<Arc<ResolvedCall>>) {
+        if !is_grpc(request) {
+            return (None, None);
         }
-        let group = open.group.get().map(Arc::as_ref);
-        self.requests.begin_for(request.uri().path(), group)
+        let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcds());
+        let resolved = forwarder.and_then(|forwarder| forwarder.resolve(request, open));
+        let (path, group) = (request.uri().path(), open.group.get().map(Arc::as_ref));
+        (self.requests.begin_for(path, group), resolved)
     }
 
     /// Gives a request its client's name and address, its port's group, and its authority.
@@ -303,6 +304,8 @@ fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
 struct ResponseFuture {
     answer: BoxFuture<Response<Body>, Infallible>,
     call: Option<Call>,
+    /// Valid until the call first waits.
+    resolved: Option<Arc<ResolvedCall>>,
     open: Option<Arc<OpenCall>>,
     /// Its caller waits no longer. A connection that is lost may not tell that.
     time: Option<Pin<Box<Sleep>>>,
@@ -323,7 +326,11 @@ impl Future for ResponseFuture {
         if self.is_refused {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
-        let response = match (self.answer.as_mut().poll(cx), &mut self.time) {
+        let polled = self.answer.as_mut().poll(cx);
+        if let Some(resolved) = self.resolved.take() {
+            resolved.expire();
+        }
+        let response = match (polled, &mut self.time) {
             (Poll::Ready(Ok(response)), _) => response,
             (Poll::Pending, Some(time)) => {
                 ready!(time.as_mut().poll(cx));
@@ -572,12 +579,43 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::groups::Gate;
+    use crate::groups::testing::{GROUPS, GroupOfOne};
+
+    #[tokio::test]
+    async fn a_call_is_resolved_again_only_after_it_has_waited() {
+        let (gate, mut request) = (Gate::new(GroupOfOne::new()), tonic::Request::new(()));
+        let resolved = gate
+            .resolve(request.metadata(), request.extensions(), || {})
+            .unwrap();
+        request.extensions_mut().insert(Arc::clone(&resolved));
+        request.extensions_mut().insert(PortGroup(GROUPS[1]));
+        let answer = Box::pin(async move {
+            assert_eq!(gate.sender(&request).unwrap().0, GROUPS[0]);
+            tokio::task::yield_now().await;
+            assert_eq!(gate.sender(&request).unwrap().0, GROUPS[1]);
+            Ok(Response::default())
+        });
+        let response = ResponseFuture {
+            answer,
+            call: None,
+            resolved: Some(resolved),
+            open: None,
+            time: None,
+            is_own: false,
+            outcome: Outcome::Served,
+            is_refused: false,
+            may_go_on: false,
+        };
+        response.await.unwrap();
+    }
 
     #[tokio::test]
     async fn a_call_ends_when_its_caller_waits_no_longer() {
         let answering = |answer, millis, is_own| ResponseFuture {
             answer,
             call: None,
+            resolved: None,
             open: None,
             time: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
             is_own,

@@ -50,10 +50,10 @@ use crate::access::certificate::ClientCertificate;
 use crate::admission::connection::OpenCall;
 use crate::cluster::Agent;
 use crate::error::{BackendError, ELSEWHERE};
+use crate::groups::gate::call::ResolvedCall;
 use crate::groups::local::fitness::Obstacle;
 use crate::groups::{Backend, NodeParts};
 use crate::methods::Method;
-use crate::telemetry::counts::GroupCounts;
 
 /// In the response of a member that has done nothing for a forwarded call.
 const DECLINED: &str = "multiraft-declined";
@@ -129,11 +129,19 @@ impl Forwarder {
         self.node.transport.tunnels()
     }
 
-    /// The counters of the group that a call of an identified client is for.
-    pub fn counts<B>(&self, request: &mut Request<B>) -> Option<Arc<GroupCounts>> {
-        with_metadata(request, |metadata, known| {
-            self.node.gate.counts_of(metadata, known)
-        })
+    /// Resolves a call of an identified client, and gives it its group's counters. A refusal is left to the handler.
+    pub fn resolve<B>(
+        &self,
+        request: &mut Request<B>,
+        open: &OpenCall,
+    ) -> Option<Arc<ResolvedCall>> {
+        let gate = &self.node.gate;
+        let call = with_metadata(request, |head, known| gate.resolve(head, known, || {})).ok()?;
+        if let Some(counts) = gate.counts(call.group) {
+            open.group.get_or_init(|| counts);
+        }
+        request.extensions_mut().insert(Arc::clone(&call));
+        Some(call)
     }
 
     /// What a call of etcd's waits for first, if the node is an etcd member that has just started.
@@ -168,7 +176,8 @@ impl Forwarder {
         client: Credentials,
         mut local: Router,
     ) -> Result<Response<Body>, Status> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        head.extensions.remove::<Arc<ResolvedCall>>(); // each round resolves it again
         let (method, refusal) = (Method::of(head.uri.path()), Refusal::default());
         let upload = Upload::of(body, method, &call, &refusal).await?;
         let mut offer = Offer::new(&self, (head, upload), method, client, &call);

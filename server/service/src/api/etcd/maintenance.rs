@@ -247,6 +247,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Reply<Self::SnapshotStream>, Status> {
+        let gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         // A replica without a quorum may have missed a change of the access rules. An etcd member has no other operator than root.
         let is_operator = self.gate.mode().is_root_operator()
@@ -255,7 +256,6 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     .gate
                     .check_role(request.extensions(), Role::Operate)
                     .is_ok());
-        let gate = self.gate.for_call(&request)?;
         let index = if is_operator {
             gate.copy_point(group).await?.index
         } else {

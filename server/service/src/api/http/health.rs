@@ -102,7 +102,10 @@ fn page_of<B: Backend>(
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
         Ok(()) => Ok((Some(gate.meant_by(&metadata, extensions)?), shows_node)),
-        Err(_) => Ok((Some(gate.open_group(&metadata, extensions)?), false)),
+        Err(_) => Ok((
+            Some(gate.resolve(&metadata, extensions, || {})?.group),
+            false,
+        )),
     }
 }
 

@@ -1,7 +1,5 @@
 //! A call is served only while its group's own log agrees with the client's choice. [`multiraft_kv::fence`] has the reason.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::{ApplyOutcome, Credentials, Refusal, fence};
@@ -18,13 +16,16 @@ impl<B: Backend> Gate<B> {
         &self,
         request: &Request<T>,
     ) -> Result<(Self, GroupId, Credentials), Status> {
-        let (group, from) = self.sender(request)?;
-        Ok((self.for_call(request)?, group, from))
+        let call = self.call(request)?;
+        self.check_served(call.group, request.metadata())?;
+        let mut gate = self.clone();
+        gate.chosen.clone_from(&call.name);
+        Ok((gate, call.group, call.credentials.clone()))
     }
 
     /// A gate whose reads and writes fail once the group has lost the name by which this request chooses it.
     pub(crate) fn for_call<T>(&self, request: &Request<T>) -> Result<Self, Status> {
-        let chosen = self.chosen_name(request)?.map(Arc::from);
+        let chosen = self.call(request)?.name.clone();
         Ok(Self {
             chosen,
             ..self.clone()

@@ -18,7 +18,9 @@ use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::route::PortGroup;
-use crate::telemetry::counts::GroupCounts;
+
+/// A group, and the first name by which a certificate or a request has chosen it.
+type Choice = (GroupId, Option<Arc<str>>);
 
 impl<B: Backend> Gate<B> {
     /// Which group a request means.
@@ -33,27 +35,19 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
-        self.reach(metadata, extensions, || audit_refusal("keys", extensions))
+        let audit = || audit_refusal("keys", extensions);
+        Ok(self.resolve(metadata, extensions, audit)?.group)
     }
 
-    /// The same, but a refusal is not audited.
-    pub(crate) fn open_group(
-        &self,
-        metadata: &MetadataMap,
-        extensions: &Extensions,
-    ) -> Result<GroupId, Status> {
-        self.reach(metadata, extensions, || {})
-    }
-
-    fn reach(
+    pub(super) fn reach(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
         on_refusal: impl FnOnce(),
-    ) -> Result<GroupId, Status> {
-        let own = self.certified(extensions)?;
+    ) -> Result<Choice, Status> {
+        let own = self.certified_choice(extensions)?;
         if let (None, Some(access), Some(names)) =
-            (own, self.backend.access(), self.client(extensions)?)
+            (&own, self.backend.access(), self.client(extensions)?)
         {
             let allowed = access.borrow().check_keys(names);
             allowed.inspect_err(|_| on_refusal())?;
@@ -68,24 +62,24 @@ impl<B: Backend> Gate<B> {
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
         match self.check_role(extensions, Role::Read) {
-            Ok(()) => self.choose(None, metadata, extensions),
+            Ok(()) => Ok(self.choose(None, metadata, extensions)?.0),
             Err(_) => self.group_of(metadata, extensions),
         }
     }
 
     fn choose(
         &self,
-        own: Option<GroupId>,
+        own: Option<Choice>,
         metadata: &MetadataMap,
         extensions: &Extensions,
-    ) -> Result<GroupId, Status> {
+    ) -> Result<Choice, Status> {
         let named = self.named(metadata, extensions)?;
-        let named = named.map(|named| self.find(named)).transpose()?;
-        let group = match (own, named) {
-            (None, None) => self.find(self.default_group()?)?,
-            (None, Some(group)) | (Some(group), None) => group,
-            (Some(own), Some(named)) if own == named => own,
-            (Some(own), Some(named)) => {
+        let named = named.map(|named| self.locate(named)).transpose()?;
+        let (group, name) = match (own, named) {
+            (None, None) => self.locate(self.default_group()?)?,
+            (None, Some(choice)) | (Some(choice), None) => choice,
+            (Some(own), Some(named)) if own.0 == named.0 => (own.0, own.1.or(named.1)),
+            (Some((own, _)), Some((named, _))) => {
                 return Err(Status::permission_denied(format!(
                     "the client's certificate is for group {own}, not for group {named}"
                 )));
@@ -101,23 +95,22 @@ impl<B: Backend> Gate<B> {
                     "group {group} was deleted: `multiraft group list --deleted` shows whether it can be brought back"
                 )))
             }
-            Some(_) | None => Ok(group),
+            Some(_) | None => Ok((group, name)),
         }
+    }
+
+    fn locate(&self, named: GroupRef) -> Result<Choice, BackendError> {
+        let name = match &named {
+            GroupRef::Name(name) => Some(name.as_str().into()),
+            GroupRef::Id(_) => None,
+        };
+        Ok((self.find(named)?, name))
     }
 
     /// Whether a request or its client's certificate names a group, rightly or not.
     pub(crate) fn selects_group(&self, metadata: &MetadataMap, extensions: &Extensions) -> bool {
         !matches!(self.named(metadata, extensions), Ok(None))
             || !matches!(self.certified(extensions), Ok(None))
-    }
-
-    /// The group whose counters a request belongs to. A client that may not reach the group moves none.
-    pub(crate) fn counts_of(
-        &self,
-        metadata: &MetadataMap,
-        extensions: &Extensions,
-    ) -> Option<Arc<GroupCounts>> {
-        self.counts(self.open_group(metadata, extensions).ok()?)
     }
 
     /// The group that a request selects by its port, its metadata or its host name.
@@ -173,15 +166,6 @@ Status::invalid_argument(format!(
             choices.push(self.default_group()?);
         }
         Ok(choices)
-    }
-
-    /// The group name among those. `None`: the group is chosen by id.
-    pub(crate) fn chosen_name<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
-        let choices = self.choices(request.metadata(), request.extensions())?;
-        Ok(choices.into_iter().find_map(|named| match named {
-            GroupRef::Name(name) => Some(name),
-            GroupRef::Id(_) => None,
-        }))
     }
 
     /// The groups that the host names and the tenant of a client's certificate stand for.
@@ -257,18 +241,24 @@ Status::invalid_argument(format!(
 
     /// The one group that a client's certificate is for, if it names one.
     pub fn certified(&self, extensions: &Extensions) -> Result<Option<GroupId>, Status> {
+        Ok(self.certified_choice(extensions)?.map(|(group, _)| group))
+    }
+
+    fn certified_choice(&self, extensions: &Extensions) -> Result<Option<Choice>, Status> {
         let Some(names) = self.client(extensions)? else {
             return Ok(None);
         };
-        let mut groups = BTreeSet::new();
+        let (mut groups, mut first_name) = (BTreeSet::new(), None);
         for named in self.in_certificate(extensions)? {
-            groups.insert(self.find(named)?);
+            let (group, name) = self.locate(named)?;
+            groups.insert(group);
+            first_name = first_name.or(name);
         }
         match groups.len() {
             0 if names.is_tenant => Err(Status::permission_denied(
                 "the client's certificate is for one group, but none of its names is below a --group-domain of this node",
             )),
-            0 | 1 => Ok(groups.pop_first()),
+            0 | 1 => Ok(groups.pop_first().map(|group| (group, first_name))),
             _ => Err(Status::permission_denied(
                 "the client's certificate names several groups: it can be for one",
             )),
@@ -314,8 +304,11 @@ Status::invalid_argument(format!(
 
     /// Who sends a request: whom its token names, in either of the places where etcd's clients put it, else whom the
     /// certificate of the connection names.
-    pub(super) fn credentials<T>(&self, request: &Request<T>) -> Result<Credentials, Status> {
-        let metadata = request.metadata();
+    pub(super) fn credentials(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<Credentials, Status> {
         if let Some(token) = metadata.get("token").or(metadata.get("authorization")) {
             if !self.mode().takes_passwords() {
                 return Ok(Credentials::Token(String::new())); // an invalid one
@@ -324,7 +317,7 @@ Status::invalid_argument(format!(
             let token = token.strip_prefix("Bearer ").unwrap_or(token);
             return Ok(Credentials::Token(token.to_owned()));
         }
-        let user = self.common_name(request.extensions())?.cloned();
+        let user = self.common_name(extensions)?.cloned();
         Ok(user.map_or(Credentials::None, Credentials::CommonName))
     }
 

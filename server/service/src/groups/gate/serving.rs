@@ -94,6 +94,7 @@ impl<B: Backend> Gate<B> {
 
     /// Whether a client is root by its certificate. No change of a group's access rules takes that right away.
     pub(crate) fn is_certified_root<T>(&self, request: &Request<T>) -> bool {
-        matches!(self.credentials(request), Ok(Credentials::CommonName(name)) if name == "root")
+        let from = self.credentials(request.metadata(), request.extensions());
+        matches!(from, Ok(Credentials::CommonName(name)) if name == "root")
     }
 }

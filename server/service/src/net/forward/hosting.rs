@@ -18,6 +18,7 @@ use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
 use crate::error::BackendError;
 use crate::groups::Backend;
+use crate::groups::gate::call::ResolvedCall;
 use crate::groups::local::fitness::Obstacle;
 use crate::groups::route::{Authority, PortGroup};
 use crate::methods::{Kind, Method, is_group_page};
@@ -66,6 +67,7 @@ impl Forwarder {
         request: &mut Request<B>,
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
+        request.extensions_mut().remove::<Arc<ResolvedCall>>(); // it was made without the client's identity
         self.check_forwarded(request, method)
             .map_err(|status| marked(status, DECLINED))
     }

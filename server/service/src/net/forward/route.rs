@@ -60,7 +60,8 @@ impl Forwarder {
                 let why = "this node is not enrolled yet: ask another node".to_owned();
                 return Err(BackendError::Unavailable(why).into());
             }
-            let group = self.node.gate.open_group(metadata, extensions);
+            let call = self.node.gate.resolve(metadata, extensions, || {});
+            let group = call.map(|call| call.group);
             Ok(self.route_to_group(group, metadata, extensions, method))
         })
     }

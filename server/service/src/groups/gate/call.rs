@@ -1,0 +1,59 @@
+//! The group and the sender of a call. The dispatcher resolves them for its counters, its route and its handler.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::Credentials;
+use tonic::metadata::MetadataMap;
+use tonic::{Extensions, Request, Status};
+
+use super::Gate;
+use crate::access::audit_refusal;
+use crate::groups::Backend;
+
+/// A request carries this in its extensions, within an `Arc`.
+pub(crate) struct ResolvedCall {
+    pub group: GroupId,
+    /// `None`: the group was chosen by id.
+    pub name: Option<Arc<str>>,
+    pub credentials: Credentials,
+    is_expired: AtomicBool,
+}
+
+impl ResolvedCall {
+    /// A call that has waited is resolved again. Otherwise: 1. a client sends its headers; 2. the name moves to another group,
+    /// or the client loses its right; 3. the message arrives a minute later, and is admitted to the old group.
+    pub fn expire(&self) {
+        self.is_expired.store(true, Relaxed);
+    }
+}
+
+impl<B: Backend> Gate<B> {
+    /// The resolution that a request carries, or else a new one.
+    pub(crate) fn resolve(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+        on_refusal: impl FnOnce(),
+    ) -> Result<Arc<ResolvedCall>, Status> {
+        let carried = extensions.get::<Arc<ResolvedCall>>();
+        if let Some(call) = carried.filter(|call| !call.is_expired.load(Relaxed)) {
+            return Ok(Arc::clone(call));
+        }
+        let (group, name) = self.reach(metadata, extensions, on_refusal)?;
+        Ok(Arc::new(ResolvedCall {
+            group,
+            name,
+            credentials: self.credentials(metadata, extensions)?,
+            is_expired: AtomicBool::new(false),
+        }))
+    }
+
+    /// The same for a handler, which audits a refusal.
+    pub(super) fn call<T>(&self, request: &Request<T>) -> Result<Arc<ResolvedCall>, Status> {
+        let known = request.extensions();
+        self.resolve(request.metadata(), known, || audit_refusal("keys", known))
+    }
+}
