@@ -253,7 +253,7 @@ impl Node {
         let readiness = Arc::<Readiness>::default();
         let operations = Operations::new(parts.clone(), bucket);
         let page = Arc::new(Metrics {
-            cluster: ClusterMetrics::new(operations.agent.clone(), operations.shipper.clone()),
+            cluster: ClusterMetrics::new(operations.clone()),
             readiness: readiness.clone(),
             registry: registry(&parts, &snapshots),
             calls: Arc::default(),

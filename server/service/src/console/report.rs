@@ -150,6 +150,8 @@ impl Reporter {
         let is_enrolled = self.operations.agent.is_enrolled();
         let tenants =
             (summaries.iter()).filter(|summary| !(is_enrolled && is_directory(summary.group.0)));
+        let expiry = self.node().expiries().into_iter().flatten().min();
+        let refused_files = self.node().refused_files().into_iter();
         let node = Node {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -163,19 +165,8 @@ impl Reporter {
             cores: self.history.0.lock().1,
             memory_bytes: process::resident_bytes().unwrap_or_default(),
             log: Some(space),
-            certificate_days: self
-                .node()
-                .expiries()
-                .into_iter()
-                .flatten()
-                .min()
-                .map(|end| (end - now).div_euclid(DAY_SECONDS)),
-            refused_files: self
-                .node()
-                .refused_files()
-                .into_iter()
-                .map(str::to_owned)
-                .collect(),
+            certificate_days: expiry.map(|end| (end - now).div_euclid(DAY_SECONDS)),
+            refused_files: refused_files.map(str::to_owned).collect(),
             missing_replicas: count(missing.len()),
             replaying_replicas: count(gate.backend().long_replays()),
             failing: failing.collect(),
@@ -340,12 +331,8 @@ impl Reporter {
         let action =
             action.ok_or_else(|| Status::invalid_argument("say what the node is to do"))?;
         if from != self.node().about.node {
-            let is_member = |group| {
-                self.node()
-                    .gate
-                    .backend()
-                    .is_member(GroupId(group), from.get().into())
-            };
+            let backend = self.node().gate.backend();
+            let is_member = |group| backend.is_member(GroupId(group), from.get().into());
             let is_allowed = match action {
                 Action::Drain(_) => self.node().transport.peers().contains_key(&from),
                 Action::Snapshot(request) => is_member(request.group_id),

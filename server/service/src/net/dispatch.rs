@@ -68,6 +68,20 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The longest head of a request in HTTP/1.1, as in HTTP/2.
 const HEAD_BYTES: usize = 16 << 10;
 
+type Reply = BoxFuture<Response<Body>, Infallible>;
+
+/// The KV service, which is called without the router.
+pub(crate) trait KeysService:
+    Service<Request<RequestBody>, Response = Response<Body>, Error = Infallible, Future = Reply> + Clone
+{
+}
+
+impl<K> KeysService for K where
+    K: Service<Request<RequestBody>, Response = Response<Body>, Error = Infallible, Future = Reply>
+        + Clone
+{
+}
+
 /// Whoever answers requests.
 pub(crate) struct Dispatcher<K> {
     /// The service of keys; without it they are the router's as well.
@@ -86,15 +100,7 @@ pub(crate) struct Dispatcher<K> {
     pub forwarder: Option<Arc<Forwarder>>,
 }
 
-impl<K> Dispatcher<K>
-where
-    K: Service<
-            Request<RequestBody>,
-            Response = Response<Body>,
-            Error = Infallible,
-            Future = BoxFuture<Response<Body>, Infallible>,
-        > + Clone,
-{
+impl<K: KeysService> Dispatcher<K> {
     /// `json` is the gateway's endpoint and the client's version of HTTP, if the request has come there.
     fn answer(
         &self,
@@ -197,11 +203,7 @@ where
         }
     }
 
-    fn after_opening(
-        &self,
-        method: Method,
-        answer: BoxFuture<Response<Body>, Infallible>,
-    ) -> BoxFuture<Response<Body>, Infallible> {
+    fn after_opening(&self, method: Method, answer: Reply) -> Reply {
         let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcds());
         match forwarder.and_then(|forwarder| forwarder.opening()) {
             Some(opened) => Box::pin(async {
@@ -302,7 +304,7 @@ fn goes_on_elsewhere(headers: &HeaderMap) -> bool {
 
 /// A request on its way.
 struct ResponseFuture {
-    answer: BoxFuture<Response<Body>, Infallible>,
+    answer: Reply,
     call: Option<Call>,
     /// Valid until the call first waits.
     resolved: Option<Arc<ResolvedCall>>,
@@ -385,15 +387,7 @@ impl<K> Client<K> {
     }
 }
 
-impl<K> hyper::service::Service<Request<Incoming>> for Client<K>
-where
-    K: Service<
-            Request<RequestBody>,
-            Response = Response<Body>,
-            Error = Infallible,
-            Future = BoxFuture<Response<Body>, Infallible>,
-        > + Clone,
-{
+impl<K: KeysService> hyper::service::Service<Request<Incoming>> for Client<K> {
     type Response = Response<Body>;
     type Error = h2::Error;
     type Future = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
@@ -462,21 +456,11 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
 }
 
 /// Serves the connections that come `until` then, and returns when they have ended.
-pub(crate) async fn serve<K>(
+pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
     mut port: Listener,
     dispatcher: Dispatcher<K>,
     until: impl Future<Output = ()>,
-) where
-    K: Service<
-            Request<RequestBody>,
-            Response = Response<Body>,
-            Error = Infallible,
-            Future = BoxFuture<Response<Body>, Infallible>,
-        > + Clone
-        + Send
-        + Sync
-        + 'static,
-{
+) {
     let limits = dispatcher.admission.limits;
     let [builder, for_tunnels] = builders(limits.concurrent_streams);
     let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);

@@ -66,7 +66,7 @@ impl Lifecycle {
                 match failed.iter().find(|(other, _)| *other == group) {
                     None => operations.warn_of_api_address(group, &membership),
                     Some((_, BootstrapError::Exists(_))) => {
-                        result = operations.readdress(group, &membership, patience).await
+                        result = operations.readdress(group, &membership, patience).await;
                     }
                     Some((_, error)) => result = Err(convert::bootstrap_status(error)),
                 }

@@ -22,9 +22,10 @@ use multiraft_server_client::groups::Invitation;
 use multiraft_transport::ports::PeerPorts;
 use multiraft_transport::socket;
 use tonic::codegen::http::Uri;
-use tonic::{Request, Response as Reply, Status};
+use tonic::{Request, Response, Status};
 
 use self::reach::Choice;
+use crate::api::Reply;
 use crate::api::admin::AdminService;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
@@ -64,15 +65,8 @@ impl<B: Backend> ClusterService<B> {
 
     fn choice<T>(&self, request: &Request<T>, authority: Option<&str>) -> Result<Choice, Status> {
         if let Some(PortGroup(group)) = request.extensions().get() {
-            let port = self
-                .operations
-                .node
-                .gate
-                .backend()
-                .ports()
-                .get(group)
-                .copied();
-            return Ok(Choice::Port(port));
+            let ports = self.operations.node.gate.backend().ports();
+            return Ok(Choice::Port(ports.get(group).copied()));
         }
         if self.gate.mode().sole_group().is_some() {
             return Ok(Choice::Carried);
@@ -270,10 +264,7 @@ fn peer_address(url: &str) -> Option<PeerAddress> {
 
 #[tonic::async_trait]
 impl<B: Backend> Cluster for ClusterService<B> {
-    async fn member_add(
-        &self,
-        request: Request<MemberAddRequest>,
-    ) -> Result<Reply<MemberAddResponse>, Status> {
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> Reply<MemberAddResponse> {
         let asked = self.asked(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
@@ -287,7 +278,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let members = self.members(&self.membership(group)?, &asked);
         let member = members.iter().find(|member| member.id == added).cloned();
         let header = self.gate.header(group, 0);
-        Ok(Reply::new(MemberAddResponse {
+        Ok(Response::new(MemberAddResponse {
             header,
             member,
             members,
@@ -297,7 +288,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
     async fn member_remove(
         &self,
         request: Request<MemberRemoveRequest>,
-    ) -> Result<Reply<MemberRemoveResponse>, Status> {
+    ) -> Reply<MemberRemoveResponse> {
         let asked = self.asked(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
@@ -315,13 +306,13 @@ impl<B: Backend> Cluster for ClusterService<B> {
         self.operations.remove(group, member).await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);
-        Ok(Reply::new(MemberRemoveResponse { header, members }))
+        Ok(Response::new(MemberRemoveResponse { header, members }))
     }
 
     async fn member_update(
         &self,
         request: Request<MemberUpdateRequest>,
-    ) -> Result<Reply<MemberUpdateResponse>, Status> {
+    ) -> Reply<MemberUpdateResponse> {
         let asked = self.asked(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
@@ -330,19 +321,16 @@ impl<B: Backend> Cluster for ClusterService<B> {
         self.operations.relocate(group, member, address).await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);
-        Ok(Reply::new(MemberUpdateResponse { header, members }))
+        Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
-    async fn member_list(
-        &self,
-        request: Request<MemberListRequest>,
-    ) -> Result<Reply<MemberListResponse>, Status> {
+    async fn member_list(&self, request: Request<MemberListRequest>) -> Reply<MemberListResponse> {
         let asked = self.asked(&request)?;
         let group = self.gate.admit_without_quorum(&request).await?;
         if request.into_inner().linearizable {
             self.gate.barrier(group, false).await?;
         }
-        Ok(Reply::new(MemberListResponse {
+        Ok(Response::new(MemberListResponse {
             header: self.gate.header(group, 0),
             members: self.members(&self.membership(group)?, &asked),
         }))
@@ -351,7 +339,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
-    ) -> Result<Reply<MemberPromoteResponse>, Status> {
+    ) -> Reply<MemberPromoteResponse> {
         let asked = self.asked(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member(group, request.into_inner().id)?;
@@ -361,6 +349,6 @@ impl<B: Backend> Cluster for ClusterService<B> {
             .await?;
         let members = self.members(&self.membership(group)?, &asked);
         let header = self.gate.header(group, 0);
-        Ok(Reply::new(MemberPromoteResponse { header, members }))
+        Ok(Response::new(MemberPromoteResponse { header, members }))
     }
 }

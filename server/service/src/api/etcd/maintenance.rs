@@ -10,7 +10,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::auth::Need;
 use multiraft_kv::command::OptionChange;
 use multiraft_kv::machine::Hash;
-use multiraft_kv::{Credentials, KvMachine, Refusal, Response, command};
+use multiraft_kv::{Credentials, KvMachine, Refusal, command};
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use multiraft_proto::etcdserverpb::maintenance_server::Maintenance;
@@ -22,9 +22,10 @@ use multiraft_proto::etcdserverpb::{
 };
 use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
-use tonic::{Request, Response as Reply, Status};
+use tonic::{Request, Response, Status};
 
 use crate::admission::{Cost, Lane};
+use crate::api::Reply;
 use crate::api::admin::AdminService;
 use crate::config::Role;
 use crate::error::BackendError;
@@ -124,7 +125,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     /// A full disk, or a group at its quota, is told as etcd's alarm of that kind. It ends by itself when there is room
     /// again, so that nothing is to be disarmed. CORRUPT is kept in the group's state, and so are the alarms of clients.
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Reply<AlarmResponse>, Status> {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
         let is_question = request.get_ref().action == AlarmAction::Get as i32;
         let need = if is_question { Need::Known } else { Need::Root };
         let group = self.gate.admit(&request, need.clone()).await?;
@@ -147,13 +148,13 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     .change_options(group, OptionChange::Alarm(request))
                     .await?
                 {
-                    Response::Alarm(changed) => alarms = changed.alarms,
+                    multiraft_kv::Response::Alarm(changed) => alarms = changed.alarms,
                     _ => return Err(BackendError::Timeout.into()),
                 }
             }
             Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&alarm) => {
                 let end = command::Request::Alarm(request);
-                return Ok(Reply::new(
+                return Ok(Response::new(
                     self.gate.propose(group, &Credentials::None, end).await?,
                 ));
             }
@@ -166,13 +167,10 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         }
         let revision = self.gate.ask(group, move |machine| machine.revision(group));
         let header = self.gate.header(group, revision.await?);
-        Ok(Reply::new(AlarmResponse { header, alarms }))
+        Ok(Response::new(AlarmResponse { header, alarms }))
     }
 
-    async fn status(
-        &self,
-        request: Request<StatusRequest>,
-    ) -> Result<Reply<StatusResponse>, Status> {
+    async fn status(&self, request: Request<StatusRequest>) -> Reply<StatusResponse> {
         let group = self.gate.admit(&request, Need::Known).await?;
         let replica = self.replica(group).await?;
         let alarms = self.alarms(group).await?;
@@ -184,7 +182,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let failure = replica.failure.map(|failure| failure.to_string());
         let no_leader = "etcdserver: no leader".to_owned();
         let no_leader = replica.leader.is_none().then_some(no_leader);
-        Ok(Reply::new(StatusResponse {
+        Ok(Response::new(StatusResponse {
             header: self.gate.header(group, revision),
             version: ETCD_VERSION.to_owned(),
             db_size: bytes,
@@ -203,10 +201,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 
     /// Frees the compacted history of this replica now. The group is served meanwhile.
-    async fn defragment(
-        &self,
-        request: Request<DefragmentRequest>,
-    ) -> Result<Reply<DefragmentResponse>, Status> {
+    async fn defragment(&self, request: Request<DefragmentRequest>) -> Reply<DefragmentResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         self.catch_up(group).await?;
         let done = self
@@ -215,23 +210,20 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         done.await?;
         self.gate.backend().empty_log(group);
         let header = self.gate.header(group, 0);
-        Ok(Reply::new(DefragmentResponse { header }))
+        Ok(Response::new(DefragmentResponse { header }))
     }
 
-    async fn hash(&self, request: Request<HashRequest>) -> Result<Reply<HashResponse>, Status> {
+    async fn hash(&self, request: Request<HashRequest>) -> Reply<HashResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let Hash { hash, header, .. } = self.hash_at(group, 0).await?;
         let header = Some(header);
-        Ok(Reply::new(HashResponse { header, hash }))
+        Ok(Response::new(HashResponse { header, hash }))
     }
 
-    async fn hash_kv(
-        &self,
-        request: Request<HashKvRequest>,
-    ) -> Result<Reply<HashKvResponse>, Status> {
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Reply<HashKvResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let hash = self.hash_at(group, request.into_inner().revision).await?;
-        Ok(Reply::new(HashKvResponse {
+        Ok(Response::new(HashKvResponse {
             header: Some(hash.header),
             hash: hash.hash,
             compact_revision: if hash.compacted == 0 {
@@ -243,10 +235,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         }))
     }
 
-    async fn snapshot(
-        &self,
-        request: Request<SnapshotRequest>,
-    ) -> Result<Reply<Self::SnapshotStream>, Status> {
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
         let gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         // A replica without a quorum may have missed a change of the access rules. An etcd member has no other operator than root.
@@ -277,13 +266,10 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                 })
             }
         });
-        Ok(Reply::new(Box::pin(paced)))
+        Ok(Response::new(Box::pin(paced)))
     }
 
-    async fn move_leader(
-        &self,
-        request: Request<MoveLeaderRequest>,
-    ) -> Result<Reply<MoveLeaderResponse>, Status> {
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Reply<MoveLeaderResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let target = u32::try_from(request.into_inner().target_id).ok();
         let target = target.and_then(NodeId::new);
@@ -303,14 +289,11 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             Status::unavailable("etcdserver: request timed out, leader transfer took too long")
         })??;
         let header = self.gate.header(group, 0);
-        Ok(Reply::new(MoveLeaderResponse { header }))
+        Ok(Response::new(MoveLeaderResponse { header }))
     }
 
     /// No downgrade is ever under way, and an etcd 3.7 refuses any version but the one before.
-    async fn downgrade(
-        &self,
-        request: Request<DowngradeRequest>,
-    ) -> Result<Reply<DowngradeResponse>, Status> {
+    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Reply<DowngradeResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let action = DowngradeAction::try_from(request.action);
@@ -318,7 +301,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             == DowngradeAction::Cancel
         {
             let revision = self.gate.ask(group, move |machine| machine.revision(group));
-            return Ok(Reply::new(DowngradeResponse {
+            return Ok(Response::new(DowngradeResponse {
                 header: self.gate.header(group, revision.await?),
                 version: CLUSTER_VERSION.to_owned(),
             }));

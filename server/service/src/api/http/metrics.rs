@@ -111,7 +111,7 @@ impl Metrics {
             let groups = groups
                 .map(|groups| self.groups(&groups))
                 .unwrap_or_default();
-            *counted = Some((Instant::now(), [groups, self.cluster.registry(&self.node)]));
+            *counted = Some((Instant::now(), [groups, self.cluster.registry()]));
         }
         let (node, process) = (self.node(self.node.disk_space().await), process());
         let groups = counted.iter().flat_map(|(_, groups)| groups);

@@ -1,14 +1,12 @@
 //! The responses that the dispatcher gives in place of a service.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
-use axum::http::{Request, Response};
+use axum::http::Request;
 use multiraft_engine::types::GroupId;
 use tonic::Status;
-use tonic::body::Body;
-use tonic::codegen::BoxFuture;
 
+use super::Reply;
 use crate::admission::connection::OpenCall;
 use crate::admission::request_body::{RequestBody, read_message};
 use crate::methods::Method;
@@ -16,11 +14,11 @@ use crate::net::forward::Forwarder;
 
 /// The response to a peer's call, unless this node gives the call up.
 pub(super) fn hosted(
-    answer: BoxFuture<Response<Body>, Infallible>,
+    answer: Reply,
     forwarder: Arc<Forwarder>,
     group: GroupId,
     method: Method,
-) -> BoxFuture<Response<Body>, Infallible> {
+) -> Reply {
     Box::pin(async move {
         tokio::select! {
             biased;
@@ -36,7 +34,7 @@ pub(super) fn refused(
     method: Method,
     open: Arc<OpenCall>,
     status: Status,
-) -> BoxFuture<Response<Body>, Infallible> {
+) -> Reply {
     let body = axum::body::Body::new(request.into_body());
     Box::pin(async move {
         if !method.has_request_stream() {

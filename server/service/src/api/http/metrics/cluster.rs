@@ -14,31 +14,29 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use super::gauge;
-use crate::backup::{self, Shipper};
-use crate::cluster::Agent;
-use crate::groups::NodeParts;
+use crate::backup;
+use crate::operations::Operations;
 
 /// The source of these series.
 pub(crate) struct ClusterMetrics {
-    agent: Arc<Agent>,
-    shipper: Option<Arc<Shipper>>,
+    operations: Arc<Operations>,
     progress: Mutex<Progress>,
 }
 
 impl ClusterMetrics {
-    pub fn new(agent: Arc<Agent>, shipper: Option<Arc<Shipper>>) -> Self {
+    pub fn new(operations: Arc<Operations>) -> Self {
         Self {
-            agent,
-            shipper,
+            operations,
             progress: Mutex::default(),
         }
     }
 
     /// A node that is not enrolled has only the series of the backup.
-    pub(super) fn registry(&self, node: &NodeParts) -> Registry {
+    pub(super) fn registry(&self) -> Registry {
+        let node = &self.operations.node;
         let mut registry = Registry::with_prefix("multiraft");
         backup::register(
-            self.shipper.as_deref(),
+            self.operations.shipper.as_deref(),
             registry.sub_registry_with_prefix("backup"),
         );
         let Some(cluster) = node.gate.backend().catalog().cluster().copied() else {
@@ -49,13 +47,13 @@ impl ClusterMetrics {
             "The revision of this node's copy of the directory",
             gauge(cluster.revision),
         );
-        let age = self.agent.contact_age();
+        let age = self.operations.agent.contact_age();
         registry.register(
             "directory_contact_age_seconds",
             "Time since the directory's leader last answered this node; infinite if it has not since the node's start",
             ConstGauge::new(age.map_or(f64::INFINITY, |age| age.as_secs_f64())),
         );
-        let survey = self.agent.leader_survey();
+        let survey = self.operations.agent.leader_survey();
         let moves = survey.as_ref().map_or(&[][..], |survey| &survey.moves);
         let stall = self.progress.lock().longest_stall(moves, Instant::now());
         if let Some(survey) = survey {
