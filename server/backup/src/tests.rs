@@ -241,6 +241,10 @@ impl Bench {
 
     /// Imports a point as [`COPY`], through a file of etcd. Returns its keys.
     fn import(&self, plan: &Plan) -> Result<Vec<KeyValue>, Error> {
+        self.load(plan).map(|()| self.keys(COPY))
+    }
+
+    fn load(&self, plan: &Plan) -> Result<(), Error> {
         let (mut file, mut state) = (Vec::new(), Memory::default());
         self.archive
             .fetch(plan, &AtomicU64::new(0))?
@@ -259,7 +263,7 @@ impl Bench {
             .restore_group(COPY, BEGINNING.0, BEGINNING.1, &mut state)
             .unwrap();
         assert_eq!(self.machine.revision(COPY).unwrap(), plan.moment.revision);
-        Ok(self.keys(COPY))
+        Ok(())
     }
 
     fn restore(&self, point: Point) -> Result<Vec<KeyValue>, Error> {

@@ -42,7 +42,7 @@ fn with_secret() -> Bench {
 fn restored(bench: &Bench, point: Point) -> (bool, Time, bool) {
     let plan = bench.plan(point).unwrap();
     let snapshot = bench.archive.fetch(&plan, &AtomicU64::new(0)).unwrap();
-    bench.import(&plan).unwrap();
+    bench.load(&plan).unwrap();
     (
         bench.machine.is_open(COPY),
         snapshot.moment.time,

@@ -39,11 +39,13 @@ impl MemoryShares {
             Some(_) | None => size(bytes),
         };
         let limits = config.limits;
+        // Up to 2 GiB the other buffers leave slightly less than an eighth.
+        let spare = total / 8 - (4 << 20);
         let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
-            && total / 8 > DEFAULT_BUFFER_BYTES * 3 / 4;
+            && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
         Self {
             large_response: if has_spare {
-                size((total / 8).min(MOST_RESPONSE_BYTES))
+                size(spare.min(MOST_RESPONSE_BYTES))
             } else {
                 0
             },
@@ -91,7 +93,7 @@ mod tests {
             assert!(all.machine + buffers as u64 <= total, "{all:?}");
         }
         assert_eq!(shares(&config, None).clients, config.limits);
-        assert_eq!(shares(&config, Some(4 << 30)).large_response, 512 << 20);
+        assert_eq!(shares(&config, Some(4 << 30)).large_response, 508 << 20);
         config.limits.answer_bytes = 1 << 30;
         assert_eq!(shares(&config, Some(64 << 30)).large_response, 0);
         assert_eq!(

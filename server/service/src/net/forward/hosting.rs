@@ -211,15 +211,13 @@ impl Forwarder {
         checked.map_err(|error| Status::unauthenticated(error.to_string()))?;
         let certificate = chain.first().map(|own| ClientCertificate::read(own));
         if let Some(certificate) = certificate.clone() {
-            let mut verified = self.verified.lock();
-            verified.bytes += sent.iter().map(HeaderValue::len).sum::<usize>();
+            let mut cache = self.verified.lock();
+            cache.bytes += sent.iter().map(HeaderValue::len).sum::<usize>();
             // Copies: a header would keep the tunnel's whole receive buffer.
             let sent = sent
                 .iter()
                 .flat_map(|value| HeaderValue::from_bytes(value.as_bytes()));
-            verified
-                .chains(&verifier)
-                .insert(sent.collect(), certificate);
+            cache.chains(&verifier).insert(sent.collect(), certificate);
         }
         Ok(certificate)
     }
