@@ -73,8 +73,9 @@ type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 
 /// A request to a shard that has no response and can wait for a tick.
 enum Chore {
-    ShortenLog(u64),
-    Discard,
+    ShortenLog(GroupId, u64),
+    Discard(GroupId),
+    PeerUp(NodeId),
 }
 
 /// Told of connections on the transport's threads: must not block.
@@ -121,7 +122,7 @@ struct Inner<M: StateMachine> {
     places: Places,
     worked: Vec<Worked>,
     /// For each shard, what it does at its next tick.
-    chores: Vec<Mutex<Vec<(GroupId, Chore)>>>,
+    chores: Vec<Mutex<Vec<Chore>>>,
     appliers: Vec<ApplyStage<M>>,
     /// Work on snapshots, of all shards.
     snapshot_tasks: TaskQueue<Work>,
@@ -291,7 +292,7 @@ impl<M: StateMachine> Host<M> {
 
     /// Asks for [`Shard::shorten_log`]. A group that is moving to another shard ignores the request.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
-        self.add_chore(group, Chore::ShortenLog(kept));
+        self.add_chore(group, Chore::ShortenLog(group, kept));
     }
 
     /// The node's budget for entries that only lagging peers need.
@@ -305,12 +306,12 @@ impl<M: StateMachine> Host<M> {
     /// Only for a group that is deleted on all its nodes, or that has long removed this one. Otherwise the group loses a copy
     /// that it counts on.
     pub fn discard(&self, group: GroupId) {
-        self.add_chore(group, Chore::Discard);
+        self.add_chore(group, Chore::Discard(group));
     }
 
     fn add_chore(&self, group: GroupId, chore: Chore) {
         let chores = &self.inner.chores[self.inner.shard_of(group)];
-        chores.lock().push((group, chore));
+        chores.lock().push(chore);
     }
 
     /// For how long each shard and its apply stage have worked since the start.

@@ -5,7 +5,7 @@ use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{GroupConfig, LeaveRequest};
 
-use crate::support::cli::{multiraft, until};
+use crate::support::cli::{add, multiraft, until};
 use crate::support::load::{put_soon, read};
 use crate::support::pages::{page, until_page};
 use crate::support::watching::Watcher;
@@ -166,4 +166,24 @@ async fn a_second_process_that_has_the_connections_does_not_replace_a_live_membe
     );
     second.kill();
     assert_eq!(read(&cluster.nodes[0], 1).await["l"], "v");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wiped_sole_founder_returns_to_a_group_that_has_grown_and_quiesced() {
+    let mut cluster = Cluster::start(3);
+    cluster.bootstrap_on(&[1], 1..=1).await;
+    for new in &cluster.nodes[1..] {
+        add(&[&cluster.nodes[0]], 1, new, "member");
+    }
+    cluster.nodes[0].kill();
+    put_soon(&cluster.nodes[1], 1, "k", "v").await;
+    for node in &cluster.nodes[1..] {
+        until_page(node, "/metrics", "multiraft_groups_resting 1").await;
+    }
+    std::fs::remove_dir_all(&cluster.nodes[0].data_dir).unwrap();
+    cluster.nodes[0].start();
+    cluster.bootstrap_on(&[1], 1..=1).await;
+    cluster.nodes[0].until_logged("the group counts this replica again");
+    cluster.nodes[1].kill();
+    assert_eq!(read(&cluster.nodes[0], 1).await["k"], "v");
 }

@@ -2,7 +2,8 @@
 //!
 //! A peer keeps the first process that connects. That alone does not protect a live member: 1. a second process starts with its
 //! id and an empty disk; 2. the leader restarts, and the second process connects first; 3. it replaces the member. A process
-//! therefore dials a member's recorded address before it asks to replace that member.
+//! therefore dials a member's recorded address before it asks to replace that member. After any evidence, the dial must
+//! reach the process itself: a silent address may be that of a member that restarts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 use multiraft_engine::traits::PeerAddress;
 use parking_lot::Mutex;
 
+use crate::error::Error;
 use crate::handshake;
 use crate::link::Common;
 use crate::links::Links;
@@ -62,7 +64,8 @@ pub(crate) fn is_ruled_out(common: &Arc<Common>, links: &Links, address: &PeerAd
     match dials.get_mut(address) {
         Some(Dial::Running) => return false,
         Some(Dial::Ended { is_clear, read }) => {
-            if read.get_or_insert_with(Instant::now).elapsed() < lifetime(common) {
+            let age = read.get_or_insert_with(Instant::now).elapsed();
+            if age < lifetime(common) {
                 return *is_clear && !is_seen(common);
             }
         }
@@ -74,8 +77,12 @@ pub(crate) fn is_ruled_out(common: &Arc<Common>, links: &Links, address: &PeerAd
     links.spawn(async move {
         let dial = handshake::connect_to_any(&common, &address);
         // The handshake notes the evidence.
-        drop(tokio::time::timeout(common.config.handshake_timeout, dial).await);
-        let (is_clear, read) = (!is_seen(&common), None);
+        let dialled = tokio::time::timeout(common.config.handshake_timeout, dial).await;
+        let is_own = matches!(dialled, Ok(Err(Error::Duplicate(_)))) && !is_seen(&common);
+        let (is_clear, read) = (is_own || common.admission.twin.seen.lock().is_none(), None);
+        if !is_clear && !is_seen(&common) {
+            tracing::warn!(%address, "the member at this address may only be restarting: call Join to replace it");
+        }
         let dials = &common.admission.twin.dials;
         dials.lock().insert(address, Dial::Ended { is_clear, read });
     });

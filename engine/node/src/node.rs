@@ -300,7 +300,7 @@ impl<M: StateMachine> Node<M> {
     /// repeat it at each start.
     ///
     /// A node that has lost its directory rejoins after this call, once the other voters have a quorum. Reads fail until
-    /// it votes again. Acknowledged commands can be lost if wiped nodes form a majority, alone or with members that have
+    /// it votes again. Acknowledged commands can be lost if wiped nodes form a majority of `members`, alone or with members that have
     /// been absent since those nodes were added.
     ///
     /// # Errors

@@ -122,6 +122,11 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         if let Some(inner) = self.0.upgrade() {
             let connections = &inner.parts.connections;
             connections.on_connection(node, address, kind, state);
+            if (kind, state) == (ConnectionKind::Messages, ConnectionState::Established) {
+                for chores in &inner.chores {
+                    chores.lock().push(super::Chore::PeerUp(node));
+                }
+            }
         }
     }
 

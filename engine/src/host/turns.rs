@@ -135,10 +135,11 @@ impl<M: StateMachine> Inner<M> {
     }
 
     fn on_tick(&self, at: usize, running: &mut Running<M>, stall: &mut Stall) {
-        for (group, chore) in std::mem::take(&mut *self.chores[at].lock()) {
+        for chore in std::mem::take(&mut *self.chores[at].lock()) {
             match chore {
-                Chore::ShortenLog(kept) => running.shard.shorten_log(group, kept),
-                Chore::Discard => running.shard.discard(group),
+                Chore::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
+                Chore::Discard(group) => running.shard.discard(group),
+                Chore::PeerUp(node) => running.shard.on_peer_up(node),
             }
         }
         self.check_stall(at, running.shard.log_wait_ticks(), stall);

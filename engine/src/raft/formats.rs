@@ -127,6 +127,7 @@ impl Group {
         // One that cannot apply would not see that it is logged, and ask for ever.
         applies
             && is_recorded
+            && !self.holds_format
             && !self.is_stateless()
             && self.membership.formats.of(self.node) != self.format
     }

@@ -247,7 +247,25 @@ impl Group {
         let next = self.membership.changed(&change, self.log.last().next());
         next.map_err(JoinRefusal::from)?;
         self.log_change(&change);
+        if let (Role::Leader(leader), [Change::Remove(_)]) = (&mut self.role, &change.changes[..]) {
+            leader.returning = Some(Box::new(request.clone()));
+        }
         Ok(())
+    }
+
+    /// Adds a wiped node as soon as its former incarnation is removed. If it were wiped again in between, it would count as
+    /// a member that has left.
+    pub(super) fn readmit(&mut self) {
+        let Role::Leader(leader) = &mut self.role else {
+            return;
+        };
+        let is_applied = leader.pending_conf_change <= self.log.applied();
+        if let Some(request) = leader.returning.take_if(|_| is_applied)
+            && !self.configuration.contains(request.node)
+            && let Err(reason) = self.admit(&request)
+        {
+            self.send(request.node, Message::JoinRefused(reason));
+        }
     }
 
     /// `None`: there is nothing to do, or not yet.

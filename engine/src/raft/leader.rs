@@ -10,7 +10,7 @@ use litemap::LiteMap;
 use super::conf_change::ConfChange;
 use super::effects::{Refusal, Source};
 use super::joining::Round;
-use super::message::Message;
+use super::message::{JoinRequest, Message};
 use super::progress::{Progress, Wanted};
 use super::quorum::{VoteResult, joint_vote};
 use super::read_index::{ReadMode, ReadRounds};
@@ -36,6 +36,8 @@ pub struct Leader {
     pub(super) past_ends: [Index; 2],
     /// Nodes that want a vote.
     pub(super) rounds: BTreeMap<NodeId, Round>,
+    /// The request of a wiped node whose former incarnation is being removed.
+    pub(super) returning: Option<Box<JoinRequest>>,
     /// At least the index of every configuration change in the log that is not applied.
     pub(super) pending_conf_change: Index,
     /// Who is left of a group that has lost its quorum, until the others are removed.
@@ -172,6 +174,7 @@ impl Group {
             met: LiteMap::new(),
             past_ends: [Index::ZERO; 2],
             rounds: BTreeMap::new(),
+            returning: None,
             // There may be a change anywhere in the log: wait until all of it is applied, and the empty
             // entry of our own term, without which an earlier leader's change could still win.
             pending_conf_change: last.next(),

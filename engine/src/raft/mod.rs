@@ -104,6 +104,7 @@ struct PendingWrite {
 
 /// One replica of one Raft group.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Group {
     id: GroupId,
     node: NodeId,
@@ -148,6 +149,10 @@ pub struct Group {
     silence: u32,
     /// Ticks since it asked whether the group counts it.
     doubt: u32,
+    /// Its log was empty when this process started it.
+    began_empty: bool,
+    /// It logs no format: see [`Self::hold_format`].
+    holds_format: bool,
     now: Moment,
     /// What the newest message of forwarded proposals counts for.
     forwarding: usize,
@@ -200,6 +205,7 @@ impl Group {
         } else {
             log.await_state();
         }
+        let began_empty = log.last() == Index::ZERO;
         let mut group = Self {
             id: stored.group,
             node: own.node,
@@ -238,6 +244,8 @@ impl Group {
             },
             silence: 0,
             doubt: 0,
+            began_empty,
+            holds_format: false,
             now: Moment::UNKNOWN,
             forwarding: 0,
             room: Room::Free,
@@ -455,6 +463,7 @@ impl Group {
             leader.give_back_room(index);
         }
         self.maybe_leave_joint();
+        self.readmit();
         self.shrink();
     }
 

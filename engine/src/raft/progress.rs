@@ -45,6 +45,8 @@ enum Reach {
     Open,
     /// Something did not leave this node, or may be lost, and no word came since.
     CutOff,
+    /// The same, but its node has connected since.
+    Reconnected,
 }
 
 /// The leader's view of one peer's log.
@@ -178,7 +180,16 @@ impl Progress {
 
     /// Whether something did not get to it, and no word came since.
     pub fn is_cut_off(&self) -> bool {
+        self.reach != Reach::Open
+    }
+
+    /// Whether it is cut off, and its node has not connected since.
+    pub(super) fn is_away(&self) -> bool {
         self.reach == Reach::CutOff
+    }
+
+    pub(super) fn on_reconnected(&mut self) {
+        self.reach = Reach::Reconnected;
     }
 
     /// Whether it can be reached, and holds the log up to `end`.

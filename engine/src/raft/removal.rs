@@ -117,7 +117,8 @@ impl Group {
 
     /// A member has applied a configuration without us, and everything up to `applied`.
     pub(super) fn on_removed(&mut self, from: NodeId, membership: &Membership, applied: Index) {
-        if self.leader != Some(from) && !self.known_others().contains(&from) {
+        let is_known = self.leader == Some(from) || self.known_others().contains(&from);
+        if !is_known && !self.was_founded_before(membership) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
         }
         let is_old = if self.is_stranger() || self.is_amnesiac() {

@@ -19,6 +19,7 @@
 //! - A node loses its power: the transport tells within seconds (its `silence_timeout`). Until then the node counts as there, also
 //!   where a change of the membership depends on it; in a group that does not rest it counts for an election timeout only.
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
+//!   A wiped one may know no present member, so the leader also wakes when its node connects.
 //! - A member is removed, and the append that says so is lost: the leader wakes it, and it asks.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
 //! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
@@ -118,6 +119,22 @@ impl Group {
         }
     }
 
+    /// Whether this leader takes the node for absent.
+    pub(crate) fn misses(&self, node: NodeId) -> bool {
+        self.progress()
+            .any(|(id, peer)| id == node && peer.is_away())
+    }
+
+    /// The node of an absent peer has connected: the leader sends heartbeats until its replica responds.
+    pub(crate) fn on_peer_up(&mut self, node: NodeId) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(peer) = leader.peers.get_mut(&node)
+        {
+            peer.on_reconnected();
+            self.wake(None);
+        }
+    }
+
     /// This node serves nothing any more, though its connections live. Its followers have to look for another leader,
     /// and its leader must not count on it for the rest of a rest.
     pub fn last_call(&self) -> Vec<Envelope> {
@@ -186,7 +203,7 @@ impl Group {
         // missed a message, and be there: then it answers a heartbeat.
         let is_calm = self.calm >= self.limits.election_ticks;
         let is_away =
-            |id, peer: &Progress| is_calm && peer.is_cut_off() && self.configuration.may_lead(id);
+            |id, peer: &Progress| is_calm && peer.is_away() && self.configuration.may_lead(id);
         let rests = |(&id, peer)| answers(id, peer) || is_away(id, peer);
         let speaks =
             |id| Some(id == self.node || leader.peers.get(&id).is_some_and(|p| answers(id, p)));

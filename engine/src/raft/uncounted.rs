@@ -9,7 +9,7 @@
 //! Earlier releases ignore a `Removed` whose membership contains them.
 
 use super::membership::{Member, MemberRole, Membership};
-use super::{Group, Role};
+use super::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
 /// Election timeouts between the questions of a replica that has a leader, but no recorded incarnation.
@@ -47,13 +47,29 @@ impl Group {
         if told.was_founded_without(&self.membership) {
             place.address = named.address.clone();
         }
-        // A learner logs its format when it has the state. One without a format lost its disk on the way to its vote.
+        // A learner without a format lost its disk on the way to its vote.
         let is_unfinished =
             place.role == MemberRole::Learner && told.formats.of(self.node) < self.format;
         if is_unfinished && named.role == MemberRole::Voter {
             place.role = MemberRole::Voter;
         }
         Some(place)
+    }
+
+    /// A rejoining replica logs its format only when it has its role. Its next incarnation can then tell it from an observer.
+    pub(crate) fn hold_format(&mut self, holds: bool) {
+        self.holds_format = holds;
+    }
+
+    /// Whether a stranger's membership shows that an earlier incarnation got this replica's founding call.
+    ///
+    /// Otherwise: 1. one node founds a group, and two join; 2. it is wiped, and leads the group again alone; 3. it never hears
+    /// the others. A replica that has kept its entries through a restart is left to an operator.
+    pub(super) fn was_founded_before(&self, told: &Membership) -> bool {
+        self.began_empty
+            && self.limits.joins == Joins::Open
+            && told.shares_founders_with(&self.membership)
+            && told.disowns(self.node, self.incarnation)
     }
 
     /// Ends a campaign or a leadership that began before the replica knew.

@@ -10,7 +10,7 @@ use super::replica::Replica;
 use super::run_queue::Step;
 use super::turn::Turn;
 use crate::raft::effects::Input;
-use crate::types::GroupId;
+use crate::types::{GroupId, NodeId};
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
@@ -19,6 +19,8 @@ pub(super) struct Clocks {
     awake: FxHashSet<GroupId>,
     /// The timers of the others. A timer outlives a rest that ends early, and serves the next one.
     rests: BTreeSet<(u64, GroupId)>,
+    /// Nodes that have connected, and the ticks in which their leaders wake.
+    connected: Vec<(u64, NodeId)>,
 }
 
 /// What the shard's clocks know of one replica.
@@ -150,7 +152,31 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
+    /// A node has connected. The news waits for a whole tick, because the end of its last connection may be in the mailbox.
+    pub(crate) fn on_peer_up(&mut self, node: NodeId) {
+        self.turn.clocks.connected.push((self.turn.ticks + 2, node));
+    }
+
+    fn wake_for_connected(&mut self) {
+        let Self { groups, turn, .. } = self;
+        let due = turn
+            .clocks
+            .connected
+            .extract_if(.., |(tick, _)| *tick <= turn.ticks);
+        for (_, node) in due.collect::<Vec<_>>() {
+            for (_, replica) in groups
+                .iter_mut()
+                .filter(|(_, replica)| replica.raft.misses(node))
+            {
+                replica.catch_up(turn.ticks);
+                replica.raft.on_peer_up(node);
+                replica.touch(turn);
+            }
+        }
+    }
+
     pub(super) fn on_tick(&mut self) {
+        self.wake_for_connected();
         let Self { groups, turn, .. } = self;
         turn.ticks += 1;
         for (until, group) in turn.clocks.take_rested(turn.ticks) {

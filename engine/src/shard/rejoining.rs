@@ -42,6 +42,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.changing().rejoins_as = Some(place.clone());
+        self.raft.hold_format(true);
         self.stop_serving(turn, GroupError::uncounted());
         turn.tell(GroupEvent::MembershipChanged {
             group: self.group,
@@ -105,6 +106,7 @@ impl<P, R> Replica<P, R> {
     /// A call of Leave has waited until now, because the leader ignores the request of an uncounted replica.
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.changing().rejoins_as = None;
+        self.raft.hold_format(false);
         if !self.changing().leavers.is_empty() {
             self.step(turn, Input::Wish(Some(Wish::Leave)));
             turn.out.wants_turn = true;
@@ -118,13 +120,15 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// The recorded address of the member that this message of the last turn asks to replace.
+    /// The recorded address of the member that this message of the last turn asks to replace, without a call of Join.
     pub(crate) fn displaced_by(&self, envelope: &Envelope) -> Option<&PeerAddress> {
         if !matches!(envelope.message, Message::Join(_)) {
             return None;
         }
         let replica = self.groups.get(&envelope.group)?;
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
-        (replica.rejoins_as().is_some() && replica.raft.is_joining()).then_some(&recorded.address)
+        let is_unattended = replica
+            .is_changing(|changing| changing.rejoins_as.is_some() && changing.joiners.is_empty());
+        (is_unattended && replica.raft.is_joining()).then_some(&recorded.address)
     }
 }

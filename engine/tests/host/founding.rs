@@ -55,9 +55,9 @@ fn the_founding_call_is_taken_after_any_change_and_another_group_is_not() {
     let mut founder = Driven::new(Config::new(id(1)));
     assert!(takes(&mut founder, voters([1, 2, 3])));
     let present = moved(voters([1, 2, 4, 5]), 77);
-    let mut founded = founder.status().remove(0).membership;
-    founded.members.clone_from(&present.members);
-    let mut nodes = [founded, present.clone()].map(restarted);
+    let mut stored = founder.status().remove(0).membership;
+    stored.members.clone_from(&present.members);
+    let mut nodes = [stored, present.clone()].map(restarted);
     let mut demoted = voters([1, 2, 3]);
     demoted.members.get_mut(&id(3)).unwrap().role = MemberRole::Learner;
     for (call, with_and_without_founders) in [

@@ -73,6 +73,7 @@ fn every_rule_holds_under_every_fault() {
 fn a_wiped_node_that_is_bootstrapped_again_returns_without_an_operator() {
     let options = Options {
         ticks: 2_000,
+        groups: Some(1),
         faults: FaultSet::of(&[Fault::Wipe, Fault::Crash, Fault::Partition, Fault::Delay]),
         ..Options::default()
     };

@@ -94,6 +94,11 @@ impl Membership {
         founders.is_some_and(|founders| founders != Digests::of(&call.members))
     }
 
+    /// Whether both are known to have the same founding call.
+    pub(in crate::raft) fn shares_founders_with(&self, other: &Self) -> bool {
+        self.formats.founders.0.is_some() && self.formats.founders.0 == other.formats.founders.0
+    }
+
     /// Whether a bootstrap with the members of `call` names this group, and asks for no change.
     pub(crate) fn is_repeated_by(&self, call: &Self) -> bool {
         if self.members == call.members {

@@ -41,8 +41,8 @@ impl Note {
         let mut records = (0..count).map_while(|_| take_member(&mut records).ok());
         let (first, mut content) = records.next()?;
         for (_, next) in records.take_while(|(id, _)| *id == first) {
-            if let Some(host) = content.address.host.strip_prefix(self.prefix()) {
-                content.address.host = host.to_owned();
+            if content.address.host.starts_with(self.prefix()) {
+                content.address.host.drain(..self.prefix().len());
                 return Some(content);
             }
             content = next;

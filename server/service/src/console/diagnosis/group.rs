@@ -18,7 +18,7 @@ use super::{
 use crate::config::{is_at_quota, is_near_quota};
 use crate::console::directory::Directory;
 
-const REJOINS: &str = "Wait: the replica rejoins when the other voters have a quorum, and no other process has its node's id. A member of `multiraft etcd` must be removed and added again.";
+const REJOINS: &str = "The replica rejoins when the other voters have a quorum, and no other process has its node's id. If too few voters have kept their data, see `multiraft group recover-quorum --help`. A member of `multiraft etcd` must be removed and added again.";
 
 fn is_uncounted(status: &GroupStatus) -> bool {
     status.failure.ends_with(GroupError::UNCOUNTED)

@@ -60,7 +60,7 @@ impl Readiness {
             unadmitted.find(|(_, replica)| self.waits_for(*replica, doubts.has_admitted))?;
         Some(format!(
             "NOT_ADMITTED: no leader of group {group} has admitted this replica: check that the other members run this release, \
-             and that no other process has this node's id\n"
+             that no other process has this node's id, and that no directory has bound the id to a former disk\n"
         ))
     }
 
