@@ -99,7 +99,7 @@ pub struct SnapshotLimits {
     /// is a file whose sender has gone: that is deleted in favour of the new one. One peer is served on half as many
     /// connections, at least two.
     pub parallel_receives: usize,
-    /// A partial file that did not grow for so long is deleted; default 30 s, and not less than
+    /// A partial file that did not grow for so long is deleted; default 2 minutes, and not less than
     /// `stall_timeout`, so that a sender that still tries finds it.
     pub partial_retention: Duration,
     /// Bytes a second of all transfers from here together; default 0, no limit.
@@ -123,7 +123,7 @@ impl Default for SnapshotLimits {
             parallel_sends: 4,
             queued_sends: 1024,
             parallel_receives: 16,
-            partial_retention: Duration::from_secs(30),
+            partial_retention: Duration::from_secs(120),
             bytes_per_second: 0,
             stall_timeout: Duration::from_secs(30),
             finish_timeout: Duration::from_secs(600),

@@ -523,6 +523,7 @@ async fn bind_transport(
         client_address: Some(clients),
         snapshots: SnapshotLimits {
             bytes_per_second: config.snapshot_rate,
+            partial_retention: SnapshotLimits::default().stall_timeout,
             ..SnapshotLimits::default()
         },
         ..multiraft_transport::Config::new(config.cluster_id, config.node, log.incarnation())
