@@ -33,14 +33,14 @@ fn settings(dir: &str) -> Settings {
 }
 
 async fn run(seed: u64, witnesses: u32, faults: &[Fault]) {
-    let choice = Choice {
-        faults: faults.to_vec(),
-        rounds: 1,
-        witnesses: Some(witnesses),
-    };
-    let plan = Plan::draw(seed, &choice);
-    // A history lasts a fixed time, so a stalled machine may leave too little to check. Each history must be sound.
-    for _ in 0..ATTEMPTS {
+    // A round lasts a fixed time, so a slow machine needs more of them. Each history must be sound.
+    for attempt in 0..ATTEMPTS {
+        let choice = Choice {
+            faults: faults.to_vec(),
+            rounds: 1 << attempt,
+            witnesses: Some(witnesses),
+        };
+        let plan = Plan::draw(seed, &choice);
         let outcome = cluster::run(&plan, &settings("cluster")).await.unwrap();
         let problems = outcome.problems.join("\n");
         let dir = outcome.dir.display();

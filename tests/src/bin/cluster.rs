@@ -279,8 +279,8 @@ fn add(
     let heals = if outcome.recoveries.is_empty() {
         String::new()
     } else {
-        let (works, last) = (list(&outcome.recoveries), list(&outcome.stragglers));
-        format!("; after the heals: works in {works} s, last straggler {last} s")
+        let (works, slowest) = (list(&outcome.recoveries), list(&outcome.stragglers));
+        format!("; after the heals: works in {works} s, last straggler {slowest} s")
     };
     println!(
         "seed {seed}: {} answered, {} refused, {} unknown{heals}: {}",

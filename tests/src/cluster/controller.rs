@@ -121,7 +121,7 @@ pub(super) async fn live(
         rng: SmallRng::from_rng(&mut *cluster.rng.lock()),
     };
     let mut watching = watch_all(cluster, move |node, event| {
-        view.lock().on_event(node, event)
+        view.lock().on_event(node, event);
     });
     let mut result = supervise(cluster, Box::pin(controller.found())).await;
     if result.is_ok() {

@@ -4,7 +4,7 @@ use super::Keys;
 
 impl Keys {
     /// Panics unless each history is ordered and swept, and the totals are those of the changes.
-    pub fn check_invariants(&self, revision: i64, swept: i64) {
+    pub(crate) fn check_invariants(&self, revision: i64, swept: i64) {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {
             assert!(key.modified.main <= revision, "from the future: {key:?}");
