@@ -112,10 +112,7 @@ async fn writes_at_a_witness_and_at_a_former_member_are_applied_once() {
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
-    let mut cluster = Secure::start();
-    let certs = Path::new(&cluster.certs).to_owned();
+fn sign_clients(cluster: &Secure) {
     let sign = ["certs", "client", "--dir", &cluster.certs, "--name"];
     let hosts: Vec<_> = (0..900)
         .map(|n| format!("--host=h{n:048}.example.com"))
@@ -132,6 +129,13 @@ async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
     ] {
         done(&[&sign[..], name].concat());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_call_has_the_rights_of_its_client_on_both_nodes() {
+    let mut cluster = Secure::start();
+    let certs = Path::new(&cluster.certs).to_owned();
+    sign_clients(&cluster);
     for (node, client) in cluster.nodes.iter_mut().zip(["far", "far", "near"]) {
         node.kill();
         node.arguments.push(format!("--client={client}"));
