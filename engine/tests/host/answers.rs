@@ -429,10 +429,10 @@ fn a_request_to_join_does_not_outlive_the_next_life() {
         }))
     };
     say(&mut node, 11, join(11));
-    assert!(incarnations(&mut node).contains_key(&id(2)), "it speaks");
+    assert_eq!(incarnations(&mut node)[&id(2)], 22, "it speaks");
     ticks(&mut node, 20);
     say(&mut node, 33, join(33));
-    assert!(!incarnations(&mut node).contains_key(&id(2)), "it is gone");
+    assert_eq!(incarnations(&mut node)[&id(2)], 33, "it is replaced");
 }
 
 #[test]

@@ -226,7 +226,8 @@ impl World {
             let present = &status.membership;
             let is_attended = |id: NodeId| {
                 let mut own = replicas.iter().filter(|(at, _)| self.nodes[*at].id == id);
-                !own.any(|(_, status)| self.is_unattended(id, status))
+                !self.will_be_unattended(id, status.group)
+                    && !own.any(|(_, status)| self.is_unattended(id, status))
             };
             // Voters first: the last one with data cannot become anything else before.
             let is_wrong = |(id, m): &(&NodeId, &Member)| {

@@ -79,6 +79,13 @@ impl World {
             && (is_bootstrapped || is_returning)
     }
 
+    /// The same while its node is down.
+    pub(super) fn will_be_unattended(&self, id: NodeId, group: GroupId) -> bool {
+        self.nodes[id.get() as usize - 1].process.is_none()
+            && self.begins_again.contains(&(group, id))
+            && self.invariants.wipes(id) % 2 == 1
+    }
+
     /// A member whose disk was replaced since the group admitted it.
     pub(super) fn forgotten_member(&self, membership: &Membership) -> Option<NodeId> {
         let is_other = |(id, known): &(&NodeId, &u64)| {
