@@ -1,29 +1,47 @@
-//! One write for all that a connection's task produces in one poll.
+//! One write for all responses of a connection that are ready.
 //!
-//! The `h2` library flushes after each DATA frame of a KiB or more. A response of 2 KiB would take three system calls and three
-//! packets, and its watch event two more.
+//! The `h2` library flushes after each DATA frame of a KiB or more, so a response of 2 KiB would take three system calls.
+//! Each response also wakes the connection's task, which runs next, so a hundred responses would take a hundred. A write
+//! therefore waits until the tasks that are ready have run.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker, ready};
 
 use bytes::{Buf, BytesMut};
+use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::yield_now;
 
 /// A write waits while this many bytes are buffered.
 const MOST_BYTES: usize = 32 << 10;
 const FIRST_BYTES: usize = 8 << 10;
 
-/// A stream whose flushes take effect at the end of each poll of [`Self::drive`].
+/// A stream whose flushes take effect in [`Self::drive`].
 pub(super) struct Corked<S>(Arc<Mutex<Shared<S>>>);
 
 struct Shared<S> {
     stream: S,
     /// An idle connection keeps no buffer.
     buffer: BytesMut,
+}
+
+/// The time until the tasks that are ready have run. It has its own waker, because responses wake the writer earlier.
+#[derive(Default)]
+struct Round {
+    is_over: AtomicBool,
+    writer: AtomicWaker,
+}
+
+impl Wake for Round {
+    fn wake(self: Arc<Self>) {
+        self.is_over.store(true, Ordering::Release);
+        self.writer.wake();
+    }
 }
 
 impl<S: AsyncWrite + Unpin> Shared<S> {
@@ -49,9 +67,24 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
 
     /// Polls the stream's user until it ends or a write fails. A user that needs its last bytes delivered shuts the stream down.
     pub fn drive(self, mut user: impl Future<Output = ()> + Unpin) -> impl Future<Output = ()> {
+        let (round, mut has_begun) = (Arc::<Round>::default(), false);
         poll_fn(move |cx| {
             let polled = Pin::new(&mut user).poll(cx);
-            if let Poll::Ready(Err(error)) = self.0.lock().poll_drain(cx) {
+            let mut shared = self.0.lock();
+            if polled.is_pending() && !shared.buffer.is_empty() {
+                round.writer.register(cx.waker());
+                if !std::mem::replace(&mut has_begun, true) {
+                    round.is_over.store(false, Ordering::Release);
+                    let waker = Waker::from(Arc::clone(&round));
+                    _ = pin!(yield_now()).poll(&mut Context::from_waker(&waker));
+                }
+                if !round.is_over.load(Ordering::Acquire) {
+                    return Poll::Pending;
+                }
+            }
+            let drained = shared.poll_drain(cx);
+            has_begun &= !shared.buffer.is_empty();
+            if let Poll::Ready(Err(error)) = drained {
                 tracing::debug!(%error, "a write to a client has failed");
                 return Poll::Ready(());
             }
@@ -106,20 +139,31 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn flushes_take_effect_together_at_the_end_of_a_poll() {
-        let (mut stream, cork) = Corked::pair(Vec::new());
-        let user = async {
-            for part in [b"head", b"body"] {
-                stream.write_all(part).await.unwrap();
+    #[tokio::test] // one thread: tasks run in the order in which they became ready
+    async fn flushes_take_effect_together_after_all_tasks_that_are_ready() {
+        let (near, mut far) = duplex(1000);
+        let (mut stream, cork) = Corked::pair(near);
+        let shared = Arc::clone(&cork.0);
+        let (responses, mut ready) = tokio::sync::mpsc::unbounded_channel::<u8>();
+        tokio::spawn(cork.drive(Box::pin(async move {
+            while let Some(response) = ready.recv().await {
+                stream.write_all(&[response]).await.unwrap();
                 stream.flush().await.unwrap();
-                assert_eq!(stream.0.lock().stream, b"");
             }
-            tokio::task::yield_now().await;
-            assert_eq!(stream.0.lock().stream, b"headbody");
-            assert_eq!(stream.0.lock().buffer.capacity(), 0);
-        };
-        cork.drive(Box::pin(user)).await;
+        })));
+        for _ in 0..3 {
+            let (responses, shared) = (responses.clone(), Arc::clone(&shared));
+            responses.send(1).unwrap();
+            let second = tokio::spawn(async move {
+                assert_eq!(shared.lock().buffer[..], [1]);
+                responses.send(2).unwrap();
+            });
+            let mut received = [0; 8];
+            let length = far.read(&mut received).await.unwrap();
+            second.await.unwrap();
+            assert_eq!(received[..length], [1, 2]);
+        }
+        assert_eq!(shared.lock().buffer.capacity(), 0);
     }
 
     #[tokio::test]

@@ -30,7 +30,6 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::authority::Escaper;
 use super::door::{Accepted, Door, Doors, Io, accept};
-use super::socket::Socket;
 use crate::access::certificate::ClientCertificate;
 use crate::access::chain::without_unrelated;
 use crate::access::tls::{Certificates, handshake_failure};
@@ -237,10 +236,7 @@ impl Listener {
         let greeting = async move {
             let is_throttled = timeout(time, paid).await?;
             timeout(time, door.detect_scheme(&stream)).await??;
-            let (stream, tls) = (
-                Box::new(Socket::new(stream)),
-                tls.filter(|_| !door.is_plain),
-            );
+            let (stream, tls) = (Box::new(stream), tls.filter(|_| !door.is_plain));
             let mut connection = timeout(time, greet(stream, from, tls, is_throttled)).await??;
             if door.is_plain {
                 connection.certificate = Some(ClientCertificate::nameless());

@@ -9,4 +9,3 @@ mod gateway;
 pub(crate) mod group_ports;
 pub(crate) mod listener;
 pub(crate) mod metrics_port;
-mod socket;
