@@ -11,4 +11,6 @@ mod recorder;
 mod simulation;
 
 pub use check::check_state_machine;
+#[doc(hidden)]
+pub use process::Process;
 pub use simulation::{Failure, Report, Rule, Simulation, simulate};

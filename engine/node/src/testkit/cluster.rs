@@ -6,21 +6,26 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use multiraft_engine::config::Config;
 use multiraft_engine::events::{GroupEvent, SnapshotEvent};
 use multiraft_engine::raft::message::{Envelope, Message};
-use multiraft_engine::shard::ShardInput;
+use multiraft_engine::shard::{ApplyTask, ShardInput};
 use multiraft_engine::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_logdb::sim::SimDisk;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::oracle::{Oracle, Replica};
-use super::process::{Client, Disks, INCARNATION, Process};
+use super::process::{Disks, Process};
+use super::recorder::Recorder;
 use super::simulation::{Report, Rule, Simulation, Violation};
 use crate::node::membership;
 
+/// Disks are never replaced.
+const INCARNATION: u64 = 1;
 const TICK: Duration = Duration::from_millis(100);
 /// Turns of each process in a tick.
 const TURNS: u32 = 4;
@@ -30,6 +35,18 @@ const ON_TIME_TICKS: u32 = 5;
 const CALM_TICKS: u32 = 40;
 /// Ticks in which all replicas must catch up after the last fault.
 const RECOVERY_TICKS: u32 = 3_000;
+
+/// A client that waits for the output of this command.
+type Client = (GroupId, Bytes);
+
+/// A process, and the work that its stages have not done yet.
+struct Running<M: StateMachine> {
+    process: Process<Recorder<M>, Client, ()>,
+    apply_tasks: Vec<ApplyTask<Client>>,
+    snapshot_tasks: Vec<SnapshotTask>,
+    /// The groups that it leads, and since which tick.
+    leading: BTreeMap<GroupId, u32>,
+}
 
 /// The user's machine and workload.
 pub(super) struct Subject<'a, M, V> {
@@ -61,7 +78,7 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     nodes: Vec<NodeId>,
     groups: Vec<GroupId>,
     disks: BTreeMap<NodeId, Disks>,
-    running: BTreeMap<NodeId, Process<M>>,
+    running: BTreeMap<NodeId, Running<M>>,
     /// The other nodes, and the ticks at which they start.
     starts: BTreeMap<NodeId, u32>,
     /// Messages in flight, and the ticks at which they arrive.
@@ -74,13 +91,14 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     pub fn new(settings: Simulation, subject: Subject<'a, M, V>, report: &'a mut Report) -> Self {
         let nodes: Vec<_> = (1..=settings.nodes).filter_map(NodeId::new).collect();
         let groups: Vec<_> = (1..=settings.groups).map(GroupId).collect();
+        let new_disks = |&node| (node, [SimDisk::new(), SimDisk::new()]);
         let mut plan = SmallRng::seed_from_u64(settings.seed);
         Self {
             oracle: Oracle::new(subject.open_in("reference"), subject.look, &groups),
             rng: SmallRng::from_rng(&mut plan),
             tick: 0,
             end: settings.ticks,
-            disks: nodes.iter().map(|&node| (node, Disks::new())).collect(),
+            disks: nodes.iter().map(new_disks).collect(),
             running: BTreeMap::new(),
             starts: nodes.iter().map(|&node| (node, 0)).collect(),
             network: Vec::new(),
@@ -136,8 +154,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 
     fn push(&mut self, node: NodeId, input: ShardInput<Client, ()>) {
-        if let Some(process) = self.running.get_mut(&node) {
-            process.inbox.push(input);
+        if let Some(running) = self.running.get_mut(&node) {
+            running.process.inbox.push(input);
         }
     }
 
@@ -156,10 +174,10 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         if !self.tick.is_multiple_of(ON_TIME_TICKS) {
             return;
         }
-        for process in self.running.values_mut() {
-            let led = process.leading.iter();
+        for running in self.running.values_mut() {
+            let (process, led) = (&mut running.process, running.leading.iter());
             let led = led.map(|(&group, since)| (group, TICK * (self.tick - since)));
-            let commands = process.recorder.machine.on_time(&led.collect());
+            let commands = process.machine.machine.on_time(&led.collect());
             process.inbox.extend(commands.into_iter().map(proposal));
         }
     }
@@ -184,17 +202,22 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
+    /// The power fails, perhaps in the middle of a write of the log.
     fn crash(&mut self, node: NodeId, until: u32) {
         self.starts.insert(node, until);
-        let Some(process) = self.running.remove(&node) else {
+        let Some(mut running) = self.running.remove(&node) else {
             return;
         };
         self.trace(node, "crashes");
         self.report.crashes += 1;
-        process.crash(&self.disks[&node], &mut self.rng);
+        let [log, snapshots] = &self.disks[&node];
+        log.fail_from(log.operations() + self.rng.random_range(0..3));
+        drop((running.process.turn_writer(), running));
+        log.crash(self.rng.random());
+        snapshots.crash(self.rng.random());
         self.network.retain(|(_, envelope)| envelope.from != node);
         for peer in self.running.values_mut() {
-            peer.inbox.push(ShardInput::PeerDown(node));
+            peer.process.inbox.push(ShardInput::PeerDown(node));
         }
     }
 
@@ -202,15 +225,30 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.trace(node, "starts");
         let machine = self.subject.open_in(&format!("node-{node}"));
         self.oracle.check_opened(node, &machine)?;
-        let process = Process::start(node, &self.disks[&node], machine, &mut self.rng);
+        // Logs are compacted often, so that lagging replicas need snapshots.
+        let config = Config {
+            incarnation: INCARNATION,
+            shards: 1,
+            snapshot_entries: self.rng.random_range(5..40),
+            retain_entries: self.rng.random_range(0..8),
+            ..Config::new(node)
+        };
+        let disks = self.disks[&node].clone();
+        let process = Process::start(config, disks, Recorder::new(machine), self.rng.random());
         let mut process = process.map_err(broken(Rule::NoFailure, node))?;
-        self.oracle.check_calls(node, &process.recorder)?;
+        self.oracle.check_calls(node, &process.machine)?;
         let member = |id: &NodeId| (id.get(), format!("node-{id}:1"));
         let members = membership(self.nodes.iter().map(member)).expect("valid addresses");
         let create = |&group| ShardInput::Bootstrap(group, members.clone(), Box::new(drop));
         process.inbox.extend(self.groups.iter().map(create));
         self.starts.remove(&node);
-        self.running.insert(node, process);
+        let running = Running {
+            process,
+            apply_tasks: Vec::new(),
+            snapshot_tasks: Vec::new(),
+            leading: BTreeMap::new(),
+        };
+        self.running.insert(node, running);
         Ok(())
     }
 
@@ -228,9 +266,9 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
                 self.deliver(envelope);
             }
             for &node in &nodes {
-                if let Some(mut process) = self.running.remove(&node) {
-                    self.turn(node, &mut process)?;
-                    self.running.insert(node, process);
+                if let Some(mut running) = self.running.remove(&node) {
+                    self.turn(node, &mut running)?;
+                    self.running.insert(node, running);
                 }
             }
         }
@@ -246,15 +284,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
             let index = snapshot.index;
             let ends = self.running.get(&from).zip(self.running.get(&to));
-            let ends = ends.filter(|_| !is_lost);
-            let outcome = match ends.map(|(from, to)| to.copy_snapshot(from, group, snapshot)) {
+            let outcome = match ends.filter(|_| !is_lost) {
+                Some((from, to)) => from.process.send_snapshot(&to.process, group, snapshot),
                 None => SnapshotSending::Aborted,
-                Some(Err(_)) => SnapshotSending::Suspect, // a newer one has replaced the file
-                Some(Ok(())) => {
-                    self.push(to, ShardInput::SnapshotReceived(envelope));
-                    SnapshotSending::Completed
-                }
             };
+            if outcome == SnapshotSending::Completed {
+                self.push(to, ShardInput::SnapshotReceived(envelope));
+            }
             let sent = Travelling { group, to, index };
             self.push(from, ShardInput::SnapshotSending(sent, outcome));
         } else if !is_lost {
@@ -263,27 +299,29 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 
     /// The stages of a process lag at random. So batches vary, and entries are applied before a view is written.
-    fn turn(&mut self, node: NodeId, process: &mut Process<M>) -> Result<(), Violation> {
-        let turn = process.turn_shard(self.tick);
-        let (messages, events) = turn.map_err(broken(Rule::Replication, node))?;
-        for mut envelope in messages {
+    fn turn(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
+        let turn = running.process.turn_shard(self.tick.into());
+        let effects = turn.map_err(broken(Rule::Replication, node))?;
+        running.apply_tasks.extend(effects.apply);
+        running.snapshot_tasks.extend(effects.snapshot_tasks);
+        for mut envelope in effects.send {
             envelope.incarnation = INCARNATION;
             let is_late = self.has_faults() && self.rng.random_bool(0.05);
             let delay = u32::from(is_late) * self.rng.random_range(1..8);
             self.network.push((self.tick + delay, envelope));
         }
-        for event in events {
-            self.on_event(node, process, &event)?;
+        for event in effects.events {
+            self.on_event(node, running, &event)?;
         }
         if self.rng.random_bool(0.7) {
-            (process.turn_writer()).map_err(broken(Rule::Replication, node))?;
+            (running.process.turn_writer()).map_err(broken(Rule::Replication, node))?;
         }
         if self.rng.random_bool(0.4) {
-            self.apply(node, process)?;
+            self.apply(node, running)?;
         }
         if self.rng.random_bool(0.1) {
-            for task in std::mem::take(&mut process.snapshot_tasks) {
-                self.run_snapshot_task(node, process, task)?;
+            for task in std::mem::take(&mut running.snapshot_tasks) {
+                self.run_snapshot_task(node, running, task)?;
             }
         }
         Ok(())
@@ -292,15 +330,15 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     fn on_event(
         &mut self,
         node: NodeId,
-        process: &mut Process<M>,
+        running: &mut Running<M>,
         event: &GroupEvent,
     ) -> Result<(), Violation> {
         match *event {
             GroupEvent::LeaderUpdated { group, leader, .. } if leader == Some(node) => {
                 self.trace(node, format!("leads group {group}"));
-                process.leading.insert(group, self.tick);
+                running.leading.insert(group, self.tick);
             }
-            GroupEvent::LeaderUpdated { group, .. } => drop(process.leading.remove(&group)),
+            GroupEvent::LeaderUpdated { group, .. } => drop(running.leading.remove(&group)),
             GroupEvent::Halted { group, ref error } => {
                 return Err(Replica(node, group).breaks(Rule::NoFailure, error));
             }
@@ -320,11 +358,11 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         Ok(())
     }
 
-    fn apply(&mut self, node: NodeId, process: &mut Process<M>) -> Result<(), Violation> {
-        let tasks = std::mem::take(&mut process.apply_tasks);
-        let round = process.applier.run(tasks);
+    fn apply(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
+        let (process, tasks) = (&mut running.process, &mut running.apply_tasks);
+        let round = process.applier.run(std::mem::take(tasks));
         let round = round.map_err(broken(Rule::NoFailure, node))?;
-        self.oracle.check_calls(node, &process.recorder)?;
+        self.oracle.check_calls(node, &process.machine)?;
         for ((group, command), result) in round.completions {
             let Ok(entry) = result else { continue };
             if entry.payload != command {
@@ -335,20 +373,21 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
         process.inbox.push(ShardInput::Applied(round.marks));
         process.inbox.push(ShardInput::Halted(round.halted));
-        process.snapshot_tasks.extend(round.snapshots);
+        running.snapshot_tasks.extend(round.snapshots);
         Ok(())
     }
 
     fn run_snapshot_task(
         &mut self,
         node: NodeId,
-        process: &mut Process<M>,
+        running: &mut Running<M>,
         task: SnapshotTask,
     ) -> Result<(), Violation> {
+        let process = &mut running.process;
         let (group, is_save) = (task.group(), matches!(task, SnapshotTask::Save(..)));
-        let done = task.run(&*process.recorder, &*process.store);
+        let done = task.run(&*process.machine, &*process.store);
         let done = done.map_err(broken(Rule::NoFailure, node))?;
-        self.oracle.check_calls(node, &process.recorder)?;
+        self.oracle.check_calls(node, &process.machine)?;
         if let SnapshotDone::Saved { snapshot, .. } = &done {
             let index = snapshot.index;
             self.trace(node, format!("saves group {group} at entry {index}"));

@@ -1,159 +1,117 @@
 //! One simulated process: a real shard, apply stage and log, turned by hand in the place of a host's threads.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use multiraft_engine::apply::Applier;
 use multiraft_engine::config::Config;
-use multiraft_engine::description::Description;
-use multiraft_engine::events::GroupEvent;
+use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::effects::Snapshot;
-use multiraft_engine::raft::message::Envelope;
-use multiraft_engine::shard::{ApplyTask, Shard, ShardInput};
-use multiraft_engine::snapshot::{SnapshotStore, SnapshotTask};
-use multiraft_engine::start::load;
+use multiraft_engine::shard::{Shard, ShardInput, TurnEffects};
+use multiraft_engine::snapshot::{SnapshotSending, SnapshotStore};
+use multiraft_engine::start::{forget_left, load};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{Log, LogError};
-use multiraft_engine::types::{GroupId, Moment, NodeId};
+use multiraft_engine::types::{GroupId, Moment};
 use multiraft_logdb::sim::{Marks, SimDisk};
-use multiraft_logdb::{Identity, LogDb, Options, SnapshotDir, Writer};
-use rand::Rng;
-use rand::rngs::SmallRng;
+use multiraft_logdb::{Identity, LogDb, Options, SnapshotDir, Turn, Writer};
 
-use super::recorder::Recorder;
+/// The disks of a node, which outlive its processes: for the log, and for snapshots.
+pub(super) type Disks = [Arc<SimDisk>; 2];
 
-/// Disks are never replaced.
-pub(super) const INCARNATION: u64 = 1;
-
-/// A client that waits for the output of this command.
-pub(super) type Client = (GroupId, Bytes);
-
-/// The disks of a node, which outlive its processes.
-pub(super) struct Disks {
-    log: Arc<SimDisk>,
-    snapshots: Arc<SimDisk>,
-}
-
-impl Disks {
-    pub fn new() -> Self {
-        Self {
-            log: SimDisk::new(),
-            snapshots: SimDisk::new(),
-        }
-    }
-}
-
-pub(super) struct Process<M: StateMachine> {
-    pub inbox: Vec<ShardInput<Client, ()>>,
-    pub apply_tasks: Vec<ApplyTask<Client>>,
-    pub snapshot_tasks: Vec<SnapshotTask>,
-    pub applier: Applier<Recorder<M>, Client>,
-    pub recorder: Arc<Recorder<M>>,
+/// `P` and `R` are the clients of proposals and reads. The simulator of the control plane runs it too.
+#[doc(hidden)]
+pub struct Process<M: StateMachine, P, R> {
+    pub inbox: Vec<ShardInput<P, R>>,
+    pub shard: Shard<P, R>,
+    pub applier: Applier<M, P>,
+    pub machine: Arc<M>,
     pub store: Arc<SnapshotDir>,
-    /// The groups that it leads, and since which tick.
-    pub leading: BTreeMap<GroupId, u32>,
-    shard: Shard<Client, ()>,
+    /// The groups that the node had left before this start.
+    pub left: BTreeSet<GroupId>,
     log: Arc<LogDb>,
     writer: Writer,
     marks: Arc<Marks>,
 }
 
-impl<M: StateMachine> Process<M> {
-    /// Starts from the disks. The limits are small, so that logs are compacted often and lagging replicas need snapshots.
+impl<M: StateMachine, P, R> Process<M, P, R> {
+    /// Starts from the disks.
     pub fn start(
-        node: NodeId,
-        disks: &Disks,
+        config: Config,
+        [log, snapshots]: Disks,
         machine: M,
-        rng: &mut SmallRng,
+        seed: u64,
     ) -> Result<Self, Box<dyn Error>> {
-        let cluster_id = 1;
+        let (cluster_id, node) = (1, config.node);
         let options = Options {
             segment_bytes: 256 << 10,
             min_free_bytes: 1,
             ..Options::new("", Identity { cluster_id, node })
         };
-        let (log, writer) = LogDb::open_on(disks.log.clone(), INCARNATION, options)?;
-        let marks = Arc::new(Marks::default());
+        let (log, writer) = LogDb::open_on(log, config.incarnation, options)?;
+        let (marks, machine) = (Arc::new(Marks::default()), Arc::new(machine));
         log.set_observer(marks.clone());
-        let store = SnapshotDir::open(disks.snapshots.clone(), INCARNATION)?;
-        let config = Config {
-            incarnation: INCARNATION,
-            shards: 1,
-            snapshot_entries: rng.random_range(5..40),
-            retain_entries: rng.random_range(0..8),
-            ..Config::new(node)
-        };
-        let mut shard = Shard::new(0, config, log.clone(), machine.keeps_state(), rng.random());
-        let recorder = Arc::new(Recorder::new(machine));
+        let store = SnapshotDir::open(snapshots, config.incarnation)?;
+        let mut shard = Shard::new(0, config, log.clone(), machine.keeps_state(), seed);
+        let mut left = BTreeSet::new();
         for stored in log.take_stored_groups() {
             let description = Description::decode(&stored.meta)?;
-            shard.restore(&stored, load(&stored, description, &*recorder, &*store)?);
+            if description.standing == Standing::Left {
+                forget_left(stored.group, &*machine, &*store)?;
+                shard.restore_left(&stored, description.membership);
+                left.insert(stored.group);
+            } else {
+                shard.restore(&stored, load(&stored, description, &*machine, &*store)?);
+            }
         }
         Ok(Self {
             inbox: Vec::new(),
-            apply_tasks: Vec::new(),
-            snapshot_tasks: Vec::new(),
-            applier: Applier::new(Arc::clone(&recorder)),
-            leading: BTreeMap::new(),
-            recorder,
-            store,
+            applier: Applier::new(Arc::clone(&machine)),
             shard,
+            machine,
+            store,
+            left,
             log,
             writer,
             marks,
         })
     }
 
-    /// The power fails, perhaps in the middle of a write of the log.
-    pub fn crash(mut self, disks: &Disks, rng: &mut SmallRng) {
-        let last = disks.log.operations() + rng.random_range(0..3);
-        disks.log.fail_from(last);
-        self.writer.turn();
-        drop(self);
-        disks.log.crash(rng.random());
-        disks.snapshots.crash(rng.random());
-    }
-
-    /// One turn of the shard. Returns its messages and events.
-    pub fn turn_shard(&mut self, tick: u32) -> Result<(Vec<Envelope>, Vec<GroupEvent>), LogError> {
-        let time = ShardInput::Time(Moment(1 + 1000 * u64::from(tick)));
+    /// One turn of the shard. Returns the effects that are not for the log, with all messages in `send`.
+    pub fn turn_shard(&mut self, tick: u64) -> Result<TurnEffects<P, R>, LogError> {
+        let time = ShardInput::Time(Moment(1 + 1000 * tick));
         let inputs = [time].into_iter().chain(self.inbox.drain(..));
         let mut effects = self.shard.turn(inputs);
-        if let Some(batch) = effects.write {
+        if let Some(batch) = effects.write.take() {
             self.log.append(batch)?;
         }
-        for fetch in effects.fetches {
+        for fetch in effects.fetches.drain(..) {
             self.inbox.push(ShardInput::Fetched(fetch.run(&*self.log)));
         }
-        self.apply_tasks.extend(effects.apply);
-        self.snapshot_tasks.extend(effects.snapshot_tasks);
-        effects.send.extend(effects.send_snapshots);
-        Ok((effects.send, effects.events))
+        effects.send.append(&mut effects.send_snapshots);
+        Ok(effects)
     }
 
-    /// One turn of the log's writer.
-    pub fn turn_writer(&mut self) -> Result<(), LogError> {
-        self.writer.turn();
+    /// One turn of the log's writer. Returns whether it had work.
+    pub fn turn_writer(&mut self) -> Result<bool, LogError> {
+        let has_worked = matches!(self.writer.turn(), Turn::Worked);
         for (_, ticket) in self.marks.take_durable() {
             self.inbox.push(ShardInput::Durable(ticket));
         }
-        self.marks.take_fenced().map_or(Ok(()), Err)
+        self.marks.take_fenced().map_or(Ok(has_worked), Err)
     }
 
-    /// Copies the file of a snapshot from a peer.
-    pub fn copy_snapshot(
-        &self,
-        from: &Self,
-        group: GroupId,
-        snapshot: &Snapshot,
-    ) -> Result<(), Box<dyn Error>> {
-        let file = from.store.open(group, snapshot.index)?;
-        let mut bytes = vec![0; usize::try_from(file.bytes())?];
-        file.read_exact_at(&mut bytes, 0)?;
-        let mut copy = (self.store).receive(group, snapshot, file.bytes(), file.checksum())?;
-        copy.append(&bytes)?;
-        Ok(copy.finish()?)
+    /// Copies the file of a snapshot to a peer. A newer snapshot may have replaced the file.
+    pub fn send_snapshot(&self, to: &Self, group: GroupId, snapshot: &Snapshot) -> SnapshotSending {
+        let copy = || -> Result<(), Box<dyn Error>> {
+            let file = self.store.open(group, snapshot.index)?;
+            let mut bytes = vec![0; usize::try_from(file.bytes())?];
+            file.read_exact_at(&mut bytes, 0)?;
+            let mut copy = (to.store).receive(group, snapshot, file.bytes(), file.checksum())?;
+            copy.append(&bytes)?;
+            Ok(copy.finish()?)
+        };
+        copy().map_or(SnapshotSending::Suspect, |()| SnapshotSending::Completed)
     }
 }

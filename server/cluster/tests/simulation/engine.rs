@@ -1,24 +1,19 @@
 //! The replicas of one process: a real shard, apply stage and log on a simulated disk, with a small state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, mpsc};
 
+use multiraft::testkit::Process;
 use multiraft::{InMemory, State};
-use multiraft_engine::apply::Applier;
 use multiraft_engine::config::Config;
-use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::events::GroupEvent;
-use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Envelope;
-use multiraft_engine::shard::{Answer, GroupStatus, Shard, ShardInput};
-use multiraft_engine::snapshot::SnapshotStore;
-use multiraft_engine::start::{forget_left, load};
-use multiraft_engine::traits::Log;
-use multiraft_engine::types::{GroupId, Moment, NodeId, Term};
+use multiraft_engine::shard::{Answer, GroupStatus, ShardInput};
+use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_kv::fence;
-use multiraft_logdb::sim::{Marks, SimDisk};
-use multiraft_logdb::{Identity, LogDb, Options, SnapshotDir, Turn, Writer};
+use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::Records;
 use multiraft_proto::kv_command::Fence;
 use multiraft_server_cluster::internal::steward::{Logged, Replicas};
@@ -130,73 +125,44 @@ pub struct Replica {
 }
 
 pub struct Engine {
-    pub inbox: Vec<ShardInput<Then, Then>>,
+    pub process: Process<InMemory<Ledger>, Then, Then>,
     pub outbox: Vec<Envelope>,
     pub outcomes: Vec<(Then, Option<bool>)>,
     pub replicas: BTreeMap<GroupId, Replica>,
     pub connected: BTreeSet<NodeId>,
-    pub machine: Arc<InMemory<Ledger>>,
-    pub shard: Shard<Then, Then>,
     pub is_hung: bool,
-    left: BTreeSet<GroupId>,
-    has_unwritten: bool,
     wants_turn: bool,
-    applier: Applier<InMemory<Ledger>, Then>,
-    store: Arc<SnapshotDir>,
-    log: (Arc<LogDb>, Writer, Arc<Marks>),
+}
+
+impl Deref for Engine {
+    type Target = Process<InMemory<Ledger>, Then, Then>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.process
+    }
+}
+
+impl DerefMut for Engine {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.process
+    }
 }
 
 impl Engine {
-    pub fn start(node: NodeId, [log, snapshots]: [Arc<SimDisk>; 2], seed: u64) -> Self {
-        let mut options = Options::new(
-            "",
-            Identity {
-                cluster_id: 1,
-                node,
-            },
-        );
-        (options.segment_bytes, options.min_free_bytes) = (64 << 10, 1);
-        let (log, writer) = LogDb::open_on(log, INCARNATION, options).unwrap();
-        let (marks, machine) = (Arc::new(Marks::default()), Arc::new(InMemory::default()));
-        log.set_observer(marks.clone());
-        let store = SnapshotDir::open(snapshots, INCARNATION).unwrap();
+    pub fn start(node: NodeId, disks: [Arc<SimDisk>; 2], seed: u64) -> Self {
         let config = Config {
             incarnation: INCARNATION,
             shards: 1,
             ..Config::new(node)
         };
-        let (mut shard, mut left) = (
-            Shard::new(0, config, log.clone(), false, seed),
-            BTreeSet::new(),
-        );
-        for stored in log.take_stored_groups() {
-            let description = Description::decode(&stored.meta).unwrap();
-            if description.standing == Standing::Left {
-                forget_left(stored.group, &*machine, &*store).unwrap();
-                shard.restore_left(&stored, description.membership);
-                left.insert(stored.group);
-            } else {
-                shard.restore(
-                    &stored,
-                    load(&stored, description, &*machine, &*store).unwrap(),
-                );
-            }
-        }
         Self {
-            inbox: Vec::new(),
+            process: Process::start(config, disks, InMemory::default(), seed).unwrap(),
             outbox: Vec::new(),
             outcomes: Vec::new(),
             replicas: BTreeMap::new(),
             connected: BTreeSet::new(),
-            applier: Applier::new(Arc::clone(&machine)),
             is_hung: false,
-            has_unwritten: false,
             wants_turn: true,
-            log: (log, writer, marks),
-            machine,
-            shard,
-            left,
-            store,
         }
     }
 
@@ -204,37 +170,14 @@ impl Engine {
     pub fn run(&mut self, tick: u64) {
         while self.wants_turn || !self.inbox.is_empty() {
             self.turn(tick);
-            if !self.is_hung && std::mem::take(&mut self.has_unwritten) {
-                let (_, writer, marks) = &mut self.log;
-                while matches!(writer.turn(), Turn::Worked) {}
-                self.inbox.extend(
-                    marks
-                        .take_durable()
-                        .into_iter()
-                        .map(|(_, ticket)| ShardInput::Durable(ticket)),
-                );
-            }
+            while !self.is_hung && self.turn_writer().unwrap() {}
         }
     }
 
     fn turn(&mut self, tick: u64) {
-        let time = ShardInput::Time(Moment(1 + 1000 * tick));
-        let effects = self
-            .shard
-            .turn([time].into_iter().chain(self.inbox.drain(..)));
+        let effects = self.turn_shard(tick).unwrap();
         self.wants_turn = effects.wants_turn;
-        if let Some(batch) = effects.write {
-            self.log.0.append(batch).unwrap();
-            self.has_unwritten = true;
-        }
-        self.inbox.extend(
-            effects
-                .fetches
-                .into_iter()
-                .map(|fetch| ShardInput::Fetched(fetch.run(&*self.log.0))),
-        );
-        self.outbox
-            .extend(effects.send.into_iter().chain(effects.send_snapshots));
+        self.outbox.extend(effects.send);
         self.outcomes
             .extend(effects.refused.into_iter().map(|(then, _)| (then, None)));
         self.outcomes.extend(
@@ -261,10 +204,9 @@ impl Engine {
             tasks.extend(round.snapshots);
         }
         for task in tasks {
-            self.inbox.push(ShardInput::SnapshotDone(
-                task.group(),
-                task.run(&*self.machine, &*self.store).unwrap(),
-            ));
+            let group = task.group();
+            let done = task.run(&*self.machine, &*self.store).unwrap();
+            self.inbox.push(ShardInput::SnapshotDone(group, done));
         }
     }
 
@@ -310,28 +252,6 @@ impl Engine {
     pub fn status(&mut self, group: GroupId, tick: u64) -> Option<GroupStatus> {
         self.ask(tick, |reply| ShardInput::Status(vec![group], reply))?
             .pop()
-    }
-
-    /// The bytes and the checksum of a snapshot's file.
-    pub fn snapshot_file(&self, group: GroupId, snapshot: &Snapshot) -> Option<(Vec<u8>, u32)> {
-        let file = self.store.open(group, snapshot.index).ok()?;
-        let mut bytes = vec![0; usize::try_from(file.bytes()).unwrap()];
-        file.read_exact_at(&mut bytes, 0).unwrap();
-        Some((bytes, file.checksum()))
-    }
-
-    pub fn receive(
-        &self,
-        group: GroupId,
-        snapshot: &Snapshot,
-        (bytes, checksum): &(Vec<u8>, u32),
-    ) -> Option<()> {
-        let mut file = self
-            .store
-            .receive(group, snapshot, bytes.len() as u64, *checksum)
-            .ok()?;
-        file.append(bytes).ok()?;
-        file.finish().ok()
     }
 }
 

@@ -143,8 +143,7 @@ impl World {
                 .filter(|(_, replica)| replica.leader == Some(id))
             {
                 let heir = replica.membership.members.keys().choose(&mut self.rng);
-                node.engine
-                    .inbox
+                (node.engine.process.inbox)
                     .extend(heir.map(|heir| ShardInput::TransferLeadership(*group, *heir)));
             }
         }

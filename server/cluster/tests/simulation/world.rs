@@ -315,23 +315,14 @@ impl World {
             .nodes
             .get(&to)
             .filter(|node| self.reaches(from, to) && !node.engine.is_hung);
-        let outcome = match self.nodes[&from].engine.snapshot_file(group, snapshot) {
-            None => SnapshotSending::Suspect,
-            Some(file)
-                if receiver
-                    .and_then(|node| node.engine.receive(group, snapshot, &file))
-                    .is_none() =>
-            {
-                SnapshotSending::Aborted
-            }
-            Some(_) => {
-                self.node(to)
-                    .engine
-                    .inbox
-                    .push(ShardInput::SnapshotReceived(envelope));
-                SnapshotSending::Completed
-            }
-        };
+        let sender = &self.nodes[&from].engine;
+        let outcome = receiver.map_or(SnapshotSending::Aborted, |node| {
+            sender.send_snapshot(&node.engine, group, snapshot)
+        });
+        if outcome == SnapshotSending::Completed {
+            let input = ShardInput::SnapshotReceived(envelope);
+            self.node(to).engine.inbox.push(input);
+        }
         self.node(from)
             .engine
             .inbox
