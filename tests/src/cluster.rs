@@ -22,6 +22,7 @@ mod directory;
 mod disk;
 mod events;
 mod faults;
+mod harm;
 mod history;
 mod inflict;
 mod judge;
@@ -30,6 +31,7 @@ mod network;
 mod process;
 mod recovery;
 mod run;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -2,7 +2,6 @@
 
 mod churn;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
 use super::faults::{Fault, Planned};
+use super::harm::Harm;
 use super::network::Direction;
 use super::process::{Stopped, machine_of};
 use super::{Cluster, Problem};
@@ -62,28 +62,43 @@ impl Inflicted {
         match self.fault {
             Fault::IsolateLeader => {
                 if let Some(leader) = self.leader().await {
-                    self.partition(&[leader]).await;
+                    self.partition(&[leader]).await?;
                 }
             }
             Fault::IsolateMinority => {
                 let nodes = self.shuffled();
                 let count = self.rng.random_range(1..=(nodes.len() - 1) / 2);
-                self.partition(&nodes[..count]).await;
+                self.partition(&nodes[..count]).await?;
             }
-            Fault::Ring => self.ring().await,
-            Fault::OneWay => self.one_way().await,
-            Fault::SlowLinks => self.slow_links().await,
-            Fault::Delay => self.delay().await,
+            Fault::Ring => self.ring().await?,
+            Fault::OneWay => {
+                let (node, is_mute) = (self.any_node(), self.rng.random());
+                self.cut(|from, to| node == if is_mute { from } else { to })
+                    .await?;
+            }
+            Fault::SlowLinks => {
+                let rate = self.rng.random_range(SLOW_BYTES_PER_SECOND);
+                let links = self.some_links();
+                self.suffer(vec![Harm::Throttle(links, rate)]).await?;
+            }
+            Fault::Delay => {
+                let delay = Duration::from_millis(self.rng.random_range(DELAY_MS));
+                let links = self.some_links();
+                self.suffer(vec![Harm::Delay(links, delay)]).await?;
+            }
             Fault::Reset => self.reset(),
-            Fault::Pause => self.pause().await,
+            Fault::Pause => {
+                let node = self.any_node();
+                self.suffer(vec![Harm::Pause(node)]).await?;
+            }
             Fault::Kill => {
                 let node = self.any_node();
-                self.kill(&[node]).await?;
+                self.suffer(vec![Harm::Kill(node)]).await?;
             }
             Fault::KillAll => {
                 self.duration /= 4;
-                let nodes = self.shuffled();
-                self.kill(&nodes).await?;
+                let kills = self.shuffled().into_iter().map(Harm::Kill);
+                self.suffer(kills.collect()).await?;
             }
             Fault::Stop => self.stop().await?,
             Fault::Drain => self.drain().await,
@@ -147,18 +162,46 @@ impl Inflicted {
         Some(machine_of(newest.1)).filter(|&leader| leader != 0)
     }
 
-    /// These nodes and the others do not hear each other.
-    async fn partition(&mut self, some: &[u32]) {
-        let nodes: Vec<u32> = self.cluster.plan.nodes().collect();
-        let links = pairs(&nodes, |a, b| some.contains(&a) != some.contains(&b));
-        self.cut(
-            &links,
-            format!("{some:?} and the others do not hear each other"),
-        )
-        .await;
+    /// Begins the harms, waits, and ends them. The fault counts if a signal found a process, or a link had traffic.
+    async fn suffer(&mut self, harms: Vec<Harm>) -> Result<(), Problem> {
+        let (cluster, mut begun) = (Arc::clone(&self.cluster), Vec::new());
+        let disturbed = |harm: &Harm| harm.links().map(|it| cluster.network.disturbed(it));
+        for harm in harms {
+            let before = disturbed(&harm);
+            if !harm.begin(&cluster)? {
+                continue;
+            }
+            cluster.note(format!("{:?}: {harm:?} begins", self.fault));
+            if let Harm::Cut(links) = &harm
+                && self.rng.random_ratio(1, 3)
+            {
+                cluster.network.reset(links);
+            }
+            begun.push((harm, before));
+        }
+        self.lasts().await;
+        for (harm, _) in &begun {
+            harm.end(&cluster)?;
+            cluster.note(format!("{:?}: {harm:?} ends", self.fault));
+        }
+        if (begun.iter()).any(|(harm, before)| before.is_none() || disturbed(harm) > *before) {
+            cluster.fire(self.fault);
+        }
+        Ok(())
     }
 
-    async fn ring(&mut self) {
+    async fn cut(&mut self, is_cut: impl Fn(u32, u32) -> bool) -> Result<(), Problem> {
+        let links = self.cluster.links(is_cut);
+        self.suffer(vec![Harm::Cut(links)]).await
+    }
+
+    /// These nodes and the others do not hear each other.
+    async fn partition(&mut self, some: &[u32]) -> Result<(), Problem> {
+        self.cut(|a, b| some.contains(&a) != some.contains(&b))
+            .await
+    }
+
+    async fn ring(&mut self) -> Result<(), Problem> {
         let order = self.shuffled();
         let count = order.len();
         let place = |node| order.iter().position(|&other| other == node);
@@ -167,79 +210,16 @@ impl Inflicted {
             (Some(a), Some(b)) => a.abs_diff(b) > 1,
             _ => false,
         };
-        let links = pairs(&order, are_apart);
-        self.cut(&links, format!("{order:?} hear only their neighbours"))
-            .await;
-    }
-
-    async fn one_way(&mut self) {
-        let node = self.any_node();
-        let is_mute = self.rng.random();
-        let nodes: Vec<u32> = self.cluster.plan.nodes().collect();
-        let links = pairs(&nodes, |from, to| node == if is_mute { from } else { to });
-        let what = if is_mute {
-            "is not heard"
-        } else {
-            "hears nobody"
-        };
-        self.cut(&links, format!("node {node} {what}")).await;
-    }
-
-    async fn cut(&mut self, links: &[Direction], what: String) {
-        let cluster = Arc::clone(&self.cluster);
-        let before = cluster.network.disturbed(links);
-        cluster.note(&what);
-        cluster.network.cut(links);
-        if self.rng.random_ratio(1, 3) {
-            cluster.network.reset(links);
-        }
-        self.lasts().await;
-        cluster.network.mend(links);
-        cluster.note(format!("mended: {what}"));
-        if cluster.network.disturbed(links) > before {
-            cluster.fire(self.fault);
-        }
+        self.cut(are_apart).await
     }
 
     /// Some links, in both directions or in one.
     fn some_links(&mut self) -> Vec<Direction> {
-        let mut links = pairs(&self.shuffled(), |_, _| true);
+        let mut links = self.cluster.links(|_, _| true);
         links.shuffle(&mut self.rng);
         let count = self.rng.random_range(1..=links.len());
         links.truncate(count);
         links
-    }
-
-    async fn slow_links(&mut self) {
-        let (links, rate) = (
-            self.some_links(),
-            self.rng.random_range(SLOW_BYTES_PER_SECOND),
-        );
-        let cluster = Arc::clone(&self.cluster);
-        let before = cluster.network.disturbed(&links);
-        cluster.note(format!("{links:?} pass {rate} bytes a second"));
-        cluster.network.limit(&links, Some(rate));
-        self.lasts().await;
-        cluster.network.limit(&links, None);
-        cluster.note(format!("{links:?} are fast again"));
-        if cluster.network.disturbed(&links) > before {
-            cluster.fire(self.fault);
-        }
-    }
-
-    async fn delay(&mut self) {
-        let links = self.some_links();
-        let delay = Duration::from_millis(self.rng.random_range(DELAY_MS));
-        let cluster = Arc::clone(&self.cluster);
-        let before = cluster.network.disturbed(&links);
-        cluster.note(format!("{links:?} take {delay:?} longer"));
-        cluster.network.delay(&links, delay);
-        self.lasts().await;
-        cluster.network.delay(&links, Duration::ZERO);
-        cluster.note(format!("{links:?} take no longer than others"));
-        if cluster.network.disturbed(&links) > before {
-            cluster.fire(self.fault);
-        }
     }
 
     fn reset(&mut self) {
@@ -249,34 +229,6 @@ impl Inflicted {
         if self.cluster.network.reset(&links) {
             self.cluster.fire(self.fault);
         }
-    }
-
-    async fn pause(&mut self) {
-        let node = self.any_node();
-        let cluster = Arc::clone(&self.cluster);
-        if cluster.node(node).pause() {
-            cluster.note(format!("node {node} is stopped by SIGSTOP"));
-            cluster.fire(self.fault);
-            self.lasts().await;
-            cluster.node(node).resume();
-            cluster.note(format!("node {node} goes on"));
-        }
-    }
-
-    async fn kill(&mut self, nodes: &[u32]) -> Result<(), Problem> {
-        let cluster = Arc::clone(&self.cluster);
-        let killed = nodes.iter().filter(|&&node| cluster.node(node).kill());
-        let killed: Vec<u32> = killed.copied().collect();
-        cluster.note(format!("{killed:?} are killed"));
-        if !killed.is_empty() {
-            cluster.fire(self.fault);
-        }
-        self.lasts().await;
-        for &node in &killed {
-            cluster.node(node).start()?;
-            cluster.note(format!("node {node} starts"));
-        }
-        Ok(())
     }
 
     async fn stop(&mut self) -> Result<(), Problem> {
@@ -422,21 +374,19 @@ impl Inflicted {
 
     async fn full_disk(&mut self) -> Result<(), Problem> {
         let cluster = Arc::clone(&self.cluster);
-        let full: BTreeSet<u32> = cluster.disks.keys().copied().collect();
-        cluster.note(format!("the disks of {full:?} are full"));
+        let harms: Vec<_> = cluster.disks.keys().copied().map(Harm::FullDisk).collect();
+        cluster.note(format!("{harms:?} begin"));
         cluster.fire(self.fault);
         let end = Instant::now() + self.duration;
         // What compaction frees is taken again.
         while Instant::now() < end && !*self.healed.borrow() {
-            for disk in cluster.disks.values() {
-                disk.fill()?;
+            for harm in &harms {
+                harm.begin(&cluster)?;
             }
             tokio::time::sleep(RETRY).await;
         }
-        for disk in cluster.disks.values() {
-            disk.free()?;
-        }
-        cluster.note(format!("the disks of {full:?} have room again"));
+        harms.iter().try_for_each(|harm| harm.end(&cluster))?;
+        cluster.note(format!("{harms:?} end"));
         Ok(())
     }
 }
@@ -456,13 +406,4 @@ fn within<T>(deadline: Duration, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(deadline);
     request
-}
-
-/// All links between two of these nodes that are chosen.
-pub fn pairs(nodes: &[u32], is_chosen: impl Fn(u32, u32) -> bool) -> Vec<Direction> {
-    let all = nodes
-        .iter()
-        .flat_map(|&from| nodes.iter().map(move |&to| (from, to)));
-    all.filter(|&(from, to)| from != to && is_chosen(from, to))
-        .collect()
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-use super::sickness::{HUNG, ROOM_BYTES, SLOW, Sickness, switch};
+use super::sickness::{ROOM_BYTES, Sickness};
 use super::{Campaign, NODES, Options};
+use crate::cluster::harm::{HUNG, SLOW, switch};
 use crate::cluster::{Cluster, Plan, Problem};
 
 const CA: &str = "certs/ca.pem";

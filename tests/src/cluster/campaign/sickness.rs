@@ -19,21 +19,16 @@ use tokio::time::sleep;
 
 use super::clients::{By, in_time};
 use super::round::Round;
-use super::{Campaign, NODES, RETRY};
-use crate::cluster::Problem;
+use super::{Campaign, RETRY};
 use crate::cluster::directory::persist;
-use crate::cluster::inflict::pairs;
-use crate::cluster::network::Direction;
+use crate::cluster::harm::Harm;
 use crate::cluster::process::{Node, Stopped};
+use crate::cluster::{Cluster, Problem};
 
-pub const HUNG: &str = "hung";
-pub const SLOW: &str = "slow";
 /// The free space of a healthy disk, about which `top` does not warn.
 pub const ROOM_BYTES: u64 = 8 << 30;
 /// The free space of a disk before it is filled. The node may write a segment while the disk shrinks.
 const BALLAST_BYTES: u64 = 48 << 20;
-/// A limit of open files that every node has reached.
-const FEW_FILES: u64 = 4;
 /// The time for which a restarted node has clients and no peers.
 const ALONE: Duration = Duration::from_secs(1);
 /// The groups that one fault damages, at most.
@@ -79,15 +74,21 @@ impl Sickness {
             Self::SlowDisk | Self::Damage | Self::NoFiles | Self::KillAll => false,
         }
     }
-}
 
-/// The file whose existence turns on a fault of `machine.c`.
-pub fn switch(node: &Node, fault: &str) -> PathBuf {
-    node.log.with_extension(fault)
-}
-
-fn links(is_chosen: impl Fn(u32, u32) -> bool) -> Vec<Direction> {
-    pairs(&NODES.collect::<Vec<_>>(), is_chosen)
+    /// Its lasting effect on a node. The cluster heals the other faults by itself.
+    fn harm(self, cluster: &Cluster, node: u32) -> Option<Harm> {
+        Some(match self {
+            Self::HungDisk => Harm::HungDisk(node),
+            Self::SlowDisk => Harm::SlowDisk(node),
+            Self::FullDisk => Harm::FullDisk(node),
+            Self::Pause | Self::ShortPause => Harm::Pause(node),
+            Self::Mute => Harm::Cut(cluster.links(|from, _| from == node)),
+            Self::Deaf => Harm::Cut(cluster.links(|_, to| to == node)),
+            Self::NoFiles => Harm::NoFiles(node),
+            Self::Kill => Harm::Kill(node),
+            Self::Damage | Self::KillAll => return None,
+        })
+    }
 }
 
 impl Campaign {
@@ -99,20 +100,16 @@ impl Campaign {
         calls: &mut JoinSet<()>,
     ) -> Result<(), Problem> {
         let (cluster, node) = (&self.cluster, self.cluster.node(round.node));
+        if round.sickness == Sickness::FullDisk {
+            let disk = &cluster.disks[&node.id];
+            disk.leave_free(BALLAST_BYTES).map_err(Problem)?;
+        }
+        if let Some(harm) = round.sickness.harm(cluster, node.id) {
+            harm.begin(cluster)?;
+        }
         match round.sickness {
-            Sickness::HungDisk => fs::write(switch(node, HUNG), "")?,
-            Sickness::SlowDisk => fs::write(switch(node, SLOW), "")?,
-            Sickness::FullDisk => {
-                let disk = &cluster.disks[&node.id];
-                disk.leave_free(BALLAST_BYTES).map_err(Problem)?;
-                disk.fill()?;
-            }
-            Sickness::Pause | Sickness::ShortPause => _ = node.pause(),
-            Sickness::Mute => cluster.network.cut(&links(|from, _| from == node.id)),
-            Sickness::Deaf => cluster.network.cut(&links(|_, to| to == node.id)),
             Sickness::Damage => self.damage(round, hosted, calls).await?,
             Sickness::NoFiles => {
-                limit_files(node, Some(FEW_FILES))?;
                 // A light load opens no file for minutes, but a defragmentation does.
                 for &slot in hosted {
                     let client = self.client(&self.tenant(slot), node.id, By::Name);
@@ -122,7 +119,6 @@ impl Campaign {
                         .spawn(async move { drop(in_time(maintenance.defragment(request)).await) });
                 }
             }
-            Sickness::Kill => _ = node.kill(),
             Sickness::KillAll => {
                 for node in cluster.nodes.values() {
                     node.kill();
@@ -132,6 +128,7 @@ impl Campaign {
                     self.restart(cluster.node(other))?;
                 }
             }
+            _ => {}
         }
         Ok(())
     }
@@ -145,20 +142,14 @@ impl Campaign {
         let (cluster, node) = (&self.cluster, self.cluster.node(round.node));
         self.visit(node.id, calls);
         sleep(RETRY).await;
-        match round.sickness {
-            Sickness::HungDisk => fs::remove_file(switch(node, HUNG))?,
-            Sickness::SlowDisk => fs::remove_file(switch(node, SLOW))?,
-            Sickness::FullDisk => {
-                let disk = &cluster.disks[&node.id];
-                disk.free()?;
-                disk.leave_free(ROOM_BYTES).map_err(Problem)?;
-            }
-            Sickness::Pause | Sickness::ShortPause => node.resume(),
-            Sickness::Mute => cluster.network.mend(&links(|from, _| from == node.id)),
-            Sickness::Deaf => cluster.network.mend(&links(|_, to| to == node.id)),
-            Sickness::NoFiles => limit_files(node, None)?,
-            Sickness::Kill => self.restart_alone(node, calls).await?,
-            Sickness::Damage | Sickness::KillAll => {} // the cluster heals itself
+        match round.sickness.harm(cluster, node.id) {
+            Some(Harm::Kill(_)) => self.restart_alone(node, calls).await?,
+            Some(harm) => harm.end(cluster)?,
+            None => {}
+        }
+        if round.sickness == Sickness::FullDisk {
+            let disk = &cluster.disks[&node.id];
+            disk.leave_free(ROOM_BYTES).map_err(Problem)?;
         }
         Ok(())
     }
@@ -187,13 +178,13 @@ impl Campaign {
         node: &Node,
         calls: &mut JoinSet<()>,
     ) -> Result<(), Problem> {
-        let links = links(|from, to| from == node.id || to == node.id);
-        self.cluster.network.cut(&links);
+        let cluster = &self.cluster;
+        let cut = Harm::Cut(cluster.links(|from, to| from == node.id || to == node.id));
+        cut.begin(cluster)?;
         self.restart_and_wait(node).await?;
         self.visit(node.id, calls);
         sleep(ALONE).await;
-        self.cluster.network.mend(&links);
-        Ok(())
+        cut.end(cluster)
     }
 
     async fn damage(
@@ -276,25 +267,4 @@ fn spoil(path: &Path, turn: usize, rng: &mut SmallRng) -> std::io::Result<String
         }
         _ => file.set_len(bytes / 2).map(|()| "halved".to_owned()),
     }
-}
-
-/// Sets the soft limit of a node's open files; `None`: to the hard limit.
-#[cfg(target_os = "linux")]
-fn limit_files(node: &Node, files: Option<u64>) -> Result<(), Problem> {
-    use rustix::process::{Resource, getrlimit, prlimit};
-    let pid = node
-        .pid()
-        .ok_or_else(|| Problem("the node does not run".to_owned()))?;
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = files.or(limit.maximum);
-    prlimit(Some(pid), Resource::Nofile, limit)?;
-    Ok(())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn limit_files(node: &Node, _: Option<u64>) -> Result<(), Problem> {
-    Err(Problem(format!(
-        "only Linux can limit process {:?}",
-        node.pid()
-    )))
 }

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use multiraft_proto::etcdserverpb::watch_client::WatchClient;
-use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
-use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use multiraft_proto::etcdserverpb::WatchCreateRequest;
 use tokio::time::sleep;
-use tokio_stream::StreamExt;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::clients::{By, Client, in_time, reply};
 use super::record::{Ask, ClusterId, Reply};
 use super::{Campaign, RETRY};
+use crate::cluster::watch::Watch;
 
 impl Campaign {
     /// Watches the tenant of a slot for ever. The watcher never leaves a silent stream, as etcd's clients do not: the
@@ -71,24 +69,19 @@ impl Campaign {
     }
 }
 
-async fn open(client: &Client, from: i64) -> Result<(Reply, Streaming<WatchResponse>), Status> {
+async fn open(client: &Client, from: i64) -> Result<(Reply, Watch), Status> {
     let create = WatchCreateRequest {
         key: "\0".into(),
         range_end: "\0".into(),
         start_revision: from,
         ..WatchCreateRequest::default()
     };
-    let request_union = Some(RequestUnion::CreateRequest(create));
-    let requests =
-        tokio_stream::once(WatchRequest { request_union }).chain(tokio_stream::pending());
-    let mut watches = WatchClient::new(client.channel.clone());
-    let mut responses = watches.watch(client.request(requests)).await?.into_inner();
-    Ok((next(&mut responses).await?, responses))
+    let mut watch = Watch::open(&client.channel, create, |it| client.request(it)).await?;
+    Ok((next(&mut watch).await?, watch))
 }
 
-async fn next(responses: &mut Streaming<WatchResponse>) -> Result<Reply, Status> {
-    let response = responses.message().await?;
-    let response = response.ok_or_else(|| Status::unavailable("the stream has ended"))?;
+async fn next(watch: &mut Watch) -> Result<Reply, Status> {
+    let response = watch.next().await?;
     if response.canceled {
         return Err(Status::cancelled(response.cancel_reason));
     }

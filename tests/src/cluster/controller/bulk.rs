@@ -26,7 +26,7 @@ const LOW_BYTES: u64 = space::RESERVE_BYTES - (16 << 20);
 impl Controller<'_> {
     /// Writes more to a node's groups than its links carry. Each write must succeed through the other members.
     pub(super) async fn outrun(&mut self, slow: u32) -> Result<(), Problem> {
-        let (value, links) = (self.draw_value(), self.links_to(slow));
+        let (value, links) = (self.draw_value(), self.cluster.links(|_, to| to == slow));
         let groups = self.groups.range(CLIENT_GROUPS + 1..);
         let groups: Vec<u32> = groups
             .filter(|(_, it)| it.with_data().contains(&slow))

@@ -10,8 +10,7 @@ use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use super::calls::Call;
 use super::{Controller, PATIENCE};
 use crate::cluster::Problem;
-use crate::cluster::inflict::pairs;
-use crate::cluster::network::Direction;
+use crate::cluster::harm::Harm;
 use crate::cluster::process::Stopped;
 
 /// The roles of new members, by frequency.
@@ -78,11 +77,12 @@ impl Controller<'_> {
     /// One node hears of everything late during each step.
     async fn take(&mut self, step: Step) -> Result<(), Problem> {
         let slow = self.rng.random_range(self.cluster.plan.nodes());
-        let links = self.links_to(slow);
+        let links = self.cluster.links(|_, to| to == slow);
         let delay = Duration::from_millis(self.rng.random_range(DELAY_MS));
         self.cluster
             .note(format!("the links to node {slow} take {delay:?} longer"));
-        self.cluster.network.delay(&links, delay);
+        let harm = Harm::Delay(links, delay);
+        harm.begin(self.cluster)?;
         match step {
             Step::Grow => self.grow().await,
             Step::Restart => self.roll(Volume::Kept).await,
@@ -92,13 +92,7 @@ impl Controller<'_> {
             Step::LowDisk => self.run_low().await,
             Step::Idle => self.check_snapshot_files().await,
         }?;
-        self.cluster.network.delay(&links, Duration::ZERO);
-        Ok(())
-    }
-
-    pub(super) fn links_to(&self, node: u32) -> Vec<Direction> {
-        let nodes: Vec<u32> = self.cluster.plan.nodes().collect();
-        pairs(&nodes, |_, to| to == node)
+        harm.end(self.cluster)
     }
 
     async fn grow(&mut self) -> Result<(), Problem> {

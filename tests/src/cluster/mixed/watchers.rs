@@ -2,16 +2,10 @@
 
 use std::time::Duration;
 
-use multiraft_proto::etcdserverpb::watch_client::WatchClient;
-use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
-use multiraft_proto::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-};
+use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, timeout_at};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::Group;
@@ -19,6 +13,7 @@ use super::draw::{RANGE, RANGE_END};
 use super::record::{Ending, Stretch};
 use crate::cluster::Cluster;
 use crate::cluster::clients::to_group_for_ever;
+use crate::cluster::watch::Watch;
 
 /// How long a watcher stays with a node.
 const STAY_MS: std::ops::Range<u64> = 500..6_000;
@@ -28,12 +23,6 @@ const PAUSE_MS: std::ops::Range<u64> = 0..300;
 const LONG_PAUSE_MS: std::ops::Range<u64> = 1_000..5_000;
 /// How often a watcher asks how far it is.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(300);
-
-fn request(union: RequestUnion) -> WatchRequest {
-    WatchRequest {
-        request_union: Some(union),
-    }
-}
 
 impl Group {
     /// Watches from the first revision on, through one node after the other, until the history is over.
@@ -88,30 +77,20 @@ impl Group {
         stretch: &mut Stretch,
         end: i64,
     ) -> Result<(), Status> {
-        let (requests, asked) = mpsc::channel(1);
-        let create = RequestUnion::CreateRequest(WatchCreateRequest {
+        let create = WatchCreateRequest {
             key: RANGE.into(),
             range_end: RANGE_END.into(),
             start_revision: stretch.from,
             prev_kv: true,
             ..WatchCreateRequest::default()
-        });
-        let gone = |_| Status::unknown("the stream has ended");
-        requests.send(request(create)).await.map_err(gone)?;
-        let mut client = WatchClient::new(cluster.node(stretch.node).channel.clone());
-        let asked = to_group_for_ever(self.id, ReceiverStream::new(asked));
-        let mut answers = client.watch(asked).await?.into_inner();
+        };
+        let channel = &cluster.node(stretch.node).channel;
+        let mut watch = Watch::open(channel, create, |it| to_group_for_ever(self.id, it)).await?;
         let mut progress = interval(PROGRESS_PERIOD);
         while stretch.end < end && stretch.ending == Ending::Left {
             tokio::select! {
-                answer = answers.message() => match answer? {
-                    Some(answer) => self.note_answer(stretch, answer),
-                    None => return Ok(()),
-                },
-                _ = progress.tick() => {
-                    let ask = RequestUnion::ProgressRequest(WatchProgressRequest {});
-                    requests.send(request(ask)).await.map_err(gone)?;
-                }
+                answer = watch.next() => self.note_answer(stretch, answer?),
+                _ = progress.tick() => watch.request_progress().await?,
             }
         }
         Ok(())

@@ -1,0 +1,118 @@
+//! The effects of faults. Each runner draws its own faults, and inflicts them through this list.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::network::Direction;
+use super::process::Node;
+use super::{Cluster, Problem};
+
+pub const HUNG: &str = "hung";
+pub const SLOW: &str = "slow";
+/// A limit of open files that every node has reached.
+const FEW_FILES: u64 = 4;
+
+/// A condition of links, or of the node with this number.
+#[derive(Debug, Clone)]
+pub enum Harm {
+    /// Nothing passes.
+    Cut(Vec<Direction>),
+    /// This many bytes pass in a second.
+    Throttle(Vec<Direction>, u64),
+    Delay(Vec<Direction>, Duration),
+    /// SIGSTOP, and SIGCONT at the end.
+    Pause(u32),
+    /// SIGKILL, and a restart at the end.
+    Kill(u32),
+    /// The node needs a small disk. A repeated beginning takes what the node has freed.
+    FullDisk(u32),
+    /// The node needs the library of `campaign/machine.c`.
+    HungDisk(u32),
+    /// The node needs the same library.
+    SlowDisk(u32),
+    /// The node can open no file and no connection.
+    NoFiles(u32),
+}
+
+impl Harm {
+    /// The links that it disturbs.
+    pub fn links(&self) -> Option<&[Direction]> {
+        match self {
+            Self::Cut(links) | Self::Throttle(links, _) | Self::Delay(links, _) => Some(links),
+            Self::Pause(_)
+            | Self::Kill(_)
+            | Self::FullDisk(_)
+            | Self::HungDisk(_)
+            | Self::SlowDisk(_)
+            | Self::NoFiles(_) => None,
+        }
+    }
+
+    /// Returns false if a signal found no process. Such a harm needs no end.
+    pub fn begin(&self, cluster: &Cluster) -> Result<bool, Problem> {
+        match *self {
+            Self::Cut(ref links) => cluster.network.cut(links),
+            Self::Throttle(ref links, rate) => cluster.network.limit(links, Some(rate)),
+            Self::Delay(ref links, delay) => cluster.network.delay(links, delay),
+            Self::Pause(node) => return Ok(cluster.node(node).pause()),
+            Self::Kill(node) => return Ok(cluster.node(node).kill()),
+            Self::FullDisk(node) => cluster.disks[&node].fill()?,
+            Self::HungDisk(node) => fs::write(switch(cluster.node(node), HUNG), "")?,
+            Self::SlowDisk(node) => fs::write(switch(cluster.node(node), SLOW), "")?,
+            Self::NoFiles(node) => limit_files(cluster.node(node), Some(FEW_FILES))?,
+        }
+        Ok(true)
+    }
+
+    pub fn end(&self, cluster: &Cluster) -> Result<(), Problem> {
+        match *self {
+            Self::Cut(ref links) => cluster.network.mend(links),
+            Self::Throttle(ref links, _) => cluster.network.limit(links, None),
+            Self::Delay(ref links, _) => cluster.network.delay(links, Duration::ZERO),
+            Self::Pause(node) => cluster.node(node).resume(),
+            Self::Kill(node) => cluster.node(node).start()?,
+            Self::FullDisk(node) => cluster.disks[&node].free()?,
+            Self::HungDisk(node) => fs::remove_file(switch(cluster.node(node), HUNG))?,
+            Self::SlowDisk(node) => fs::remove_file(switch(cluster.node(node), SLOW))?,
+            Self::NoFiles(node) => limit_files(cluster.node(node), None)?,
+        }
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// The directed links that are chosen.
+    pub fn links(&self, is_chosen: impl Fn(u32, u32) -> bool) -> Vec<Direction> {
+        let nodes = || self.nodes.keys().copied();
+        let all = nodes().flat_map(|from| nodes().map(move |to| (from, to)));
+        all.filter(|&(from, to)| from != to && is_chosen(from, to))
+            .collect()
+    }
+}
+
+/// The file whose existence turns on a fault of `campaign/machine.c`.
+pub fn switch(node: &Node, fault: &str) -> PathBuf {
+    node.log.with_extension(fault)
+}
+
+/// Sets the soft limit of a node's open files; `None`: to the hard limit.
+#[cfg(target_os = "linux")]
+fn limit_files(node: &Node, files: Option<u64>) -> Result<(), Problem> {
+    use rustix::process::{Resource, getrlimit, prlimit};
+    let pid = node
+        .pid()
+        .ok_or_else(|| Problem("the node does not run".to_owned()))?;
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = files.or(limit.maximum);
+    prlimit(Some(pid), Resource::Nofile, limit)?;
+    Ok(())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn limit_files(node: &Node, _: Option<u64>) -> Result<(), Problem> {
+    Err(Problem(format!(
+        "only Linux can limit process {:?}",
+        node.pid()
+    )))
+}
