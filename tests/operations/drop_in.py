@@ -8,10 +8,10 @@ from pathlib import Path
 
 from etcd_members import certify
 from json_calls import Endpoint, b64, tls
-from support import BASE_PORT, PATIENCE_SECONDS, PROGRAM, attempt, main, need, run, spawn, until
+from support import BASE_PORT, PATIENCE_SECONDS, PROGRAM, Process, attempt, main, need, run, until
 
 
-class Member:
+class Member(Process):
     def __init__(self, number, scheme="https", certificate="peer"):
         self.name, self.port = f"m{number}", BASE_PORT + 2 * number
         self.api = f"127.0.0.1:{self.port}"
@@ -25,14 +25,7 @@ class Member:
         return ["./etcd", *self.flags, "--initial-cluster", ",".join(f"{one.name}={one.url}" for one in cluster), *flags]
 
     def start(self, cluster, *flags):
-        self.process = spawn(self.name, *self.command(cluster, *flags))
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
-
-    def says(self, text):
-        until(f"{self.name} logs {text!r}", lambda: text in Path(f"{self.name}.log").read_text())
+        self.spawn(self.name, *self.command(cluster, *flags))
 
 
 def refused(cause, command):

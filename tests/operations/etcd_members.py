@@ -2,12 +2,11 @@
 
 import json
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from json_calls import Endpoint
-from support import BASE_PORT, PATIENCE_SECONDS, PROGRAM, run, spawn, until
+from support import BASE_PORT, PATIENCE_SECONDS, PROGRAM, Process, run, until
 
 
 def reference():
@@ -22,7 +21,7 @@ def certify(name, common_name, hosts, authority="ca"):
     run("openssl", "req", "-x509", *key, "-days", 2, "-subj", f"/CN={common_name}", *(leaf if hosts else []))
 
 
-class Member:
+class Member(Process):
     """A member may use its `port` and the four ports above it. Its number is below 20."""
 
     def __init__(self, system, number):
@@ -42,10 +41,7 @@ class Member:
         return flags
 
     def launch(self, *flags):
-        self.log = Path(f"{self.data}.log")
-        if self.log.exists():
-            self.log.rename(f"{self.data}.before-{time.monotonic_ns()}.log")
-        self.process = spawn(self.data, self.program, "etcd", *flags)
+        self.spawn(self.data, self.program, "etcd", *flags)
 
     def start(self, cluster=(), *flags):
         """A member without a cluster gets no initial-* flag."""
@@ -57,20 +53,12 @@ class Member:
         self.start(cluster, *flags)
         self.ready()
 
-    def says(self, text):
-        until(f"{self.data} logs {text!r}", lambda: self.process.poll() is not None or text in self.log.read_text())
-        assert text in self.log.read_text(), f"{self.data} has ended without {text!r}"
-
     def ready(self):
         self.says('"msg":"ready to serve client requests"')
 
     def ends(self, text):
         self.says(text)
         return self.process.wait(PATIENCE_SECONDS)
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
 
     def ctl(self, *words):
         """Repeats a command while the cluster refuses it."""

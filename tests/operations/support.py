@@ -103,7 +103,30 @@ def blocks(section):
     return shell_blocks(manual()[section])
 
 
-class Node:
+class Process:
+    """A server of a test, over all its starts."""
+
+    def spawn(self, name, *command):
+        """The log has this start alone."""
+        self.log = Path(f"{name}.log")
+        if self.log.exists():
+            self.log.rename(f"{name}.before-{time.monotonic_ns()}.log")
+        self.process = spawn(name, *command)
+
+    def stop(self):
+        self.process.terminate()
+        assert self.process.wait(PATIENCE_SECONDS) == 0
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def says(self, text):
+        until(f"{self.log} has {text!r}", lambda: self.process.poll() is not None or text in self.log.read_text())
+        assert text in self.log.read_text(), f"{self.log} has ended without {text!r}"
+
+
+class Node(Process):
     """A node on loopback ports."""
 
     def __init__(self, number, *flags):
@@ -114,21 +137,13 @@ class Node:
         self.arguments += ["--raft-port", self.port + 1, "--metrics-port", self.port + 2, *flags]
 
     def try_start(self, program=PROGRAM):
-        self.process = spawn(self.data, program, *self.arguments)
+        self.spawn(self.data, program, *self.arguments)
         until(f"node {self.id} starts", lambda: self.process.poll() is not None or self.ask("node", "status"))
         return self.process.poll() is None
 
     def start(self, program=PROGRAM):
         assert self.try_start(program), f"node {self.id} has ended"
         return self
-
-    def stop(self):
-        self.process.terminate()
-        assert self.process.wait(PATIENCE_SECONDS) == 0
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
 
     def ask(self, *verb):
         return run(PROGRAM, *verb, "--endpoint", self.api, "--timeout", "60s")

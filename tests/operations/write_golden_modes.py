@@ -6,7 +6,7 @@ import os
 
 import bucket
 from json_calls import Endpoint, b64
-from support import BASE_PORT, HERE, PROGRAM, Node, main, run, spawn, until
+from support import BASE_PORT, HERE, PROGRAM, Node, Process, main, run, until
 
 # The stored addresses are dialled again at each check, so no other test may use this host.
 FIRST_HOST = "127.51.1.2"
@@ -65,7 +65,7 @@ class Cluster:
             node.kill()
 
 
-class Member:
+class Member(Process):
     name, directories = "etcd", ("one.etcd",)
 
     def __init__(self, host):
@@ -73,7 +73,7 @@ class Member:
 
     def start(self):
         urls = [f"--listen-client-urls=http://127.0.0.1:{self.client.port}", f"--listen-peer-urls={self.peer}"]
-        self.process = spawn("one", PROGRAM, "etcd", "--name=one", *urls)
+        self.spawn("one", PROGRAM, "etcd", "--name=one", *urls)
 
     def fill(self):
         self.start()
@@ -102,8 +102,7 @@ class Member:
         }
 
     def end(self):
-        self.process.kill()
-        self.process.wait()
+        self.kill()
 
 
 class Bucket:
