@@ -2,6 +2,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `procedures` | Restores into a cluster, and requested uploads |
 //! | `ship`, `restore`, `retention` | One upload, join or deletion |
 //! | `tenants` | The directory's records in the bucket |
 //! | `plan`, `marks` | The objects that a point needs, and the times of revisions; without I/O |
@@ -14,7 +15,7 @@
 //! - A cluster writes and deletes only below its directory's id.
 //! - A time never resolves to a revision that the group's leader applied later.
 //!
-//! All calls block, and belong on threads that may do so.
+//! All calls outside `procedures` block, and belong on threads that may do so.
 
 #![forbid(unsafe_code)]
 
@@ -33,6 +34,8 @@ pub mod name;
 pub mod object;
 #[doc(hidden)]
 pub mod plan;
+#[doc(hidden)]
+pub mod procedures;
 #[doc(hidden)]
 pub mod restore;
 #[doc(hidden)]

@@ -3,20 +3,20 @@
 mod args;
 mod bucket_verbs;
 pub(super) mod cluster_restore;
-mod former_ids;
 pub(super) mod group_restore;
 mod list_verb;
 mod now_verb;
-mod source;
 
 use std::path::PathBuf;
 
 use clap::{Subcommand, ValueHint};
+use multiraft_server_backup::procedures::source::Choice;
+use serde_json::{Value, json};
 
 use self::bucket_verbs::{ExportPointArgs, ForgetArgs, VerifyArgs};
 use self::list_verb::ListArgs;
 use self::now_verb::NowArgs;
-use super::Failure;
+use super::{Failure, print_line};
 
 /// In task order: set up, inspect and leave.
 #[derive(Debug, Subcommand)]
@@ -54,5 +54,18 @@ impl BackupVerb {
             Self::Export(args) => bucket_verbs::export(args).await,
             Self::Forget(args) => bucket_verbs::forget(args).await,
         }
+    }
+}
+
+fn point_json(choice: &Choice) -> Value {
+    let (timeline, moment) = (choice.plan.timeline, choice.plan.moment);
+    json!({"groupId": timeline.group, "timeline": timeline.number, "revision": moment.revision, "time": moment.time.to_string()})
+}
+
+fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
+    if is_json {
+        print_line(&json.to_string())
+    } else {
+        print_line(text)
     }
 }

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use multiraft_server_backup::bucket::Access;
 use multiraft_server_backup::plan::Point;
+use multiraft_server_backup::procedures::source::Location;
 use multiraft_server_backup::time::Time;
 use multiraft_server_service::config::AccessArgs;
 use multiraft_server_service::config::values::parse_period;
 
-use crate::cli::Failure;
+use crate::cli::{Failure, print_note};
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct BucketArgs {
@@ -25,45 +25,49 @@ pub(super) struct BucketArgs {
     config: Option<PathBuf>,
     /// The directory id of the cluster to read, if the bucket has several.
     #[arg(long, value_name = "ID", help_heading = "Backup")]
-    pub directory: Option<u64>,
+    directory: Option<u64>,
 }
 
 impl BucketArgs {
-    pub fn access(&self) -> Result<Access, Failure> {
+    pub fn location(&self) -> Result<Location, Failure> {
         let flags = match &self.config {
             Some(path) => self.access.clone().or_from(path)?,
             None => self.access.clone(),
         };
-        flags.access()?.ok_or_else(|| Failure::Usage {
+        let access = flags.access()?.ok_or_else(|| Failure::Usage {
             message: "name the bucket with --backup-url and --backup-key-file, or with --config"
                 .to_owned(),
+        })?;
+        Ok(Location {
+            access,
+            directory: self.directory,
+            note: print_note,
         })
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, Args)]
+#[derive(Debug, Clone, Copy, Args)]
 pub(super) struct PointArgs {
     /// The time to go back to: RFC 3339, as in 2026-12-01T10:00:00Z, or an age, as in 15m.
     ///
     /// The default is the newest point.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "revision")]
-    pub at: Option<Time>,
+    at: Option<Time>,
     /// The revision to go back to.
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
-    pub revision: Option<i64>,
+    revision: Option<i64>,
     /// The timeline of that revision, after a quorum recovery.
     ///
     /// The default is the newest timeline that has the revision.
     #[arg(long, value_name = "NUMBER", requires = "revision")]
-    pub timeline: Option<u64>,
+    timeline: Option<u64>,
 }
 
 impl PointArgs {
-    pub fn point(self) -> Point {
-        self.at
-            .map(Point::At)
-            .or(self.revision.map(Point::Revision))
-            .unwrap_or(Point::Newest)
+    /// The point, and its timeline.
+    pub fn point(self) -> (Point, Option<u64>) {
+        let point = (self.at.map(Point::At)).or(self.revision.map(Point::Revision));
+        (point.unwrap_or(Point::Newest), self.timeline)
     }
 }
 

@@ -9,6 +9,9 @@ use clap::{Args, ValueHint};
 use futures_util::{StreamExt, stream};
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
+use multiraft_server_backup::procedures::source::{
+    Fallback, Source, TOGETHER, blocking, with_progress,
+};
 use multiraft_server_backup::restore::{Extent, Verdict};
 use multiraft_server_backup::tenants::{is_backed_up, is_live};
 use multiraft_server_backup::{Error, keys};
@@ -18,7 +21,7 @@ use multiraft_server_service::config::values::parse_group;
 use serde_json::json;
 
 use super::args::{BucketArgs, PointArgs};
-use super::source::{Fallback, Source, TOGETHER, blocking, print_either, with_progress};
+use super::{point_json, print_either};
 use crate::cli::export_file::Destination;
 use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_line, print_note};
@@ -78,7 +81,12 @@ fn key_names(ids: &BTreeSet<u64>) -> Vec<String> {
 }
 
 pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
-    let source = &Source::open("backup verify", &args.bucket, Fallback::TheOnlyOne).await?;
+    let source = &Source::open(
+        "backup verify",
+        args.bucket.location()?,
+        Fallback::TheOnlyOne,
+    )
+    .await?;
     let extent = if args.all {
         Extent::All
     } else {
@@ -87,6 +95,7 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let wanted = groups_to_verify(source, &args).await?;
     let count = groups(wanted.len());
     let mut total = with_progress(
+        print_note,
         || "reading the records".to_owned(),
         verify_records(source, &args),
     )
@@ -105,7 +114,7 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         )
     });
     let mut verdicts = verdicts.buffered(TOGETHER);
-    while let Some((group, verdict)) = with_progress(|| source.progress(), verdicts.next()).await {
+    while let Some((group, verdict)) = source.reading(verdicts.next()).await {
         let mut verdict = verdict?;
         // A group can be deleted before its first base, and retention erases it later.
         verdict.errors.retain(|error| {
@@ -142,10 +151,8 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let Some(first) = total.errors.first() else {
         return Ok(());
     };
-    Err(source.refusal(format!(
-        "failed checks: {}; the first: {first}",
-        total.errors.len()
-    )))
+    let message = format!("failed checks: {}; the first: {first}", total.errors.len());
+    Err(source.refusal(message).into())
 }
 
 async fn verify_records(source: &Source, args: &VerifyArgs) -> Result<Verdict, Failure> {
@@ -204,11 +211,16 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
         may_exist: args.force,
     };
     destination.check_absent()?;
-    let source = Source::open("backup export", &args.bucket, Fallback::TheOnlyOne).await?;
+    let source = Source::open(
+        "backup export",
+        args.bucket.location()?,
+        Fallback::TheOnlyOne,
+    )
+    .await?;
     let mut choice = source
-        .choose(source.lineage(&args.group)?, args.point)
+        .choose(source.lineage(&args.group)?, args.point.point())
         .await?;
-    let snapshot = with_progress(|| source.progress(), source.fetch(&mut choice)).await?;
+    let snapshot = source.reading(source.fetch(&mut choice)).await?;
     let (file, partial) = destination.begin()?;
     let (file, name) = (file.into_std().await, args.file.display().to_string());
     let writing = blocking(source.what, move || {
@@ -217,11 +229,16 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
             .and_then(|()| file.sync_all());
         written.map_err(|error| format!("{name}: {error}"))
     });
-    with_progress(|| format!("writing {}", args.file.display()), writing).await?;
+    with_progress(
+        print_note,
+        || format!("writing {}", args.file.display()),
+        writing,
+    )
+    .await?;
     destination.finish(partial).await?;
     print_either(
         args.json,
-        &choice.json(),
+        &point_json(&choice),
         &format!("wrote {}: {}", args.file.display(), choice.text()),
     )
 }
@@ -252,7 +269,7 @@ pub(super) async fn forget(
             ),
         });
     }
-    let source = Source::open("backup forget", &bucket, Fallback::TheOnlyOne).await?;
+    let source = Source::open("backup forget", bucket.location()?, Fallback::TheOnlyOne).await?;
     let lineage = source.lineage(&group)?;
     // The leader of a group that is not purged would upload it again.
     if let Some(kept) = lineage
@@ -263,11 +280,11 @@ pub(super) async fn forget(
         return Err(source.refusal(format!(
             "the bucket does not show {title} as purged: `multiraft group delete {id} --now` purges it, and `multiraft backup now` \
              records that"
-        )));
+        )).into());
     }
     let ids: Vec<u32> = lineage.iter().map(|record| record.group_id).collect();
     let erasing = source.work(move |tenants| ids.iter().map(|id| tenants.archive.erase(*id)).sum());
-    let count: usize = with_progress(|| "erasing".to_owned(), erasing).await?;
+    let count: usize = with_progress(print_note, || "erasing".to_owned(), erasing).await?;
     print_line(&format!(
         "erased the backups of group {group}; objects: {count}"
     ))

@@ -1,29 +1,16 @@
-//! `cluster restore`: all tenants of a bucket, into a new cluster.
-
-use std::collections::BTreeSet;
+//! `cluster restore`.
 
 use clap::Args;
-use futures_util::{StreamExt, stream};
-use multiraft_proto::cluster::GroupRecord;
-use multiraft_server_backup::tenants::{is_backed_up, is_live, tenant_of};
+use futures_util::StreamExt;
+use multiraft_server_backup::procedures::cluster_restore::{Outcome, Request, WHAT, prepare};
 use multiraft_server_backup::time::Time;
-use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::import::Importer;
-use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target, usable_nodes};
-use multiraft_server_client::text::{groups, ids_text};
-use serde_json::{Value, json};
-use tokio::sync::Semaphore;
+use multiraft_server_client::text::{group_title, groups};
+use serde_json::json;
 
-use super::args::{BucketArgs, PointArgs, parse_time};
-use super::former_ids;
-use super::group_restore::{all_groups, directory_id, identity, restored_json, send};
-use super::source::{Fallback, Source, TOGETHER, print_either, with_progress};
-use crate::cli::record_text::{group_title, print_warnings};
+use super::args::{BucketArgs, parse_time};
+use super::group_restore::restored_json;
+use super::{point_json, print_either};
 use crate::cli::{ConnectionArgs, Failure, print_note};
-
-const WHAT: &str = "cluster restore";
-/// The groups under way. Most of them only wait for their voters.
-const UNDER_WAY: usize = 3 * TOGETHER;
 
 #[derive(Debug, Args)]
 #[command(
@@ -47,180 +34,56 @@ pub(crate) struct RestoreClusterArgs {
     connection: ConnectionArgs,
 }
 
-struct Restore {
-    args: RestoreClusterArgs,
-    source: Source,
-    /// The tenants that the cluster has.
-    present: BTreeSet<(u64, u32)>,
-    importers: Vec<Importer>,
-    /// Held while a group has a scratch file.
-    transfers: Semaphore,
-}
-
 pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Failure> {
-    args.bucket.access()?;
-    let directory = Directory::connect(WHAT, &args.connection.options()).await?;
-    let (own, at) = (directory_id(&directory), args.at);
-    let source = Source::open(WHAT, &args.bucket, Fallback::OtherThan(own)).await?;
-    let wanted = source
-        .work(move |tenants| tenants.live_at(at))
-        .await?
-        .ok_or_else(|| {
-            source.refusal(format!(
-                "the time is before the oldest records of the backup, from {}",
-                source.tenants.copies[0].name.time
-            ))
-        })?;
-    let recorded: BTreeSet<u32> = source
-        .tenants
-        .groups()
-        .filter(|group| is_backed_up(group) || !is_live(group))
-        .map(|group| group.group_id)
-        .collect();
-    let mut unrecorded = source.work(|tenants| tenants.archive.groups()).await?;
-    unrecorded.retain(|group| !recorded.contains(group));
-    if at.is_none() && !unrecorded.is_empty() {
-        print_warnings(&[format!(
-            "the groups {} are newer than the bucket's records, and are left out",
-            ids_text(&unrecorded)
-        )]);
-    }
-    let mut importers = Vec::new();
-    for node in usable_nodes(&directory) {
-        match Importer::at(directory.client().via(node)).await {
-            Ok(importer) => importers.push(importer),
-            Err(failure) => print_warnings(&[format!("node {node} imports nothing: {failure}")]),
-        }
-    }
-    if importers.is_empty() {
-        return Err(source.refusal("no active node is up: see `multiraft node list`".to_owned()));
-    }
-    let present = all_groups(&directory).await?;
-    former_ids::warn_of_taken(&source, &directory, &present);
-    if !args.dry_run {
-        former_ids::skip(&source, &directory).await?;
-    }
-    let present = present.iter().map(|group| tenant_of(group, own)).collect();
-    Restore {
-        args,
-        source,
-        present,
-        importers,
-        transfers: Semaphore::new(TOGETHER),
-    }
-    .all(wanted)
-    .await
-}
-
-impl Restore {
-    async fn all(&self, wanted: Vec<GroupRecord>) -> Result<(), Failure> {
-        let (count, mut done, mut failures) = (wanted.len(), 0, Vec::new());
-        print_note(&format!(
-            "directory {} has {}",
-            self.source.directory(),
-            groups(count)
-        ));
-        let outcomes = stream::iter(wanted)
-            .enumerate()
-            .map(|(at, group)| async move {
-                (
-                    self.one(&group, &self.importers[at % self.importers.len()])
-                        .await,
-                    group,
-                )
-            });
-        let mut outcomes = outcomes.buffer_unordered(UNDER_WAY);
-        while let Some((outcome, group)) =
-            with_progress(|| self.source.progress(), outcomes.next()).await
-        {
-            let title = group_title(&group);
-            let (outcome, mut json, text) = outcome.unwrap_or_else(|failure| {
-                failures.push(format!("{title}: {failure}"));
-                (
-                    "failed",
-                    json!({"groupId": group.group_id, "error": failure.to_string()}),
-                    format!("has failed: {failure}"),
-                )
-            });
-            (json["outcome"], json["name"]) = (outcome.into(), group.name.into());
-            done += 1;
-            print_either(
-                self.args.connection.json,
-                &json,
-                &format!("{done}/{count} {title} {text}"),
-            )?;
-        }
-        if failures.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::Incomplete {
-            what: WHAT,
-            left: format!(
-                "{} failed:\n  {}",
-                groups(failures.len()),
-                failures.join("\n  ")
-            ),
-        })
-    }
-
-    /// Returns the outcome's name, its JSON and its text.
-    async fn one(
-        &self,
-        group: &GroupRecord,
-        importer: &Importer,
-    ) -> Result<(&'static str, Value, String), Failure> {
-        let source = &self.source;
-        if self.present.contains(&tenant_of(group, source.directory())) {
-            return Ok((
+    let request = Request {
+        at: args.at,
+        dry_run: args.dry_run,
+        options: args.connection.options(),
+    };
+    let restore = prepare(request, args.bucket.location()?).await?;
+    let (count, mut done, mut failures) = (restore.wanted.len(), 0, Vec::new());
+    let (source, mut outcomes) = (&restore.source, restore.run());
+    let directory = source.directory();
+    print_note(&format!("directory {directory} has {}", groups(count)));
+    while let Some((group, outcome)) = source.reading(outcomes.next()).await {
+        let title = group_title(group);
+        let (outcome, mut json, text) = match outcome {
+            Ok(Outcome::Exists) => (
                 "exists",
                 json!({"groupId": group.group_id}),
                 "is in the cluster already".to_owned(),
-            ));
-        }
-        let permit = self.transfers.acquire().await;
-        let point = PointArgs {
-            at: self.args.at,
-            ..PointArgs::default()
-        };
-        let mut choice = source.choose(source.tenants.lineage(group), point).await?;
-        // Names and ports are those of the chosen time, when no two tenants shared one. Revocations are the newest.
-        let mut wanted = GroupRecord {
-            name: group.name.clone(),
-            ..identity(source, group).await?
-        };
-        wanted.policy.get_or_insert_default().port = group.policy.unwrap_or_default().port;
-        if self.args.dry_run {
-            return Ok((
-                "planned",
-                choice.json(),
-                format!("would get {}", choice.text()),
-            ));
-        }
-        let snapshot = source.fetch(&mut choice).await?;
-        let mut directory = Directory::connect(WHAT, &self.args.connection.options()).await?;
-        let takeover = Takeover {
-            target: Target::Absent(wanted),
-            is_forced: false,
-        };
-        let options = takeover
-            .options(&directory, REVISION_GAP, choice.highest)
-            .await?;
-        let fill = |id| async move {
-            let _permit = permit;
-            importer.import(id, options, |to| send(snapshot, to)).await
-        };
-        let mut changed = takeover
-            .run(&mut directory, importer.node(), fill, |_| {})
-            .await?;
-        print_warnings(&changed.warnings);
-        let new = changed.groups.pop().unwrap_or_default();
-        Ok((
-            "restored",
-            restored_json(&choice, &new),
-            format!(
-                "has the id {} now, with {}, and goes on from revision {}",
-                new.group_id, choice.plan.moment, new.first_revision
             ),
-        ))
+            Ok(Outcome::Planned(choice)) => (
+                "planned",
+                point_json(&choice),
+                format!("would get {}", choice.text()),
+            ),
+            Ok(Outcome::Restored(choice, new)) => (
+                "restored",
+                restored_json(&choice, &new),
+                format!(
+                    "has the id {} now, with {}, and goes on from revision {}",
+                    new.group_id, choice.plan.moment, new.first_revision
+                ),
+            ),
+            Err(error) => {
+                let failure = Failure::from(error);
+                failures.push(format!("{title}: {failure}"));
+                let json = json!({"groupId": group.group_id, "error": failure.to_string()});
+                ("failed", json, format!("has failed: {failure}"))
+            }
+        };
+        (json["outcome"], json["name"]) = (outcome.into(), group.name.clone().into());
+        done += 1;
+        let text = format!("{done}/{count} {title} {text}");
+        print_either(args.connection.json, &json, &text)?;
     }
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let (count, failures) = (groups(failures.len()), failures.join("\n  "));
+    Err(Failure::Incomplete {
+        what: WHAT,
+        left: format!("{count} failed:\n  {failures}"),
+    })
 }

@@ -6,13 +6,14 @@ use indicatif::HumanBytes;
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_server_backup::name::Listed;
 use multiraft_server_backup::plan::{Range, lines, ranges};
+use multiraft_server_backup::procedures::source::{Fallback, Source, TOGETHER};
 use multiraft_server_backup::tenants::is_live;
 use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
 use serde_json::{Value, json};
 
 use super::args::BucketArgs;
-use super::source::{Fallback, Source, TOGETHER, print_either};
+use super::print_either;
 use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_line, print_note};
 
@@ -29,7 +30,8 @@ pub(crate) struct ListArgs {
 }
 
 pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
-    let source = &Source::open("backup list", &args.bucket, Fallback::TheOnlyOne).await?;
+    let source =
+        &Source::open("backup list", args.bucket.location()?, Fallback::TheOnlyOne).await?;
     let mut groups: Vec<GroupRecord> = match &args.group {
         Some(group) => source.lineage(group)?.to_vec(),
         None => source.tenants.groups().cloned().collect(),

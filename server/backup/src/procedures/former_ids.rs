@@ -6,14 +6,13 @@
 use std::collections::BTreeSet;
 
 use multiraft_proto::cluster::{GroupRecord, UpdateClusterRequest};
-use multiraft_server_backup::tenants::is_live;
+use multiraft_server_client::Error;
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::ids_text;
 
 use super::group_restore::directory_id;
 use super::source::Source;
-use crate::cli::Failure;
-use crate::cli::record_text::print_warnings;
+use crate::tenants::is_live;
 
 /// The ids that the source may have given out after its last upload.
 const UNRECORDED_IDS: u32 = 1_000_000;
@@ -21,7 +20,7 @@ const UNRECORDED_IDS: u32 = 1_000_000;
 const SPREAD_IDS: u64 = 10_000_000;
 
 /// Raises the cluster's next group id above those of the source. A repetition changes nothing.
-pub(super) async fn skip(source: &Source, directory: &Directory) -> Result<(), Failure> {
+pub(super) async fn skip(source: &Source, directory: &Directory) -> Result<(), Error> {
     let own = directory_id(directory);
     if own == source.directory() {
         return Ok(());
@@ -57,10 +56,10 @@ pub(super) fn warn_of_taken(source: &Source, directory: &Directory, present: &[G
         .filter(|id| former.contains(id))
         .collect();
     if directory_id(directory) != source.directory() && !taken.is_empty() {
-        print_warnings(&[format!(
+        source.warn(&format!(
             "the old cluster had the group ids {} too, so its certificates for these ids open this cluster's groups: \
              after this restore, give each a new id with `multiraft group restore ID --replace`",
             ids_text(&taken)
-        )]);
+        ));
     }
 }

@@ -6,55 +6,56 @@ use std::time::Duration;
 
 use indicatif::HumanBytes;
 use multiraft_proto::cluster::GroupRecord;
-use multiraft_server_backup::Error;
-use multiraft_server_backup::archive::Archive;
-use multiraft_server_backup::bucket::{Bucket, Closer};
-use multiraft_server_backup::plan::Plan;
-use multiraft_server_backup::restore::Snapshot;
-use multiraft_server_backup::tenants::Tenants;
-use multiraft_server_client::GroupRef;
-use multiraft_server_client::text::ids_text;
-use serde_json::{Value, json};
+use multiraft_server_client::text::{escape, ids_text};
+use multiraft_server_client::{Error, GroupRef};
 
-use super::args::{BucketArgs, PointArgs};
-use crate::cli::{Failure, print_line, print_note};
+use crate::archive::Archive;
+use crate::bucket::{Access, Bucket, Closer};
+use crate::plan::{Plan, Point};
+use crate::restore::Snapshot;
+use crate::tenants::Tenants;
 
 /// The groups that a command reads at a time.
-pub(super) const TOGETHER: usize = 8;
+pub const TOGETHER: usize = 8;
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
+
+/// Takes a line of progress, or a warning.
+pub type Note = fn(&str);
+
+/// Where a command finds a backup.
+pub struct Location {
+    pub access: Access,
+    /// The directory id of the cluster.
+    pub directory: Option<u64>,
+    pub note: Note,
+}
 
 /// The cluster that is meant without `--directory`.
 #[derive(Clone, Copy)]
-pub(super) enum Fallback {
+pub enum Fallback {
     TheOnlyOne,
     /// This one if the bucket has it.
     Prefer(u64),
     OtherThan(u64),
 }
 
-pub(super) struct Source {
+pub struct Source {
     pub what: &'static str,
     pub tenants: Arc<Tenants>,
     /// The bytes of state that were read.
     pub read: Arc<AtomicU64>,
+    pub(super) note: Note,
     _closer: Closer,
 }
 
 /// A point of a tenant.
-pub(super) struct Choice {
+pub struct Choice {
     pub plan: Plan,
     /// The highest revision that any of the tenant's groups and timelines has in the bucket.
     pub highest: i64,
 }
 
 impl Choice {
-    pub fn json(&self) -> Value {
-        let Plan {
-            timeline, moment, ..
-        } = self.plan;
-        json!({"groupId": timeline.group, "timeline": timeline.number, "revision": moment.revision, "time": moment.time.to_string()})
-    }
-
     pub fn text(&self) -> String {
         let Plan {
             timeline, moment, ..
@@ -66,29 +67,19 @@ impl Choice {
     }
 }
 
-pub(super) fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
-    if is_json {
-        print_line(&json.to_string())
-    } else {
-        print_line(text)
-    }
-}
-
-pub(super) async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
+pub async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| Failure::node(what, error))?;
-    done.map_err(|error| Failure::Refused {
-        what,
-        message: error.to_string(),
-    })
+) -> Result<T, Error> {
+    let refusal = |message| Error::Refused { what, message };
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| refusal(error.to_string()))?
+        .map_err(|error| refusal(error.to_string()))
 }
 
-/// Writes a line to standard error now and then, until the work is done.
-pub(super) async fn with_progress<T>(
+/// Notes a line now and then, until the work is done.
+pub async fn with_progress<T>(
+    note: Note,
     line: impl Fn() -> String,
     work: impl Future<Output = T>,
 ) -> T {
@@ -96,7 +87,7 @@ pub(super) async fn with_progress<T>(
     loop {
         match tokio::time::timeout(PROGRESS_PERIOD, &mut work).await {
             Ok(done) => return done,
-            Err(_) => print_note(&line()),
+            Err(_) => note(&line()),
         }
     }
 }
@@ -138,20 +129,21 @@ fn choose_directory(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, Str
 impl Source {
     pub async fn open(
         what: &'static str,
-        args: &BucketArgs,
+        location: Location,
         fallback: Fallback,
-    ) -> Result<Self, Failure> {
-        let (access, chosen) = (args.access()?, args.directory);
+    ) -> Result<Self, Error> {
+        let (access, chosen, note) = (location.access, location.directory, location.note);
         let (bucket, closer) = blocking(what, move || Bucket::open(&access)).await?;
         let tenants = blocking(what, move || {
             let directory = chosen.map_or_else(|| choose_directory(&bucket, fallback), Ok)?;
             Tenants::read(Archive { bucket, directory }).map_err(|error| error.to_string())
         });
-        let tenants = with_progress(|| "waiting for the bucket".to_owned(), tenants).await?;
+        let tenants = with_progress(note, || "waiting for the bucket".to_owned(), tenants).await?;
         Ok(Self {
             what,
             tenants: Arc::new(tenants),
             read: Arc::default(),
+            note,
             _closer: closer,
         })
     }
@@ -160,30 +152,34 @@ impl Source {
         self.tenants.archive.directory
     }
 
-    pub fn refusal(&self, message: String) -> Failure {
-        Failure::Refused {
+    pub fn refusal(&self, message: String) -> Error {
+        Error::Refused {
             what: self.what,
             message,
         }
     }
 
-    pub fn progress(&self) -> String {
-        format!(
-            "{} read from the bucket",
-            HumanBytes(self.read.load(Ordering::Relaxed))
-        )
+    pub(super) fn warn(&self, text: &str) {
+        (self.note)(&format!("warning: {}", escape(text.as_bytes())));
+    }
+
+    /// Notes the bytes that were read, until the work is done.
+    pub async fn reading<T>(&self, work: impl Future<Output = T>) -> T {
+        let read = || HumanBytes(self.read.load(Ordering::Relaxed));
+        let line = || format!("{} read from the bucket", read());
+        with_progress(self.note, line, work).await
     }
 
     pub async fn work<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Tenants) -> Result<T, Error> + Send + 'static,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&Tenants) -> Result<T, crate::Error> + Send + 'static,
+    ) -> Result<T, Error> {
         let tenants = Arc::clone(&self.tenants);
         blocking(self.what, move || work(&tenants)).await
     }
 
     /// All groups that the named tenant has had, the newest last.
-    pub fn lineage(&self, group: &GroupRef) -> Result<&[GroupRecord], Failure> {
+    pub fn lineage(&self, group: &GroupRef) -> Result<&[GroupRecord], Error> {
         let found = match group {
             GroupRef::Name(name) => self.tenants.named(name),
             GroupRef::Id(id) => self
@@ -210,8 +206,8 @@ impl Source {
     pub async fn choose(
         &self,
         lineage: &[GroupRecord],
-        args: PointArgs,
-    ) -> Result<Choice, Failure> {
+        (point, timeline): (Point, Option<u64>),
+    ) -> Result<Choice, Error> {
         let groups: Vec<u32> = lineage.iter().map(|group| group.group_id).collect();
         let began = lineage
             .iter()
@@ -224,13 +220,13 @@ impl Source {
                 .iter()
                 .map(|object| object.name.revision)
                 .fold(began, i64::max);
-            if let Some(number) = args.timeline {
+            if let Some(number) = timeline {
                 history.retain(|object| object.name.timeline.number == number);
                 if history.is_empty() {
                     return Ok(None);
                 }
             }
-            let plan = archive.plan(groups[groups.len() - 1], &history, args.point())?;
+            let plan = archive.plan(groups[groups.len() - 1], &history, point)?;
             Ok(Some(Choice { plan, highest }))
         });
         chosen.await?.ok_or_else(|| {
@@ -239,21 +235,21 @@ impl Source {
     }
 
     /// Reads and checks all objects of a point. The choice then has the time of its revision.
-    pub async fn fetch(&self, choice: &mut Choice) -> Result<Snapshot, Failure> {
+    pub async fn fetch(&self, choice: &mut Choice) -> Result<Snapshot, Error> {
         let (plan, read) = (choice.plan.clone(), Arc::clone(&self.read));
         let snapshot = self
             .work(move |tenants| tenants.archive.fetch(&plan, &read))
             .await?;
         choice.plan.moment = snapshot.moment;
         if choice.plan.is_rough {
-            print_note(&format!(
-                "warning: an election has lost the times after {}: --revision reaches the later points",
+            self.warn(&format!(
+                "an election has lost the times after {}: --revision reaches the later points",
                 choice.text()
             ));
         }
         if let Some(time) = snapshot.users_changed_by {
-            print_note(&format!(
-                "warning: the upload of {time} has changed users, roles or authentication, before or after {}: check \
+            self.warn(&format!(
+                "the upload of {time} has changed users, roles or authentication, before or after {}: check \
                  `etcdctl auth status` and `etcdctl user list`",
                 choice.text()
             ));

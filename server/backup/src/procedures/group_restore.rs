@@ -1,0 +1,252 @@
+//! `group restore`: one point of one tenant, as a clone or in the tenant's place.
+//!
+//! The command reads and checks the whole point before it changes anything in the cluster.
+
+use std::io::{self, BufWriter, Write};
+use std::time::Duration;
+
+use multiraft_proto::admin::ImportOptions;
+use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest, Policy};
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target};
+use multiraft_server_client::import::{Importer, Parts, data_part};
+use multiraft_server_client::text::group_title;
+use multiraft_server_client::{Error, GroupRef, Options};
+
+use super::former_ids;
+use super::source::{Choice, Fallback, Location, Note, Source, blocking, with_progress};
+use super::uploads::Uploads;
+use crate::plan::Point;
+use crate::restore::Snapshot;
+use crate::tenants::{is_live, tenant_of};
+
+const WHAT: &str = "restore";
+/// How long the command waits for the tenant's last writes to reach the bucket.
+const UPLOAD_PATIENCE: Duration = Duration::from_secs(20);
+const PART_BYTES: usize = 256 << 10;
+
+pub struct Request {
+    pub group: GroupRef,
+    /// The point, and its timeline.
+    pub point: (Point, Option<u64>),
+    /// The name of a new tenant. Without one, the tenant is replaced.
+    pub clone: Option<String>,
+    pub force: bool,
+}
+
+pub(super) fn directory_id(directory: &Directory) -> u64 {
+    directory.survey.cluster.unwrap_or_default().directory_id
+}
+
+/// The live and the deleted groups of the cluster.
+pub(super) async fn all_groups(directory: &Directory) -> Result<Vec<GroupRecord>, Error> {
+    Ok(directory
+        .list(ListGroupsRequest {
+            groups: Vec::new(),
+            with_deleted: true,
+        })
+        .await?
+        .groups)
+}
+
+/// `backup now` for these groups. Returns their highest revision.
+async fn upload(directory: &Directory, groups: &[GroupRecord], note: Note) -> Result<i64, String> {
+    let uploads = Uploads::new(directory, false);
+    let running = with_progress(
+        note,
+        || "waiting for the last writes to reach the bucket".to_owned(),
+        uploads.run(groups),
+    );
+    let records = tokio::time::timeout(UPLOAD_PATIENCE, running).await;
+    let highest = groups.iter().try_fold(0, |highest: i64, group| {
+        uploads.outcome(group).map(|revision| highest.max(revision))
+    })?;
+    records.map_err(|_| "the directory's leader has not answered")??;
+    Ok(highest)
+}
+
+/// Returns the restored point, and the new group.
+pub async fn restore(
+    request: Request,
+    location: Location,
+    options: &Options,
+) -> Result<(Choice, GroupRecord), Error> {
+    let mut directory = Directory::connect(WHAT, options).await?;
+    let note = location.note;
+    let (own, present) = (directory_id(&directory), all_groups(&directory).await?);
+    let named = present.iter().filter(|group| match &request.group {
+        GroupRef::Name(name) => group.name == *name,
+        GroupRef::Id(id) => group.group_id == id.0,
+    });
+    let named = named
+        .max_by_key(|group| (is_live(group), group.purge_at_millis))
+        .cloned();
+    let uploaded = upload(&directory, named.as_slice(), note).await;
+    let source = Source::open(WHAT, location, Fallback::Prefer(own)).await?;
+    let lineage = source.lineage(&request.group)?;
+    let tenant = tenant_of(&lineage[0], source.directory());
+    // Old records, or those of another cluster, may have given the name to someone else.
+    let is_foreign_clone = source.directory() != own && request.clone.is_some();
+    if let Some(other) =
+        named.filter(|group| is_live(group) && tenant_of(group, own) != tenant && !is_foreign_clone)
+    {
+        return Err(source.refusal(format!(
+            "{} is not the tenant that the backup knows as {}",
+            group_title(&other),
+            request.group
+        )));
+    }
+    let mut choice = source.choose(lineage, request.point).await?;
+    let live = present
+        .iter()
+        .find(|group| is_live(group) && tenant_of(group, own) == tenant);
+    let target = target(&request, &source, &lineage[0], live).await?;
+    if source.directory() == own {
+        check_uploaded(&request, &source, &target, uploaded, choice.highest)?;
+    }
+    let snapshot = source.reading(source.fetch(&mut choice)).await?;
+    former_ids::warn_of_taken(&source, &directory, &present);
+    former_ids::skip(&source, &directory).await?;
+    note(&format!("restoring {}", choice.text()));
+    let takeover = Takeover {
+        target,
+        is_forced: request.force,
+    };
+    let options = if let Some(name) = request.clone.clone() {
+        ImportOptions {
+            name,
+            ..ImportOptions::default()
+        }
+    } else {
+        let former = present
+            .iter()
+            .filter(|group| tenant_of(group, own) == tenant);
+        let known = former
+            .map(|group| group.first_revision)
+            .fold(choice.highest, i64::max);
+        takeover.options(&directory, REVISION_GAP, known).await?
+    };
+    let importer = Importer::at(directory.client().clone()).await?;
+    let fill = |id| importer.import(id, options, |to| send(snapshot, to));
+    let running = takeover.run(&mut directory, importer.node(), fill, |_| {});
+    let mut changed = with_progress(
+        note,
+        || "copying the group to its nodes".to_owned(),
+        running,
+    )
+    .await?;
+    let new = changed.groups.pop().unwrap_or_default();
+    // The old group's last writes make the restore undoable, and the new group's base ends the old one's time.
+    if request.clone.is_none() {
+        let groups = match takeover.target {
+            Target::Live(old) if !request.force => vec![new.clone(), old],
+            Target::Live(_) | Target::Absent(_) => vec![new.clone()],
+        };
+        let late = upload(&directory, &groups, note).await.err();
+        changed.warnings.extend(
+            late.map(|cause| format!("the bucket does not have the replacement yet: {cause}")),
+        );
+    }
+    changed.warnings.iter().for_each(|text| source.warn(text));
+    Ok((choice, new))
+}
+
+/// A replacement drops the writes that the bucket lacks, and no later restore can bring them back.
+fn check_uploaded(
+    request: &Request,
+    source: &Source,
+    target: &Target,
+    uploaded: Result<i64, String>,
+    stored: i64,
+) -> Result<(), Error> {
+    let cause = match uploaded {
+        Ok(revision) if revision <= stored => return Ok(()),
+        Ok(revision) => {
+            format!("the group's leader has uploaded revision {revision} to another bucket")
+        }
+        Err(cause) => cause,
+    };
+    let doubt = format!(
+        "the bucket may lack the last writes of group {} ({cause})",
+        request.group
+    );
+    if matches!(target, Target::Live(_)) && !request.force {
+        return Err(source.refusal(format!("{doubt}: add --force to give them up")));
+    }
+    source.warn(&doubt);
+    Ok(())
+}
+
+async fn target(
+    request: &Request,
+    source: &Source,
+    group: &GroupRecord,
+    live: Option<&GroupRecord>,
+) -> Result<Target, Error> {
+    let (Some(name), group) = (&request.clone, group.clone()) else {
+        return Ok(match live {
+            Some(live) => Target::Live(live.clone()),
+            None => Target::Absent(identity(source, group).await?),
+        });
+    };
+    let settings = source
+        .work(move |tenants| tenants.settings(&group))
+        .await?
+        .unwrap_or_default();
+    let Policy {
+        quota_bytes,
+        rate,
+        retention,
+        ..
+    } = settings.policy.unwrap_or_default();
+    Ok(Target::Absent(GroupRecord {
+        name: name.clone(),
+        policy: Some(Policy {
+            quota_bytes,
+            rate,
+            retention,
+            ..Policy::default()
+        }),
+        ..GroupRecord::default()
+    }))
+}
+
+/// The record with which a tenant comes back.
+pub(super) async fn identity(source: &Source, group: &GroupRecord) -> Result<GroupRecord, Error> {
+    let (tenant_directory_id, _) = tenant_of(group, source.directory());
+    let (title, group) = (group_title(group), group.clone());
+    let settings = source.work(move |tenants| tenants.settings(&group)).await?;
+    let unknown = || {
+        source.refusal(format!("the bucket does not say which certificates of {title} are revoked: restore it with --as"))
+    };
+    Ok(GroupRecord {
+        tenant_directory_id,
+        ..settings.ok_or_else(unknown)?
+    })
+}
+
+/// Sends a snapshot, until it ends or the node has responded.
+pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
+    blocking(WHAT, move || {
+        match snapshot.write_to(&mut BufWriter::with_capacity(PART_BYTES, Sending(to))) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            written => written,
+        }
+    })
+    .await
+}
+
+struct Sending(Parts);
+
+impl Write for Sending {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let data = &bytes[..bytes.len().min(PART_BYTES)];
+        let sent = self.0.blocking_send(data_part(data.to_vec()));
+        sent.map(|()| data.len())
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

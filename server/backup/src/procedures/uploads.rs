@@ -1,0 +1,137 @@
+//! `backup now`: each node is asked for the groups that it leads.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use multiraft_proto::admin::BackUpRequest;
+use multiraft_proto::cluster::GroupRecord;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::escape;
+use parking_lot::Mutex;
+use tonic::Code;
+
+pub const WHAT: &str = "backup now";
+const GROUPS_A_CALL: usize = 64;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long the remaining groups may all be without a leader.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(15);
+
+/// The revision that the bucket has, or the cause of a failure.
+type Outcome = Result<i64, String>;
+
+/// Uploads that a command waits for.
+pub struct Uploads<'a> {
+    directory: &'a Directory,
+    is_base: bool,
+    outcomes: Mutex<BTreeMap<u32, Outcome>>,
+    /// The last failed call of each node.
+    refusals: Mutex<BTreeMap<u32, String>>,
+}
+
+impl<'a> Uploads<'a> {
+    /// With `is_base`, each group is uploaded whole.
+    pub fn new(directory: &'a Directory, is_base: bool) -> Self {
+        Self {
+            directory,
+            is_base,
+            outcomes: Mutex::default(),
+            refusals: Mutex::default(),
+        }
+    }
+
+    /// Uploads the records, which a new cluster needs first, and then the groups. Returns the outcome of the records.
+    pub async fn run(&self, groups: &[GroupRecord]) -> Outcome {
+        let records = [self.directory.survey.directory.clone().unwrap_or_default()];
+        for groups in [&records[..], groups] {
+            let nodes = self
+                .directory
+                .peers()
+                .into_iter()
+                .map(|peer| self.ask(peer.node_id, groups));
+            let mut nodes: FuturesUnordered<_> = nodes.collect();
+            // A node that hangs holds nothing up once others lead its groups.
+            while nodes.next().await.is_some() && !self.pending(groups).is_empty() {}
+        }
+        self.outcome(&records[0])
+    }
+
+    pub fn outcome(&self, group: &GroupRecord) -> Outcome {
+        self.outcomes
+            .lock()
+            .get(&group.group_id)
+            .cloned()
+            .unwrap_or_else(|| {
+                let refusal = group
+                    .nodes
+                    .iter()
+                    .find_map(|node| self.refusals.lock().get(node).cloned());
+                Err(refusal.unwrap_or_else(|| "no leader with a quorum has answered".to_owned()))
+            })
+    }
+
+    pub fn pending<'g>(&self, groups: &'g [GroupRecord]) -> Vec<&'g GroupRecord> {
+        let outcomes = self.outcomes.lock();
+        groups
+            .iter()
+            .filter(|group| !outcomes.contains_key(&group.group_id))
+            .collect()
+    }
+
+    async fn ask(&self, node: u32, groups: &[GroupRecord]) {
+        let client = self.directory.client().via(node).for_work();
+        let (mut left, mut since) = (groups.len(), Instant::now());
+        while left > 0 && since.elapsed() < ELECTION_PATIENCE {
+            // A group that nobody answers for may have moved.
+            let asks_for_all = since.elapsed() > ELECTION_PATIENCE / 10;
+            let hosted = self
+                .pending(groups)
+                .into_iter()
+                .filter(|group| asks_for_all || group.nodes.contains(&node));
+            let ids: Vec<u32> = hosted.map(|group| group.group_id).collect();
+            for ids in ids.chunks(GROUPS_A_CALL) {
+                let request = client.request(BackUpRequest {
+                    group_ids: ids.to_vec(),
+                    is_base: self.is_base,
+                });
+                match client.answer(WHAT, client.admin().back_up(request)).await {
+                    Ok(response) => {
+                        self.outcomes
+                            .lock()
+                            .extend(response.groups.into_iter().map(|group| {
+                                let outcome = if group.error.is_empty() {
+                                    Ok(group.revision)
+                                } else {
+                                    Err(escape(group.error.as_bytes()))
+                                };
+                                (group.group_id, outcome)
+                            }));
+                    }
+                    Err(error) => {
+                        self.refusals
+                            .lock()
+                            .insert(node, format!("node {node}: {error}"));
+                        if matches!(
+                            error.code(),
+                            Some(
+                                Code::FailedPrecondition
+                                    | Code::Unimplemented
+                                    | Code::PermissionDenied
+                            )
+                        ) {
+                            return;
+                        }
+                        break;
+                    }
+                }
+            }
+            let pending = self.pending(groups).len();
+            if pending < left {
+                (left, since) = (pending, Instant::now());
+            } else {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+}
