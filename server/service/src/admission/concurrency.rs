@@ -75,4 +75,17 @@ mod tests {
         drop(first);
         assert!(matches!(third.poll(&mut context), Poll::Ready(_)));
     }
+
+    #[test]
+    fn a_refusal_leaves_the_only_turn_with_its_holder() {
+        let turns = ConcurrencyLimit::new(1);
+        let first = turns.try_take(GroupId(7));
+        assert!(first.is_some());
+        for _ in 0..2 {
+            assert!(turns.try_take(GroupId(7)).is_none());
+        }
+        assert!(turns.try_take(GroupId(8)).is_some());
+        drop(first);
+        assert!(turns.try_take(GroupId(7)).is_some());
+    }
 }

@@ -8,10 +8,8 @@
 
 mod upload;
 
-use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use multiraft_engine::raft::membership::Membership;
@@ -22,7 +20,6 @@ use multiraft_proto::admin::{
     BackUpRequest, BackUpResponse, ImportOptions, ImportRequest, ImportResponse,
 };
 use multiraft_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
-use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
@@ -145,8 +142,8 @@ impl Operations {
         Ok((place, of_group))
     }
 
-    fn only_import(&self, group: GroupId) -> Result<OnlyImport, Status> {
-        OnlyImport::begin(group, &self.imports).ok_or_else(|| {
+    fn only_import(&self, group: GroupId) -> Result<OwnedSemaphorePermit, Status> {
+        self.imports.try_take(group).ok_or_else(|| {
             Status::aborted(format!(
                 "an import of group {group} has not ended yet: try again in a moment"
             ))
@@ -264,29 +261,6 @@ impl Operations {
             }
             tokio::time::sleep(LOOK_PERIOD).await;
         }
-    }
-}
-
-/// The one import of a group that is under way here. Of two, one would begin with the other's state.
-struct OnlyImport {
-    group: GroupId,
-    all: Arc<Mutex<BTreeSet<GroupId>>>,
-}
-
-impl OnlyImport {
-    /// `None`: there is one among `all` already.
-    fn begin(group: GroupId, all: &Arc<Mutex<BTreeSet<GroupId>>>) -> Option<Self> {
-        let is_first = all.lock().insert(group);
-        is_first.then(|| Self {
-            group,
-            all: Arc::clone(all),
-        })
-    }
-}
-
-impl Drop for OnlyImport {
-    fn drop(&mut self) {
-        self.all.lock().remove(&self.group);
     }
 }
 
@@ -414,18 +388,5 @@ mod tests {
         // The largest group by default, from a client that takes a part whenever it must.
         let part_a_minute = STALLED * 10;
         assert!(is_too_slow(part_a_minute, 10 * PART_BYTES as u64));
-    }
-
-    #[test]
-    fn a_group_is_imported_once_at_a_time() {
-        let all = Arc::default();
-        let first = OnlyImport::begin(GroupId(7), &all);
-        assert!(first.is_some());
-        for _ in 0..2 {
-            assert!(OnlyImport::begin(GroupId(7), &all).is_none());
-        }
-        assert!(OnlyImport::begin(GroupId(8), &all).is_some());
-        drop(first);
-        assert!(OnlyImport::begin(GroupId(7), &all).is_some());
     }
 }

@@ -13,18 +13,17 @@ mod readdress;
 mod status;
 mod upkeep;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_server_backup::bucket::Bucket;
-use parking_lot::Mutex;
 use tonic::Status;
 
 pub(crate) use self::adding::{is_unstarted, url_exists};
 pub(crate) use self::members::OnRefusal;
+use crate::admission::concurrency::ConcurrencyLimit;
 use crate::backup::Shipper;
 use crate::cluster::Agent;
 use crate::groups::NodeParts;
@@ -43,8 +42,8 @@ pub(crate) struct Operations {
     pub agent: Arc<Agent>,
     /// `None`: the node has no bucket.
     pub shipper: Option<Arc<Shipper>>,
-    /// Groups that are being imported.
-    imports: Arc<Mutex<BTreeSet<GroupId>>>,
+    /// One import of a group at a time. Of two, one would begin with the other's state.
+    imports: ConcurrencyLimit,
 }
 
 impl Operations {
@@ -54,7 +53,7 @@ impl Operations {
             shipper: backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket)),
             agent: Agent::new(node.clone()),
             node,
-            imports: Arc::default(),
+            imports: ConcurrencyLimit::new(1),
         })
     }
 

@@ -10,9 +10,9 @@ use multiraft_kv::backup::{self, Bump, Imported, Restored, legacy};
 use multiraft_kv::disk_space::free_bytes;
 use multiraft_proto::admin::{Backup, ImportResponse};
 use sha2::{Digest, Sha256};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::{BackupPermit, OnlyImport};
+use super::BackupPermit;
 
 /// Data that is taken in a part.
 const MAX_PART_BYTES: usize = 1 << 20;
@@ -36,7 +36,7 @@ pub(super) struct Upload {
     /// Told once all came and was right. Closed when the client has left.
     pub done: Option<oneshot::Sender<ImportResponse>>,
     /// Held until the group has begun, or nothing is left of it.
-    pub _held: (BackupPermit, OnlyImport),
+    pub _held: (BackupPermit, OwnedSemaphorePermit),
 }
 
 /// What the data of the requests is.
