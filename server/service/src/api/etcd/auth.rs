@@ -20,9 +20,10 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_proto::kv_command::auth_change::Change;
 use multiraft_proto::kv_command::{AuthChange, AuthEnabling};
-use tonic::{Request, Response as Reply, Status};
+use tonic::{Request, Response, Status};
 
 use crate::admission::Lane;
+use crate::api::Reply;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::outcome::Answer;
@@ -33,8 +34,6 @@ use crate::groups::status::refused;
 pub struct AuthService<B> {
     gate: Gate<B>,
 }
-
-type Answered<A> = Result<Reply<A>, Status>;
 
 impl<B: Backend> AuthService<B> {
     /// Behind this gate.
@@ -86,11 +85,11 @@ impl<B: Backend> AuthService<B> {
         &self,
         request: Request<T>,
         change: impl FnOnce(T) -> Change,
-    ) -> Answered<A> {
+    ) -> Reply<A> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let change = Some(change(request.into_inner()));
         let request = command::Request::Auth(AuthChange { change });
-        Ok(Reply::new(gate.propose(group, &from, request).await?))
+        Ok(Response::new(gate.propose(group, &from, request).await?))
     }
 
     /// Asks the rules something, once all that was committed before is applied here.
@@ -116,10 +115,7 @@ impl<B: Backend> AuthService<B> {
 
 #[tonic::async_trait]
 impl<B: Backend> Auth for AuthService<B> {
-    async fn auth_enable(
-        &self,
-        request: Request<AuthEnableRequest>,
-    ) -> Answered<AuthEnableResponse> {
+    async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Reply<AuthEnableResponse> {
         let token_key = rand::random::<[u8; 32]>().to_vec();
         let enabling = AuthEnabling {
             token_key,
@@ -131,17 +127,14 @@ impl<B: Backend> Auth for AuthService<B> {
     async fn auth_disable(
         &self,
         request: Request<AuthDisableRequest>,
-    ) -> Answered<AuthDisableResponse> {
+    ) -> Reply<AuthDisableResponse> {
         self.change(request, Change::Disable).await
     }
 
-    async fn auth_status(
-        &self,
-        request: Request<AuthStatusRequest>,
-    ) -> Answered<AuthStatusResponse> {
+    async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Reply<AuthStatusResponse> {
         let status = self.ask(request, |rules, caller, _| rules.status(caller));
         let (header, (enabled, auth_revision)) = status.await?;
-        Ok(Reply::new(AuthStatusResponse {
+        Ok(Response::new(AuthStatusResponse {
             header,
             enabled,
             auth_revision,
@@ -151,7 +144,7 @@ impl<B: Backend> Auth for AuthService<B> {
     async fn authenticate(
         &self,
         request: Request<AuthenticateRequest>,
-    ) -> Answered<AuthenticateResponse> {
+    ) -> Reply<AuthenticateResponse> {
         let group = self.gate.group(&request)?;
         let needed = self.gate.for_call(&request)?.barrier(group, false).await?;
         let AuthenticateRequest { name, password } = request.into_inner();
@@ -185,13 +178,13 @@ impl<B: Backend> Auth for AuthService<B> {
         let (header, token) = given.await?;
         let mut header = Some(header);
         self.gate.sign_for(group, &mut header);
-        Ok(Reply::new(AuthenticateResponse { header, token }))
+        Ok(Response::new(AuthenticateResponse { header, token }))
     }
 
     async fn user_add(
         &self,
         mut request: Request<AuthUserAddRequest>,
-    ) -> Answered<AuthUserAddResponse> {
+    ) -> Reply<AuthUserAddResponse> {
         let user = request.get_mut();
         let password = std::mem::take(&mut user.password);
         if !user.options.is_some_and(|options| options.no_password) {
@@ -200,10 +193,7 @@ impl<B: Backend> Auth for AuthService<B> {
         self.change(request, Change::UserAdd).await
     }
 
-    async fn user_get(
-        &self,
-        request: Request<AuthUserGetRequest>,
-    ) -> Answered<AuthUserGetResponse> {
+    async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Reply<AuthUserGetResponse> {
         let group = self.gate.group(&request)?;
         let roles = self.ask(request, |rules, caller, request| {
             rules.user_roles(caller, &request.name)
@@ -217,7 +207,7 @@ impl<B: Backend> Auth for AuthService<B> {
     async fn user_list(
         &self,
         request: Request<AuthUserListRequest>,
-    ) -> Answered<AuthUserListResponse> {
+    ) -> Reply<AuthUserListResponse> {
         let group = self.gate.group(&request)?;
         let users = self.ask(request, |rules, caller, _| rules.users(caller));
         let (header, users) = users.await?;
@@ -229,14 +219,14 @@ impl<B: Backend> Auth for AuthService<B> {
     async fn user_delete(
         &self,
         request: Request<AuthUserDeleteRequest>,
-    ) -> Answered<AuthUserDeleteResponse> {
+    ) -> Reply<AuthUserDeleteResponse> {
         self.change(request, Change::UserDelete).await
     }
 
     async fn user_change_password(
         &self,
         mut request: Request<AuthUserChangePasswordRequest>,
-    ) -> Answered<AuthUserChangePasswordResponse> {
+    ) -> Reply<AuthUserChangePasswordResponse> {
         let user = request.get_mut();
         let password = std::mem::take(&mut user.password);
         if password.is_empty() {
@@ -251,28 +241,22 @@ impl<B: Backend> Auth for AuthService<B> {
     async fn user_grant_role(
         &self,
         request: Request<AuthUserGrantRoleRequest>,
-    ) -> Answered<AuthUserGrantRoleResponse> {
+    ) -> Reply<AuthUserGrantRoleResponse> {
         self.change(request, Change::UserGrantRole).await
     }
 
     async fn user_revoke_role(
         &self,
         request: Request<AuthUserRevokeRoleRequest>,
-    ) -> Answered<AuthUserRevokeRoleResponse> {
+    ) -> Reply<AuthUserRevokeRoleResponse> {
         self.change(request, Change::UserRevokeRole).await
     }
 
-    async fn role_add(
-        &self,
-        request: Request<AuthRoleAddRequest>,
-    ) -> Answered<AuthRoleAddResponse> {
+    async fn role_add(&self, request: Request<AuthRoleAddRequest>) -> Reply<AuthRoleAddResponse> {
         self.change(request, Change::RoleAdd).await
     }
 
-    async fn role_get(
-        &self,
-        request: Request<AuthRoleGetRequest>,
-    ) -> Answered<AuthRoleGetResponse> {
+    async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Reply<AuthRoleGetResponse> {
         let group = self.gate.group(&request)?;
         let perm = self.ask(request, |rules, caller, request| {
             rules.permissions(caller, &request.role)
@@ -286,7 +270,7 @@ impl<B: Backend> Auth for AuthService<B> {
     async fn role_list(
         &self,
         request: Request<AuthRoleListRequest>,
-    ) -> Answered<AuthRoleListResponse> {
+    ) -> Reply<AuthRoleListResponse> {
         let group = self.gate.group(&request)?;
         let roles = self.ask(request, |rules, caller, _| rules.roles(caller));
         let (header, roles) = roles.await?;
@@ -298,21 +282,21 @@ impl<B: Backend> Auth for AuthService<B> {
     async fn role_delete(
         &self,
         request: Request<AuthRoleDeleteRequest>,
-    ) -> Answered<AuthRoleDeleteResponse> {
+    ) -> Reply<AuthRoleDeleteResponse> {
         self.change(request, Change::RoleDelete).await
     }
 
     async fn role_grant_permission(
         &self,
         request: Request<AuthRoleGrantPermissionRequest>,
-    ) -> Answered<AuthRoleGrantPermissionResponse> {
+    ) -> Reply<AuthRoleGrantPermissionResponse> {
         self.change(request, Change::RoleGrantPermission).await
     }
 
     async fn role_revoke_permission(
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
-    ) -> Answered<AuthRoleRevokePermissionResponse> {
+    ) -> Reply<AuthRoleRevokePermissionResponse> {
         self.change(request, Change::RoleRevokePermission).await
     }
 }

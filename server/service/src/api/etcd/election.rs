@@ -6,11 +6,12 @@ use multiraft_proto::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use prost::Message;
-use tonic::{Request, Response as Reply, Status};
+use tonic::{Request, Response, Status};
 
 use super::lease::grant_if_none;
 use super::streamed::{MessageStream, Messages, Sink, produce};
 use super::wait_queue::{QueueEntry, WaitQueue};
+use crate::api::Reply;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
@@ -53,10 +54,7 @@ impl<B: Backend> ElectionService<B> {
 impl<B: Backend> Election for ElectionService<B> {
     type ObserveStream = Messages<LeaderResponse>;
 
-    async fn campaign(
-        &self,
-        request: Request<CampaignRequest>,
-    ) -> Result<Reply<CampaignResponse>, Status> {
+    async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let CampaignRequest { name, lease, value } = request.into_inner();
@@ -72,13 +70,10 @@ impl<B: Backend> Election for ElectionService<B> {
             lease,
         };
         let leader = Some(leader);
-        Ok(Reply::new(CampaignResponse { header, leader }))
+        Ok(Response::new(CampaignResponse { header, leader }))
     }
 
-    async fn proclaim(
-        &self,
-        request: Request<ProclaimRequest>,
-    ) -> Result<Reply<ProclaimResponse>, Status> {
+    async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let (name, place) = place_of(leader)?;
@@ -86,13 +81,10 @@ impl<B: Backend> Election for ElectionService<B> {
         let header = line.change(&place, value).await?;
         // As etcd says it: somebody else leads, or nobody.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
-        Ok(Reply::new(ProclaimResponse { header }))
+        Ok(Response::new(ProclaimResponse { header }))
     }
 
-    async fn leader(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Reply<LeaderResponse>, Status> {
+    async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let name = request.into_inner().name;
         let line = WaitQueue::new(gate, group, from, &name);
@@ -104,23 +96,17 @@ impl<B: Backend> Election for ElectionService<B> {
             .reply(group, LeaderResponse { header, kv })
     }
 
-    async fn observe(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Reply<Self::ObserveStream>, Status> {
+    async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
         self.leaders(request).await.map(MessageStream::into_reply)
     }
 
-    async fn resign(
-        &self,
-        request: Request<ResignRequest>,
-    ) -> Result<Reply<ResignResponse>, Status> {
+    async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let (name, place) = place_of(request.into_inner().leader)?;
         let header = WaitQueue::new(gate, group, from, &name)
             .resign(&place)
             .await?;
-        Ok(Reply::new(ResignResponse { header }))
+        Ok(Response::new(ResignResponse { header }))
     }
 }
 

@@ -11,11 +11,12 @@ use multiraft_proto::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use prost::Message;
-use tonic::{Code, Request, Response as Reply, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::streamed::{MessageStream, Messages, Sink, produce};
 use crate::admission::Permit;
 use crate::admission::responses::{ResponseReservation, counted};
+use crate::api::Reply;
 use crate::groups::backend::Backend;
 use crate::groups::gate::{Gate, txn_bytes, unanswered};
 use crate::groups::outcome::Answer;
@@ -187,7 +188,7 @@ impl<B: Backend> KvService<B> {
         group: GroupId,
         from: &Credentials,
         request: command::Request,
-    ) -> Result<Reply<A>, Status> {
+    ) -> Reply<A> {
         if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
             self.gate.answers().check_reserve(group)?;
         }
@@ -206,7 +207,7 @@ impl<B: Backend> KvService<B> {
         from: &Credentials,
         needs: Consultation,
         request: &TxnRequest,
-    ) -> Result<Option<Reply<TxnResponse>>, Status> {
+    ) -> Result<Option<Response<TxnResponse>>, Status> {
         let ask = |is_serializable| self.consult_after(group, from, request, is_serializable);
         here_or_newest(needs == Consultation::Serializable, ask).await
     }
@@ -217,7 +218,7 @@ impl<B: Backend> KvService<B> {
         from: &Credentials,
         request: &TxnRequest,
         is_serializable: bool,
-    ) -> Result<Option<Reply<TxnResponse>>, Status> {
+    ) -> Result<Option<Response<TxnResponse>>, Status> {
         let mut ticket = self
             .gate
             .ticket(group, from, Kind::Scan, txn_bytes(request))
@@ -271,20 +272,17 @@ fn is_future(status: &Status) -> bool {
 impl<B: Backend> Kv for KvService<B> {
     type RangeStreamStream = Messages<RangeStreamResponse>;
 
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Reply<RangeResponse>, Status> {
+    async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
         let (call, group, from) = self.enter(&request)?;
         let (response, held) = call.read(group, from, request.into_inner()).await?;
         Ok(counted(response, held))
     }
 
-    async fn range_stream(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Reply<Self::RangeStreamStream>, Status> {
+    async fn range_stream(&self, request: Request<RangeRequest>) -> Reply<Self::RangeStreamStream> {
         self.in_parts(request).await.map(MessageStream::into_reply)
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Reply<PutResponse>, Status> {
+    async fn put(&self, request: Request<PutRequest>) -> Reply<PutResponse> {
         let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         check_put(&request).map_err(refused)?;
@@ -295,7 +293,7 @@ impl<B: Backend> Kv for KvService<B> {
     async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
-    ) -> Result<Reply<DeleteRangeResponse>, Status> {
+    ) -> Reply<DeleteRangeResponse> {
         let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         check_delete(&request).map_err(refused)?;
@@ -303,7 +301,7 @@ impl<B: Backend> Kv for KvService<B> {
         call.write(group, &from, request).await
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Reply<TxnResponse>, Status> {
+    async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
         let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         check_txn_within(&request, call.gate.settings().max_txn_ops).map_err(refused)?;
@@ -318,10 +316,7 @@ impl<B: Backend> Kv for KvService<B> {
 
     /// Readers below the revision are refused when this returns; the space comes back a little later, also for
     /// `physical`.
-    async fn compact(
-        &self,
-        request: Request<CompactionRequest>,
-    ) -> Result<Reply<CompactionResponse>, Status> {
+    async fn compact(&self, request: Request<CompactionRequest>) -> Reply<CompactionResponse> {
         let (call, group, from) = self.enter(&request)?;
         let request = command::Request::Compact(request.into_inner());
         call.write(group, &from, request).await

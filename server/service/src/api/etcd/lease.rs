@@ -17,10 +17,11 @@ use multiraft_proto::etcdserverpb::{
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response as Reply, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::admission::Cost;
 use crate::admission::responses::counted;
+use crate::api::Reply;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
@@ -53,10 +54,7 @@ impl<B: Backend> Lease for LeaseService<B> {
     type LeaseKeepAliveStream =
         Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
 
-    async fn lease_grant(
-        &self,
-        request: Request<LeaseGrantRequest>,
-    ) -> Result<Reply<LeaseGrantResponse>, Status> {
+    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Reply<LeaseGrantResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let mut request = request.into_inner();
         check_lease(&request).map_err(refused)?;
@@ -65,22 +63,22 @@ impl<B: Backend> Lease for LeaseService<B> {
             request.id = rand::random_range(1..i64::MAX);
         }
         let request = command::Request::LeaseGrant(request);
-        Ok(Reply::new(gate.propose(group, &from, request).await?))
+        Ok(Response::new(gate.propose(group, &from, request).await?))
     }
 
     async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
-    ) -> Result<Reply<LeaseRevokeResponse>, Status> {
+    ) -> Reply<LeaseRevokeResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let request = command::Request::LeaseRevoke(request.into_inner());
-        Ok(Reply::new(gate.propose(group, &from, request).await?))
+        Ok(Response::new(gate.propose(group, &from, request).await?))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Reply<Self::LeaseKeepAliveStream>, Status> {
+    ) -> Reply<Self::LeaseKeepAliveStream> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let (group, binding) = (binding.group, Arc::new(binding));
         let sender = Arc::new((binding.gate.clone(), from));
@@ -114,13 +112,13 @@ impl<B: Backend> Lease for LeaseService<B> {
                 status = gate.evicted(group) => drop(answers.send(Err(status)).await),
             }
         });
-        Ok(Reply::new(Box::pin(ReceiverStream::new(stream))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn lease_time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Reply<LeaseTimeToLiveResponse>, Status> {
+    ) -> Reply<LeaseTimeToLiveResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let needed = gate.barrier(group, false).await?;
@@ -152,7 +150,7 @@ impl<B: Backend> Lease for LeaseService<B> {
     async fn lease_leases(
         &self,
         request: Request<LeaseLeasesRequest>,
-    ) -> Result<Reply<LeaseLeasesResponse>, Status> {
+    ) -> Reply<LeaseLeasesResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let needed = gate.barrier(group, false).await?;
         let leases = self.gate.ask(group, move |machine| {

@@ -4,10 +4,11 @@ use multiraft_kv::command;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
 use multiraft_proto::v3lockpb::lock_server::Lock;
 use multiraft_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use tonic::{Request, Response as Reply, Status};
+use tonic::{Request, Response};
 
 use super::lease::grant_if_none;
 use super::wait_queue::WaitQueue;
+use crate::api::Reply;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
@@ -27,20 +28,17 @@ impl<B: Backend> LockService<B> {
 
 #[tonic::async_trait]
 impl<B: Backend> Lock for LockService<B> {
-    async fn lock(&self, request: Request<LockRequest>) -> Result<Reply<LockResponse>, Status> {
+    async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
         let lease = grant_if_none(&binding.gate, group, &from, lease).await?;
         let line = WaitQueue::new(binding.gate.clone(), group, from, &name);
         let (place, header) = binding.guard(line.join(lease, None).await?.wait()).await?;
         let key = place.key;
-        Ok(Reply::new(LockResponse { header, key }))
+        Ok(Response::new(LockResponse { header, key }))
     }
 
-    async fn unlock(
-        &self,
-        request: Request<UnlockRequest>,
-    ) -> Result<Reply<UnlockResponse>, Status> {
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Reply<UnlockResponse> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let delete = DeleteRangeRequest {
             key: request.into_inner().key,
@@ -49,6 +47,6 @@ impl<B: Backend> Lock for LockService<B> {
         let delete = command::Request::DeleteRange(delete);
         let deleted: DeleteRangeResponse = gate.propose(group, &from, delete).await?;
         let header = deleted.header;
-        Ok(Reply::new(UnlockResponse { header }))
+        Ok(Response::new(UnlockResponse { header }))
     }
 }
