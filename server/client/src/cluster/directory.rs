@@ -105,94 +105,67 @@ impl Directory {
 
     /// Enrols running nodes.
     pub async fn adopt(&self, request: AdoptRequest) -> Result<AdoptResponse, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.adopt(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::adopt).await
     }
 
     /// What the planner will do.
     pub async fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.plan(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::plan).await
     }
 
     /// Creates groups, and returns when they serve.
     pub async fn create_groups(&self, request: CreateGroupsRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.create_groups(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::create_groups).await
     }
 
     /// Changes a group's record.
     pub async fn update_group(&self, request: UpdateGroupRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.update_group(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::update_group).await
     }
 
     /// Seals a group and frees its name.
     pub async fn delete_group(&self, request: DeleteGroupRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.delete_group(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::delete_group).await
     }
 
     /// Brings back a deleted group.
     pub async fn undelete_group(&self, request: UndeleteGroupRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.undelete_group(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::undelete_group).await
     }
 
     /// Takes one step of a replacement.
     #[doc(hidden)]
     pub async fn replace_group(&self, request: ReplaceGroupRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.replace_group(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::replace_group).await
     }
 
     /// Takes one step of a restore that replaces no group.
     #[doc(hidden)]
     pub async fn restore_group(&self, request: RestoreGroupRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.restore_group(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::restore_group).await
     }
 
     /// Changes the operator's wish for a node.
     pub async fn update_node(&self, request: UpdateNodeRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.update_node(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::update_node).await
     }
 
     /// Changes the cluster's settings.
     pub async fn update_cluster(&self, request: UpdateClusterRequest) -> Result<Changed, Error> {
-        self.work(request, |mut stub, request| async move {
-            stub.update_cluster(request).await
-        })
-        .await
+        self.work(request, DirectoryClient::update_cluster).await
     }
 
-    pub(super) async fn work<M, T, F: Future<Output = Result<Response<T>, Status>>>(
+    pub(super) async fn work<M, T>(
         &self,
         message: M,
-        call: impl FnOnce(DirectoryClient<Channel>, Request<M>) -> F,
+        method: impl AsyncFnOnce(
+            &mut DirectoryClient<Channel>,
+            Request<M>,
+        ) -> Result<Response<T>, Status>,
     ) -> Result<T, Error> {
         let client = self.client.clone().for_work();
-        let sent = call(client.directory(), client.request(message));
-        client.answer(self.what, sent).await
+        let (mut stub, request) = (client.directory(), client.request(message));
+        client.answer(self.what, method(&mut stub, request)).await
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::cluster::{Changed, RecoverRequest};
 
 use super::Directory;
@@ -61,11 +62,8 @@ impl Directory {
             )));
         }
         let lost_nodes = plan.lost.clone();
-        self.work(
-            RecoverRequest { lost_nodes },
-            |mut stub, request| async move { stub.recover(request).await },
-        )
-        .await
+        self.work(RecoverRequest { lost_nodes }, DirectoryClient::recover)
+            .await
     }
 
     fn refused(&self, message: String) -> Error {

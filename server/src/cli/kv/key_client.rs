@@ -68,17 +68,17 @@ impl<'a> KeyClient<'a> {
     }
 
     /// Sends a write with `call`. The write takes effect at most once.
-    pub async fn write<M: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+    pub async fn write<M: Clone, T>(
         &mut self,
         what: &'static str,
         message: M,
-        call: impl Fn(KvClient<Channel>, Request<M>) -> F,
+        call: impl AsyncFn(&mut KvClient<Channel>, Request<M>) -> Result<Response<T>, Status>,
     ) -> Result<T, Error> {
         loop {
             self.find_serving(what).await?;
             self.check_same_group()?;
-            let sent = call(self.client.kv(), self.request(message.clone()));
-            match self.client.answer(what, sent).await {
+            let (mut kv, request) = (self.client.kv(), self.request(message.clone()));
+            match self.client.answer(what, call(&mut kv, request)).await {
                 Err(failure) if was_not_accepted(&failure) => self.fail_over(failure).await?,
                 outcome => return outcome,
             }

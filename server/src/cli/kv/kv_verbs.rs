@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal, Read};
 
 use bytes::Bytes;
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
@@ -93,10 +94,7 @@ pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
         value,
         ..PutRequest::default()
     };
-    let answer = keys.write("put", request, |mut kv, request| async move {
-        kv.put(request).await
-    });
-    let answer = answer.await?;
+    let answer = keys.write("put", request, KvClient::put).await?;
     if args.keys.connection.json {
         return print_line(&json_line("put", &answer)?);
     }
@@ -167,10 +165,7 @@ pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
         range_end,
         prev_kv: false,
     };
-    let answer = keys.write("del", request, |mut kv, request| async move {
-        kv.delete_range(request).await
-    });
-    let answer = answer.await?;
+    let answer = keys.write("del", request, KvClient::delete_range).await?;
     if args.keys.connection.json {
         return print_line(&json_line("del", &answer)?);
     }
@@ -273,10 +268,7 @@ pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
         revision,
         physical: false,
     };
-    let answer = keys.write("compact", request, |mut kv, request| async move {
-        kv.compact(request).await
-    });
-    let answer = answer.await?;
+    let answer = keys.write("compact", request, KvClient::compact).await?;
     let text = format!("the history begins with revision {revision}");
     print_answer("compact", args.keys.connection.json, &answer, &text)
 }

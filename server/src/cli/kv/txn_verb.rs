@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use multiraft_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::request_op::Request;
 use multiraft_proto::etcdserverpb::response_op::Response;
 use multiraft_proto::etcdserverpb::{
@@ -97,10 +98,7 @@ pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
         success: args.success,
         failure: args.failure,
     };
-    let answer = keys.write("txn", request, |mut kv, request| async move {
-        kv.txn(request).await
-    });
-    let answer = answer.await?;
+    let answer = keys.write("txn", request, KvClient::txn).await?;
     if args.keys.connection.json {
         return print_line(&json_line("txn", &answer)?);
     }
