@@ -1,7 +1,7 @@
 //! How a verb fails: the text, what to try, the exit code.
 
 use std::error::Error;
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use multiraft_server_client::{Error as ClientError, GroupRef, Warning, text};
 use multiraft_server_service::config::ConfigError;
 use tonic::Status;
 
-use super::advice;
+use super::{advice, print_note};
 
 /// Why a verb did not do what it was told.
 #[derive(Debug, thiserror::Error)]
@@ -102,9 +102,8 @@ impl From<ClientError> for Failure {
 pub(super) fn report_warning(warning: Warning) {
     match warning {
         Warning::Failed(error) => Failure::from(error).report(),
-        // A closed standard error cannot be reported.
-        Warning::Skipped(error) => drop(writeln!(io::stderr(), "error: {}", Failure::from(error))),
-        other => drop(writeln!(io::stderr(), "{other}")),
+        Warning::Skipped(error) => print_note(&format!("error: {}", Failure::from(error))),
+        other => print_note(&other.to_string()),
     }
 }
 
@@ -151,8 +150,7 @@ impl Failure {
             .advice()
             .map(|advice| format!("\n  try: {advice}"))
             .unwrap_or_default();
-        // There is nowhere left to tell that standard error is closed.
-        writeln!(io::stderr(), "error: {self}{advice}").ok();
+        print_note(&format!("error: {self}{advice}"));
     }
 
     fn advice(&self) -> Option<&'static str> {

@@ -24,7 +24,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use crate::cli::export_file::{Destination, at_file};
-use crate::cli::output::print_answer;
+use crate::cli::output::{print_answer, print_note};
 use crate::cli::{ExportArgs, Failure, ImportArgs, escape, print_line};
 use crate::stop::StopSignals;
 
@@ -338,8 +338,7 @@ fn warn_of_oversized(response: &ImportResponse) {
         HumanBytes(MAX_REQUEST_BYTES as u64),
         keys.join(", ")
     );
-    // A closed standard error cannot be reported.
-    writeln!(io::stderr(), "{text}").ok();
+    print_note(&text);
 }
 
 /// Has the nodes at the endpoints in `missing` join a group of which `member` is one. Takes those out that have done so.
@@ -390,10 +389,9 @@ fn check_members(
         });
     }
     if others.is_empty() {
-        // There is nowhere left to tell that standard error is closed.
         let text =
             format!("group {group} is on one node alone, and lost with it: {add} adds another one");
-        writeln!(io::stderr(), "{text}").ok();
+        print_note(&text);
     }
     Ok(())
 }

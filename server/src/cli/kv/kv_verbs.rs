@@ -95,13 +95,9 @@ pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
         ..PutRequest::default()
     };
     let answer = keys.write("put", request, KvClient::put).await?;
-    if args.keys.connection.json {
-        return print_line(&json_line("put", &answer)?);
-    }
-    print_line(&format!(
-        "OK, revision {}",
-        answer.header.map_or(0, |header| header.revision)
-    ))
+    let revision = answer.header.map_or(0, |header| header.revision);
+    let text = format!("OK, revision {revision}");
+    print_answer("put", args.keys.connection.json, &answer, &text)
 }
 
 pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
@@ -166,10 +162,8 @@ pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
         prev_kv: false,
     };
     let answer = keys.write("del", request, KvClient::delete_range).await?;
-    if args.keys.connection.json {
-        return print_line(&json_line("del", &answer)?);
-    }
-    print_line(&format!("deleted {}", answer.deleted))
+    let text = format!("deleted {}", answer.deleted);
+    print_answer("del", args.keys.connection.json, &answer, &text)
 }
 
 /// What a watcher or reader means; without a key: all.
