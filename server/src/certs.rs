@@ -67,7 +67,7 @@ fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
 /// Makes both authorities of a cluster.
 pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|source| file_failure(dir, source))?;
+    made.map_err(|source| Failure::file(dir, source))?;
     let mut files = Vec::new();
     for (name, whose) in [(CLIENTS, "clients"), (PEERS, "nodes")] {
         // While an authority is replaced, revocation lists tell the two apart by their names.
@@ -218,7 +218,7 @@ impl Authority {
                     path.display(),
                     dir.display()
                 )),
-                _ => file_failure(&path, source),
+                _ => Failure::file(&path, source),
             })
         };
         let (certificate, key) = (read("pem")?, read("key")?);
@@ -287,7 +287,7 @@ pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), 
         file.file_stem().unwrap_or_default(),
     );
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|source| file_failure(dir, source))?;
+    made.map_err(|source| Failure::file(dir, source))?;
     let mut params = params("multiraft", days)?;
     params.subject_alt_names = names(hosts)?;
     let key = new_key()?;
@@ -326,11 +326,11 @@ fn save(dir: &Path, signed: &[Signed]) -> Result<(), Failure> {
             for (path, _) in &files[..at] {
                 std::fs::remove_file(path).ok(); // the failure below says what is wrong there
             }
-            return Err(file_failure(path, source));
+            return Err(Failure::file(path, source));
         }
     }
     let synced = std::fs::File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(|source| file_failure(dir, source))
+    synced.map_err(|source| Failure::file(dir, source))
 }
 
 fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
@@ -359,9 +359,4 @@ fn new_key() -> Result<KeyPair, Failure> {
 
 fn failure(error: rcgen::Error) -> Failure {
     Failure::node("certs", error)
-}
-
-fn file_failure(path: &Path, source: std::io::Error) -> Failure {
-    let path = path.to_owned();
-    Failure::File { path, source }
 }

@@ -70,10 +70,9 @@ fn give_up(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
 }
 
 fn copies_beside(dir: &Path) -> Result<PathBuf, Failure> {
-    let log = dir.canonicalize().map_err(|source| Failure::File {
-        path: dir.to_owned(),
-        source,
-    })?;
+    let log = dir
+        .canonicalize()
+        .map_err(|source| Failure::file(dir, source))?;
     let now = Timestamp::from(SystemTime::now()).to_string();
     let name = format!("quarantine-{}", now.replace(':', ""));
     Ok(log.parent().unwrap_or(&log).join(name))

@@ -50,10 +50,7 @@ fn print_completions(program: Command, shell: Shell) -> Result<(), Failure> {
 }
 
 fn write_man_pages(program: Command, dir: &Path) -> Result<(), Failure> {
-    fs::create_dir_all(dir).map_err(|source| Failure::File {
-        path: dir.to_owned(),
-        source,
-    })?;
+    fs::create_dir_all(dir).map_err(|source| Failure::file(dir, source))?;
     let mut program = map_flags(program, for_man_page).disable_help_subcommand(true);
     program.build(); // gives each subcommand its full name
     write_pages_of(&program, dir)
@@ -63,10 +60,8 @@ fn write_pages_of(command: &Command, dir: &Path) -> Result<(), Failure> {
     let page = Man::new(command.clone())
         .source(concat!("multiraft ", env!("CARGO_PKG_VERSION")))
         .manual("multiraft manual");
-    page.generate_to(dir).map_err(|source| Failure::File {
-        path: dir.join(page.get_filename()),
-        source,
-    })?;
+    page.generate_to(dir)
+        .map_err(|source| Failure::file(&dir.join(page.get_filename()), source))?;
     command
         .get_subcommands()
         .try_for_each(|subcommand| write_pages_of(subcommand, dir))

@@ -9,13 +9,6 @@ use tokio::fs::File;
 
 use super::{ExportArgs, Failure};
 
-pub(super) fn at_file(path: &Path, source: io::Error) -> Failure {
-    Failure::File {
-        path: path.to_owned(),
-        source,
-    }
-}
-
 /// The directory in which a file is.
 fn directory(path: &Path) -> &Path {
     let parent = path
@@ -75,13 +68,13 @@ impl<'a> Destination<'a> {
     }
 
     pub fn begin(&self) -> Result<(File, TempPath), Failure> {
-        partial_file(self.path).map_err(|source| at_file(self.path, source))
+        partial_file(self.path).map_err(|source| Failure::file(self.path, source))
     }
 
     /// Gives a file that is whole and durable its name.
     pub async fn finish(&self, partial: TempPath) -> Result<(), Failure> {
         self.check_absent()?; // it may have come meanwhile
-        let at_target = |source| at_file(self.path, source);
+        let at_target = |source| Failure::file(self.path, source);
         partial
             .persist(self.path)
             .map_err(|error| at_target(error.error))?;

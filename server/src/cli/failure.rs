@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use multiraft_server_client::{Error as ClientError, GroupRef, Warning, text};
@@ -108,6 +108,12 @@ pub(super) fn report_warning(warning: Warning) {
 }
 
 impl Failure {
+    /// A failure to read or write this file.
+    pub(crate) fn file(path: &Path, source: io::Error) -> Self {
+        let path = path.to_owned();
+        Self::File { path, source }
+    }
+
     /// A failure of a node in this process.
     pub fn node(what: &'static str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Node {

@@ -38,10 +38,7 @@ pub(super) fn prepare(data_dir: &Path) -> Result<BackupSettings, Failure> {
             allows_instance_credentials: false,
         }))
     };
-    prepare().map_err(|source: io::Error| Failure::File {
-        path: data_dir.to_owned(),
-        source,
-    })
+    prepare().map_err(|source: io::Error| Failure::file(data_dir, source))
 }
 
 /// Deletes the backups of earlier runs, and nothing else that may be in the folder.

@@ -23,7 +23,7 @@ use tokio::io::{AsyncWriteExt, BufWriter};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use crate::cli::export_file::{Destination, at_file};
+use crate::cli::export_file::Destination;
 use crate::cli::output::{print_answer, print_note};
 use crate::cli::{ExportArgs, Failure, ImportArgs, escape, print_line};
 use crate::stop::StopSignals;
@@ -69,7 +69,7 @@ async fn export_from(
     group_id: u32,
     args: &ExportArgs,
 ) -> Result<Backup, ExportError> {
-    let at_target = |source| at_file(&args.file, source);
+    let at_target = |source| Failure::file(&args.file, source);
     let mut admin = client.admin();
     let mut request = Request::new(ExportRequest { group_id });
     request

@@ -8,7 +8,6 @@ use flate2::read::MultiGzDecoder;
 use multiraft_server_client::import::{Parts, data_part};
 use tokio::sync::oneshot;
 
-use super::at_file;
 use crate::cli::Failure;
 
 /// Data in a part.
@@ -47,7 +46,7 @@ pub(super) async fn send(path: &Path, to: Parts) -> Result<(), Failure> {
     // The runtime would wait at exit for one of its own threads that is blocked on a pipe.
     std::thread::spawn(move || done.send(send_blocking(&owned, &to)).ok());
     let outcome = outcome.await.expect("the thread always reports");
-    outcome.map_err(|source| at_file(name(path), source))
+    outcome.map_err(|source| Failure::file(name(path), source))
 }
 
 fn send_blocking(path: &Path, to: &Parts) -> io::Result<()> {

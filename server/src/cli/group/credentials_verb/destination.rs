@@ -150,8 +150,5 @@ pub(super) fn read_certificates(file: &Path) -> Result<String, Failure> {
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
-    |source| Failure::File {
-        path: path.to_owned(),
-        source,
-    }
+    move |source| Failure::file(path, source)
 }
