@@ -157,16 +157,7 @@ impl Client {
 
     /// Connects to the first node that can be reached.
     pub async fn connect_any(options: &Options) -> Result<Self, Error> {
-        let mut last = Error::Usage {
-            message: "--endpoint is empty".to_owned(),
-        };
-        for endpoint in &options.endpoints {
-            match Self::connect(endpoint, options).await {
-                Ok(client) => return Ok(client),
-                Err(failure) => last = failure,
-            }
-        }
-        Err(last)
+        Failover::new(&options.quiet()).connect().await
     }
 
     /// Connects to the first node that has a replica of the group, to have it work. Returns the group's id with it.
