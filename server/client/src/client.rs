@@ -4,7 +4,9 @@ use std::future::Future;
 use std::time::Duration;
 
 use multiraft_proto::admin::admin_client::AdminClient;
-use multiraft_proto::admin::{StatusRequest, StatusResponse};
+use multiraft_proto::admin::{
+    RemoveMemberRequest, RemoveMemberResponse, StatusRequest, StatusResponse,
+};
 use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::console::console_client::ConsoleClient;
 use multiraft_proto::etcdserverpb::AuthenticateRequest;
@@ -194,7 +196,7 @@ impl Client {
         let mut others = Vec::new();
         for endpoint in endpoints {
             match Self::identify(endpoint, options).await {
-                Ok((client, node)) if node == id => return Ok(client.for_work()),
+                Ok((client, status)) if status.node_id == id => return Ok(client.for_work()),
                 Ok((other, _)) => others.push(other),
                 Err(failure) => options.warn(Warning::Failed(failure)),
             }
@@ -219,11 +221,14 @@ impl Client {
         })
     }
 
-    /// The node at this endpoint, and its id.
-    async fn identify(endpoint: &str, options: &Options) -> Result<(Self, u32), Error> {
+    /// The node at this endpoint, and its status.
+    pub(crate) async fn identify(
+        endpoint: &str,
+        options: &Options,
+    ) -> Result<(Self, StatusResponse), Error> {
         let client = Self::connect(endpoint, options).await?;
         let status = client.status(&[]).await?;
-        Ok((client, status.node_id))
+        Ok((client, status))
     }
 
     /// A client for another node of the cluster, over the same connection.
@@ -361,6 +366,18 @@ impl Client {
         let mut admin = self.admin();
         let request = self.request(request);
         self.answer("status", admin.status(request)).await
+    }
+
+    /// Removes a member from a group.
+    #[doc(hidden)]
+    pub async fn remove_member(
+        &self,
+        what: &'static str,
+        group_id: u32,
+        node_id: u32,
+    ) -> Result<RemoveMemberResponse, Error> {
+        let request = self.request(RemoveMemberRequest { group_id, node_id });
+        self.answer(what, self.admin().remove_member(request)).await
     }
 
     /// The id of a group that may be given by name; the node is asked.

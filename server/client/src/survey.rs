@@ -23,14 +23,9 @@ impl Survey {
         let (mut clients, mut statuses) = (Vec::new(), Vec::new());
         let (mut silent, mut failures) = (Vec::new(), Vec::new());
         for endpoint in &options.endpoints {
-            let asked = async {
-                let client = Client::connect(endpoint, options).await?;
-                let status = client.status(&[]).await?;
-                Ok((client.for_work(), status))
-            };
-            match asked.await {
+            match Client::identify(endpoint, options).await {
                 Ok((client, status)) => {
-                    clients.push(client);
+                    clients.push(client.for_work());
                     statuses.push(status);
                 }
                 Err(failure) => {

@@ -4,9 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use multiraft_proto::admin::{
-    GroupStatus, PeerStatus, RemoveMemberRequest, RemoveMemberResponse, StatusResponse,
-};
+use multiraft_proto::admin::{GroupStatus, PeerStatus, RemoveMemberResponse, StatusResponse};
 
 use crate::text::{escape, groups};
 use crate::{Client, Error, Options, Survey, Warning};
@@ -41,13 +39,7 @@ pub async fn decommission(
             continue;
         }
         let client = &asked.clients[at];
-        let mut admin = client.admin();
-        let request = client.request(RemoveMemberRequest {
-            group_id,
-            node_id: node,
-        });
-        let answer = client.answer("decommission", admin.remove_member(request));
-        match answer.await {
+        match client.remove_member("decommission", group_id, node).await {
             Ok(answer) => {
                 removed += 1;
                 on_removed(group_id, answer);

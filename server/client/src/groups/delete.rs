@@ -9,9 +9,7 @@
 use std::collections::BTreeSet;
 
 use multiraft_proto::admin::group_status::Role;
-use multiraft_proto::admin::{
-    GroupStatus, RecoverQuorumRequest, RemoveMemberRequest, StatusResponse,
-};
+use multiraft_proto::admin::{GroupStatus, RecoverQuorumRequest, StatusResponse};
 use multiraft_proto::node::member_config::Role as MemberRole;
 use multiraft_proto::node::{GroupConfig, LeaveRequest};
 use tonic::Code;
@@ -52,7 +50,9 @@ pub async fn delete(
 /// Removes all other members, then has the last one leave.
 async fn dissolve(last: &Target, group_id: u32, on_removed: impl Fn(u32)) -> Result<(), Error> {
     for node_id in others(&last.status, group_id) {
-        remove("delete", &last.client, group_id, node_id).await?;
+        last.client
+            .remove_member("delete", group_id, node_id)
+            .await?;
         on_removed(node_id);
     }
     leave("delete", &last.client, group_id).await
@@ -119,18 +119,6 @@ fn others(status: &StatusResponse, group_id: u32) -> Vec<u32> {
     others
 }
 
-async fn remove(
-    what: &'static str,
-    client: &Client,
-    group_id: u32,
-    node_id: u32,
-) -> Result<(), Error> {
-    let mut admin = client.admin();
-    let request = client.request(RemoveMemberRequest { group_id, node_id });
-    client.answer(what, admin.remove_member(request)).await?;
-    Ok(())
-}
-
 async fn leave(what: &'static str, client: &Client, group_id: u32) -> Result<(), Error> {
     let mut node = client.node();
     let request = client.request(LeaveRequest { group_id });
@@ -189,7 +177,9 @@ async fn end_new(begun: &[Target], group: &GroupConfig) -> Result<(), Error> {
         .collect();
     others.sort_by_key(|node| begun.contains(node)); // those without a replica first
     for node_id in others {
-        remove("create", &last.client, group_id, node_id).await?;
+        last.client
+            .remove_member("create", group_id, node_id)
+            .await?;
     }
     leave("create", &last.client, group_id).await
 }

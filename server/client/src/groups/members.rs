@@ -1,6 +1,6 @@
 //! Nodes that join or leave a group.
 
-use multiraft_proto::admin::{GroupStatus, RemoveMemberRequest};
+use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::node::member_config::Role;
 use multiraft_proto::node::{GroupConfig, JoinRequest, MemberConfig};
 use tonic::Code;
@@ -100,10 +100,7 @@ pub async fn add(
     let all = [members.as_slice(), std::slice::from_ref(&new.member)].concat();
     enrol_together("add", &[member, &new.client], &all, options).await?;
     for MemberConfig { node_id, .. } in invited {
-        let request = member.request(RemoveMemberRequest { group_id, node_id });
-        member
-            .answer("add", member.admin().remove_member(request))
-            .await?;
+        member.remove_member("add", group_id, node_id).await?;
     }
     new.join(group_id, members).await?;
     Ok(new.member)

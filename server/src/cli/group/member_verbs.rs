@@ -1,6 +1,6 @@
 //! The verbs that change who belongs to a group.
 
-use multiraft_proto::admin::{DemoteMemberRequest, PromoteMemberRequest, RemoveMemberRequest};
+use multiraft_proto::admin::{DemoteMemberRequest, PromoteMemberRequest};
 use multiraft_proto::node::{GroupConfig, JoinRequest, JoinResponse, LeaveRequest, MemberConfig};
 use multiraft_server_client::cluster::adopt_for_join;
 use multiraft_server_client::text::members_text;
@@ -42,14 +42,7 @@ pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
 pub(in crate::cli) async fn remove(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
-    let mut admin = client.admin();
-    let request = client.request(RemoveMemberRequest {
-        group_id,
-        node_id: args.node,
-    });
-    let answer = client
-        .answer("remove", admin.remove_member(request))
-        .await?;
+    let answer = client.remove_member("remove", group_id, args.node).await?;
     let text = members_are(&args.group, &answer.members);
     print_answer("remove", args.connection.json, &answer, &text)
 }
