@@ -144,12 +144,7 @@ pub async fn adopt_for_join(
 
 impl Directory {
     async fn adopt_missing(&self, members: &[MemberConfig]) -> Result<(), Error> {
-        let records = self
-            .survey
-            .nodes
-            .iter()
-            .filter_map(|node| node.record.as_ref());
-        let known: Vec<u32> = records.map(|record| record.node_id).collect();
+        let known: Vec<u32> = self.nodes().map(|record| record.node_id).collect();
         let is_missing = |member: &&MemberConfig| {
             !known.contains(&member.node_id) && Invitation::of(member.node_id).is_none()
         };

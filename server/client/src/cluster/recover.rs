@@ -29,12 +29,7 @@ impl Directory {
                 self.survey.leader
             )));
         }
-        let nodes = self
-            .survey
-            .nodes
-            .iter()
-            .filter_map(|node| node.record.as_ref());
-        let known: BTreeSet<u32> = nodes.map(|node| node.node_id).collect();
+        let known: BTreeSet<u32> = self.nodes().map(|node| node.node_id).collect();
         if let Some(unknown) = lost.difference(&known).next() {
             return Err(self.refused(format!(
                 "the cluster has no node {unknown}: `multiraft node list` shows its nodes"
@@ -66,7 +61,7 @@ impl Directory {
             .await
     }
 
-    fn refused(&self, message: String) -> Error {
+    pub(crate) fn refused(&self, message: String) -> Error {
         Error::Refused {
             what: self.what,
             message,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use multiraft_proto::admin::{PeerStatus, StatusResponse};
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::node_state::Health;
-use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest};
+use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest, NodeRecord};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -56,6 +56,12 @@ fn hosts(group: &GroupRecord) -> impl Iterator<Item = u32> {
 }
 
 impl Directory {
+    /// The records of all nodes, as of the last survey.
+    #[doc(hidden)]
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.survey.nodes.iter().flat_map(|node| &node.record)
+    }
+
     /// All nodes that are not retired. `connected` is false for a node that is known to be down.
     pub fn peers(&self) -> Vec<PeerStatus> {
         let peers = self.survey.nodes.iter().filter_map(|node| {

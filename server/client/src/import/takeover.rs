@@ -146,13 +146,10 @@ impl Takeover {
             }
             Target::Live(_) | Target::Absent(_) => "",
         };
-        Err(Error::Refused {
-            what: directory.what,
-            message: format!(
-                "the new group needs {voters} active nodes that are up, and `multiraft node list` shows {usable}: start, \
-                 activate or add nodes{fewer}"
-            ),
-        })
+        Err(directory.refused(format!(
+            "the new group needs {voters} active nodes that are up, and `multiraft node list` shows {usable}: start, \
+             activate or add nodes{fewer}"
+        )))
     }
 
     /// The highest revision that a replica has.
@@ -168,10 +165,7 @@ impl Takeover {
             let cause = format!("no replica of {} tells its revision", group_title(group));
             if !self.is_forced {
                 let message = format!("{cause}: start or upgrade its nodes, or add --force");
-                return Err(Error::Refused {
-                    what: directory.what,
-                    message,
-                });
+                return Err(directory.refused(message));
             }
             let advice = "the bump must exceed the number of writes since the snapshot";
             warn(directory, &format!("{cause}: {advice}"));

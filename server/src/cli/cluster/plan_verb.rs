@@ -32,21 +32,14 @@ pub(crate) struct PlanArgs {
 pub(super) async fn plan(args: PlanArgs) -> Result<(), Failure> {
     let what = "cluster plan";
     let directory = Directory::connect(what, &args.connection.options()).await?;
-    let nodes = || {
-        directory
-            .survey
-            .nodes
-            .iter()
-            .filter_map(|node| node.record.as_ref())
-    };
     let unknown_node = args
         .without_node
         .iter()
-        .find(|id| nodes().all(|node| node.node_id != **id));
+        .find(|id| directory.nodes().all(|node| node.node_id != **id));
     let unknown_zone = args
         .without_zone
         .iter()
-        .find(|zone| nodes().all(|node| node.zone != **zone));
+        .find(|zone| directory.nodes().all(|node| node.zone != **zone));
     let unknown = unknown_node
         .map(|id| format!("node {id}"))
         .or(unknown_zone.map(|zone| format!("zone {zone}")));
@@ -56,7 +49,7 @@ pub(super) async fn plan(args: PlanArgs) -> Result<(), Failure> {
         );
         return Err(Failure::Refused { what, message });
     }
-    let without = nodes().filter(|node| {
+    let without = directory.nodes().filter(|node| {
         args.without_node.contains(&node.node_id) || args.without_zone.contains(&node.zone)
     });
     let without_nodes = without.map(|node| node.node_id).collect();

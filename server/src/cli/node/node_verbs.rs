@@ -52,11 +52,7 @@ pub(in crate::cli) async fn decommission(
     } else {
         return remove_from_groups(args.node(), &args.connection).await;
     };
-    let records = directory
-        .survey
-        .nodes
-        .iter()
-        .filter_map(|node| node.record.clone());
+    let records = directory.nodes().cloned();
     let retired =
         records.filter(|node| node.node_id == args.node() && node.wish() == Wish::Retired);
     let mut changed = Changed {
