@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use multiraft_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseLeasesRequest};
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 use super::Target;
 use crate::Error;
@@ -17,7 +17,7 @@ const LOOK_PERIOD: Duration = Duration::from_millis(200);
 /// The leases that are kept alive. Dropping it lets them end.
 pub struct Leases {
     kept: Arc<Mutex<Kept>>,
-    keeper: JoinHandle<()>,
+    _keeper: JoinSet<()>,
 }
 
 #[derive(Default)]
@@ -35,14 +35,14 @@ impl Leases {
         let keeper = Arc::clone(&kept);
         Self {
             kept,
-            keeper: tokio::spawn(async move {
+            _keeper: JoinSet::from_iter([async move {
                 loop {
                     // The one who writes to the group tells that it does not answer.
                     keep(&target, &keeper).await.ok();
                     target.pass_over();
                     tokio::time::sleep(LOOK_PERIOD).await;
                 }
-            }),
+            }]),
         }
     }
 
@@ -79,12 +79,6 @@ impl Leases {
     pub(super) fn are_renewed(&self) -> bool {
         let kept = self.kept.lock();
         kept.leases.values().all(|(_, renewed)| renewed.is_some())
-    }
-}
-
-impl Drop for Leases {
-    fn drop(&mut self) {
-        self.keeper.abort();
     }
 }
 

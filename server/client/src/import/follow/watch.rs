@@ -2,7 +2,7 @@
 
 use multiraft_proto::mvccpb::Event;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 use super::{RETRY_PERIOD, Source, Target, refused};
 use crate::Error;
@@ -21,14 +21,14 @@ pub(super) struct Changes {
 /// The task that listens. Dropping it ends it.
 pub(super) struct Watch {
     changes: mpsc::Receiver<Result<Changes, Error>>,
-    listener: JoinHandle<()>,
+    _listener: JoinSet<()>,
 }
 
 impl Watch {
     /// Listens from this revision on.
     pub fn start(source: Source, mut revision: i64, target: Target) -> Self {
         let (sender, changes) = mpsc::channel(RESPONSES_QUEUED);
-        let listener = tokio::spawn(async move {
+        let listening = async move {
             let mut is_told = false;
             while let Err(failure) = listen(&source, &mut revision, &mut is_told, &sender).await {
                 if !is_told {
@@ -37,8 +37,11 @@ impl Watch {
                 }
                 tokio::time::sleep(RETRY_PERIOD).await;
             }
-        });
-        Self { changes, listener }
+        };
+        Self {
+            changes,
+            _listener: JoinSet::from_iter([listening]),
+        }
     }
 
     /// What it has told next. Dropping the future loses nothing.
@@ -48,12 +51,6 @@ impl Watch {
     pub async fn next(&mut self) -> Result<Changes, Error> {
         let next = self.changes.recv().await;
         next.unwrap_or_else(|| Err(refused("the watch has ended".to_owned())))
-    }
-}
-
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.listener.abort();
     }
 }
 
