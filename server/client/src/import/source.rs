@@ -20,7 +20,7 @@ use multiraft_proto::etcdserverpb::{
 use tokio_stream::StreamExt;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{Parts, data_part, refused};
 use crate::tls::ClientTls;
@@ -153,8 +153,7 @@ impl Source {
         let mut maintenance =
             MaintenanceClient::new(link.channel.clone()).max_decoding_message_size(usize::MAX);
         let request = link.request(SnapshotRequest {});
-        let parts = maintenance.snapshot(request).await;
-        let mut parts = parts.map_err(|status| link.failure(&status))?.into_inner();
+        let mut parts = link.message(maintenance.snapshot(request).await)?;
         while let Some(part) = parts.next().await {
             let part = part.map_err(|status| link.failure(&status))?;
             if to.send(data_part(part.blob.to_vec())).await.is_err() {
@@ -182,9 +181,8 @@ impl Link {
                 password: password.clone(),
             });
             let mut auth = AuthClient::new(self.channel.clone());
-            let answer = auth.authenticate(request).await;
-            let answer = answer.map_err(|status| self.failure(&status))?;
-            self.token = answer.into_inner().token.parse().ok();
+            let answer = self.message(auth.authenticate(request).await)?;
+            self.token = answer.token.parse().ok();
         }
         Ok(self)
     }
@@ -199,6 +197,11 @@ impl Link {
 
     pub(super) fn failure(&self, status: &Status) -> Error {
         self.refusal(status.message())
+    }
+
+    fn message<T>(&self, answer: Result<Response<T>, Status>) -> Result<T, Error> {
+        let answer = answer.map_err(|status| self.failure(&status))?;
+        Ok(answer.into_inner())
     }
 
     /// What the member said, if not by a status. The next connection is to another member.
@@ -237,28 +240,24 @@ impl Link {
     pub(super) async fn auth_revision(&self) -> Result<u64, Error> {
         let request = self.quick(AuthStatusRequest {});
         let mut auth = AuthClient::new(self.channel.clone());
-        let answer = auth.auth_status(request).await;
-        let answer = answer.map_err(|status| self.failure(&status))?;
-        Ok(answer.into_inner().auth_revision)
+        let answer = self.message(auth.auth_status(request).await)?;
+        Ok(answer.auth_revision)
     }
 
     /// The ids of all leases that this member knows: ask [`Source::connect_current`] for it.
     pub(super) async fn leases(&self) -> Result<Vec<i64>, Error> {
         let request = self.quick(LeaseLeasesRequest {});
         let mut lease = LeaseClient::new(self.channel.clone());
-        let answer = lease.lease_leases(request).await;
-        let answer = answer.map_err(|status| self.failure(&status))?;
-        let leases = answer.into_inner().leases;
-        Ok(leases.into_iter().map(|lease| lease.id).collect())
+        let answer = self.message(lease.lease_leases(request).await)?;
+        Ok(answer.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     /// For how many seconds a lease is granted; `None`: there is no such one any more.
     pub(super) async fn lease_seconds(&self, id: i64) -> Result<Option<i64>, Error> {
         let request = self.quick(LeaseTimeToLiveRequest { id, keys: false });
         let mut lease = LeaseClient::new(self.channel.clone());
-        let answer = lease.lease_time_to_live(request).await;
-        let answer = answer.map_err(|status| self.failure(&status))?;
-        Ok(granted_seconds(&answer.into_inner()))
+        let answer = self.message(lease.lease_time_to_live(request).await)?;
+        Ok(granted_seconds(&answer))
     }
 
     /// All changes from a revision on.
@@ -279,9 +278,7 @@ impl Link {
         metadata.insert("hasleader", MetadataValue::from_static("true"));
         let mut client =
             WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
-        let responses = client.watch(request).await;
-        let responses = responses.map_err(|status| self.failure(&status))?;
-        Ok(Watched(responses.into_inner()))
+        self.message(client.watch(request).await).map(Watched)
     }
 
     /// The revision at which its history begins, if that is after `known`.

@@ -10,7 +10,7 @@ use multiraft_proto::etcdserverpb::{
 };
 use tonic::Code;
 
-use super::{Client, Follower, GroupRef, RETRY_PERIOD, passes};
+use super::{Client, Follower, GroupRef, RETRY_PERIOD};
 use crate::Error;
 
 /// The time of a lease that has ended in the etcd, but whose keys the group still gets: their end comes as well.
@@ -61,17 +61,14 @@ impl Follower {
 
     /// Begins a lease in the group, as it is in the etcd.
     async fn grant(&mut self, id: i64, ttl: i64) -> Result<(), Error> {
-        loop {
-            let request = self
-                .client
-                .group_request(&self.target.group, LeaseGrantRequest { id, ttl });
-            match self.client.lease().lease_grant(request).await {
-                Ok(_) => break,
-                Err(status) if status.message().contains("lease already exists") => break,
-                Err(status) if passes(&status) => self.pause(&status).await?,
-                Err(status) => return Err(self.client.failure("import", status)),
+        self.ask(async |client: &Client, group: &GroupRef| {
+            let request = client.group_request(group, LeaseGrantRequest { id, ttl });
+            match client.lease().lease_grant(request).await {
+                Err(status) if !status.message().contains("lease already exists") => Err(status),
+                Ok(_) | Err(_) => Ok(tonic::Response::new(())),
             }
-        }
+        })
+        .await?;
         self.leases.add(id, ttl);
         self.guessed.remove(&id);
         Ok(())
