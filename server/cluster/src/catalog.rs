@@ -182,6 +182,12 @@ impl Catalog {
         self.nodes.get(&id)
     }
 
+    /// Whether a node is enrolled, and retired.
+    #[doc(hidden)]
+    pub fn is_retired(&self, node: u32) -> bool {
+        self.node(node).map(NodeRecord::wish) == Some(Wish::Retired)
+    }
+
     /// All nodes, by id.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.values()

@@ -2,7 +2,6 @@
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
-use multiraft_proto::cluster::node_record::Wish;
 
 use crate::{Catalog, FIRST_GROUP_ID, is_live, members};
 
@@ -20,15 +19,12 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
 /// A recovery of the directory forgets which of its lost nodes were outcasts. It has retired them.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     let me = node.get();
-    let is_retired = || {
-        catalog
-            .node(me)
-            .is_some_and(|node| node.wish() == Wish::Retired)
-    };
     record_of(catalog, group, node).is_some_and(|record| {
         !is_live(record)
             || record.outcasts.contains(&me)
-            || (record.epoch > 0 && is_retired() && members(record).all(|member| member != me))
+            || (record.epoch > 0
+                && catalog.is_retired(me)
+                && members(record).all(|member| member != me))
     })
 }
 

@@ -1,7 +1,6 @@
 //! When a blank seat may found a cluster, and when a seat has made up for its lost disk.
 
 use multiraft_proto::cluster::GroupRecord;
-use multiraft_proto::cluster::node_record::Wish;
 
 use crate::{Catalog, is_live, members};
 
@@ -75,11 +74,7 @@ pub fn check_healed(catalog: &Catalog, node: u32, former: &[u32]) -> Result<(), 
     if former.is_empty() {
         return Ok(());
     }
-    let is_retired = |id: &u32| {
-        catalog
-            .node(*id)
-            .is_some_and(|it| it.wish() == Wish::Retired)
-    };
+    let is_retired = |id: &u32| catalog.is_retired(*id);
     let can_heal =
         |group: &&GroupRecord| is_live(group) && !group.is_pinned && group.nodes.len() > 1;
     for group in catalog.groups().filter(can_heal) {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use multiraft_proto::cluster::group_record::State;
-use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{NodeState, SurveyResponse};
 use multiraft_proto::console::{Health, Node};
 use multiraft_server_cluster::{Catalog, is_directory, is_live};
@@ -27,12 +26,6 @@ impl Directory {
             catalog: catalog.clone(),
             survey: catalog.survey(),
         })
-    }
-
-    pub fn is_retired(&self, node: u32) -> bool {
-        self.catalog
-            .node(node)
-            .is_some_and(|node| node.wish() == Wish::Retired)
     }
 
     pub fn state(&self, node: u32) -> Option<&NodeState> {

@@ -125,7 +125,7 @@ impl Group<'_> {
 
     fn is_retired(&self, node: u32) -> bool {
         self.directory
-            .is_some_and(|directory| directory.is_retired(node))
+            .is_some_and(|directory| directory.catalog.is_retired(node))
     }
 
     fn plan(&self) -> Remedy {

@@ -51,7 +51,9 @@ pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
         .iter()
         .filter(|voter| !is_up(**voter, nodes))
         .collect();
-    let startable = down.iter().filter(|voter| !directory.is_retired(***voter));
+    let startable = down
+        .iter()
+        .filter(|voter| !directory.catalog.is_retired(***voter));
     let mut remedies: Vec<_> = startable.map(|voter| start(**voter, nodes)).collect();
     let mut cause = "Tenants are served, but nothing is created, moved or healed.".to_owned();
     if 2 * down.len() >= voters.len().max(1) {
