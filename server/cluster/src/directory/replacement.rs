@@ -113,20 +113,15 @@ impl Directory {
             predecessor: old.group_id,
             ..GroupRecord::default()
         };
-        let mut change = self.record_import(import, importer)?;
-        let leftovers = self
-            .catalog
-            .groups()
-            .filter(|group| is_import_for(group, old));
-        change.groups.extend(leftovers.cloned().map(purged));
-        Ok(change)
+        self.record_import(import, importer, |group| is_import_for(group, old))
     }
 
-    /// Gives an import its id, its name and its first node.
+    /// Gives an import its id, its name and its first node. Purges what earlier attempts have left.
     pub(super) fn record_import(
         &self,
         import: GroupRecord,
         importer: u32,
+        is_leftover: impl Fn(&GroupRecord) -> bool,
     ) -> Result<Change, Status> {
         let node = self.catalog.node(importer);
         if node.is_none_or(|node| node.wish() != Wish::Active)
@@ -150,6 +145,8 @@ impl Directory {
         self.check(None, &new)?;
         let mut change = Change::of_group(&GroupRecord::default(), new);
         change.cluster = Some(cluster);
+        let leftovers = self.catalog.groups().filter(|group| is_leftover(group));
+        change.groups.extend(leftovers.cloned().map(purged));
         Ok(change)
     }
 

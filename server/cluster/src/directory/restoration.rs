@@ -6,7 +6,6 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
 use tonic::Status;
 
-use super::groups::purged;
 use super::replacement::{check_filled, heir, is_import, refuse};
 use super::{Directory, check_voters};
 use crate::internal::tenant_of;
@@ -135,12 +134,6 @@ impl Directory {
             predecessor: NO_GROUP,
             ..GroupRecord::default()
         };
-        let mut change = self.record_import(import, importer)?;
-        let leftovers = self
-            .catalog
-            .groups()
-            .filter(|group| is_import_for(group, wanted));
-        change.groups.extend(leftovers.cloned().map(purged));
-        Ok(change)
+        self.record_import(import, importer, |group| is_import_for(group, wanted))
     }
 }
