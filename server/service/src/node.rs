@@ -201,7 +201,7 @@ impl Node {
         let (log, machine) = open(disk, config, memory.machine).await?;
         let records = enrolment::open_records(config, &log)?;
         let snapshots = open_snapshots(config, log.incarnation()).await?;
-        let api = doors::listen_for_api(&settings).await?;
+        let api = doors::listen(&settings, &config.api_host, config.api_port, doors::API).await?;
         check_exposure(config, &api)?;
         let member = settings.mode.member().cloned().unwrap_or_default();
         let tls = certificates(config, member.tls.clone(), records.clone())?;
@@ -237,8 +237,7 @@ impl Node {
         )?);
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
-        let backend = backend.with_transport(transport.clone());
-        let backend = backend.with_records(records).with_settings(&settings);
+        let backend = backend.on_node(transport.clone(), records, &settings);
         let gate = Gate::with_settings(Arc::new(backend), &memory.clients, settings.clone());
         let parts = NodeParts {
             about,
@@ -281,7 +280,8 @@ impl Node {
         watching.spawn(group_ports::keep(parts.clone(), port.doors()));
         doors::open(&settings, &mut port, &mut watching).await?;
         let server = serve(&operations, health_service, page, console, port, stopped)?;
-        announce(&parts.about);
+        let about = &parts.about;
+        tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
         Ok(Self {
             parts,
             operations,
@@ -350,10 +350,6 @@ impl Node {
             .await?
             .map_err(|error| NodeError::Store(error.to_string()))
     }
-}
-
-fn announce(about: &NodeInfo) {
-    tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
 }
 
 fn set_limits(node: &NodeParts, config: &Config) {

@@ -111,27 +111,24 @@ impl HostBackend {
         }
     }
 
-    /// Lets it ask other nodes for their addresses and for the time of leases.
-    pub(crate) fn with_transport(self, transport: Arc<TcpTransport>) -> Self {
-        let transport = Some(transport);
-        Self { transport, ..self }
-    }
-
-    /// Gives it the copy of the directory's records that is in the data directory.
-    pub(crate) fn with_records(self, records: Arc<LocalRecords>) -> Self {
-        Self { records, ..self }
+    /// Adds what only a running node has: the transport, to ask other nodes for their addresses and for the time of leases;
+    /// the copy of the directory's records in the data directory; and the settings that say where clients find a group.
+    pub(crate) fn on_node(
+        mut self,
+        transport: Arc<TcpTransport>,
+        records: Arc<LocalRecords>,
+        settings: &NodeSettings,
+    ) -> Self {
+        self.transport = Some(transport);
+        self.records = records;
+        self.ports.offset = settings.group_port_offset;
+        self.directory.describe(settings);
+        self
     }
 
     /// The directory's records, as far as this node has them.
     pub(crate) fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
         self.records.read()
-    }
-
-    /// Takes the settings that say where clients find a group.
-    pub(crate) fn with_settings(mut self, settings: &NodeSettings) -> Self {
-        self.ports.offset = settings.group_port_offset;
-        self.directory.describe(settings);
-        self
     }
 
     /// These quotas hold from now on.

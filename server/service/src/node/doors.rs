@@ -15,7 +15,7 @@ use crate::net::listener::Listener;
 
 /// What a listener serves, and the flag of its port.
 type Purpose = (&'static str, &'static str);
-const API: Purpose = ("the API", "--api-port");
+pub(super) const API: Purpose = ("the API", "--api-port");
 pub(super) const METRICS: Purpose = ("metrics", "--metrics-port");
 
 pub(super) async fn listen(
@@ -54,16 +54,6 @@ async fn listen_further(
         }
         bound => bound.map(Some),
     }
-}
-
-pub(super) async fn listen_for_api(settings: &NodeSettings) -> Result<Bound, NodeError> {
-    listen(
-        settings,
-        &settings.config.api_host,
-        settings.config.api_port,
-        API,
-    )
-    .await
 }
 
 /// One address may be listed with both schemes.
