@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::{Agent, no_leader};
+use crate::groups::convert::role_of;
 
 /// How long a call waits for the directory if it succeeds without it too.
 const COURTESY: Duration = Duration::from_secs(1);
@@ -123,12 +124,7 @@ impl Agent {
                 "group {group} was recovered without this node, which first deletes its old replica: try again in some seconds"
             )));
         }
-        let role = |membership: &Membership| {
-            membership
-                .members
-                .get(&self.node.about.node)
-                .map(|member| member.role)
-        };
+        let role = |membership: &Membership| role_of(membership, self.node.about.node);
         match self.node.events.membership(group) {
             None => self.check_not_joining()?,
             Some(present) if self.node.events.is_ready(group) && role(&present) == role(wanted) => {

@@ -77,8 +77,11 @@ pub fn node_id(id: u32) -> Result<NodeId, Status> {
 
 /// What a node is in a group, as this replica knows it.
 pub fn role_in(status: &GroupStatus, node: NodeId) -> Option<MemberRole> {
-    let member = status.membership.members.get(&node);
-    member.map(|member| member.role)
+    role_of(&status.membership, node)
+}
+
+pub(crate) fn role_of(membership: &Membership, node: NodeId) -> Option<MemberRole> {
+    membership.members.get(&node).map(|member| member.role)
 }
 
 fn member(config: MemberConfig) -> Result<(NodeId, Member), Status> {

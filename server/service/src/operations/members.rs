@@ -17,7 +17,7 @@ use multiraft_server_cluster::internal::recovery::check_survivor;
 use tonic::Status;
 
 use super::{Operations, PATIENCE};
-use crate::groups::convert;
+use crate::groups::convert::{self, role_of};
 
 /// Between two tries of a change that the leader does not take yet.
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
@@ -39,21 +39,12 @@ impl Operations {
         node: NodeId,
         on_refusal: OnRefusal,
     ) -> Result<Vec<MemberConfig>, Status> {
-        let role = self.role(group, node).await?;
-        match role {
-            Some(MemberRole::Learner | MemberRole::Voter) => {}
-            Some(MemberRole::Witness) => {
-                return Err(Status::failed_precondition(format!(
-                    "node {node} is a witness of group {group}: it has no data. Remove it, then have it \
-                     join as a member"
-                )));
-            }
-            None => return Err(no_member(group, node)),
-        }
+        let advice = "it has no data. Remove it, then have it join as a member";
+        let role = self.role_with_data(group, node, advice).await?;
         let is_voter = |m: &Membership| role_of(m, node) == Some(MemberRole::Voter);
         let change = one(Change::Voter(node));
         let members = self.try_change(group, change, is_voter, on_refusal).await?;
-        if role == Some(MemberRole::Learner)
+        if role == MemberRole::Learner
             && let Some(counts) = self.node.gate.counts(group)
         {
             counts.promotions.fetch_add(1, Relaxed);
@@ -62,16 +53,8 @@ impl Operations {
     }
 
     pub async fn demote(&self, group: GroupId, node: NodeId) -> Result<Vec<MemberConfig>, Status> {
-        match self.role(group, node).await? {
-            Some(MemberRole::Learner | MemberRole::Voter) => {}
-            Some(MemberRole::Witness) => {
-                return Err(Status::failed_precondition(format!(
-                    "node {node} is a witness of group {group}: it has no data to observe with. Remove \
-                     it, then have it join as an observer"
-                )));
-            }
-            None => return Err(no_member(group, node)),
-        }
+        let advice = "it has no data to observe with. Remove it, then have it join as an observer";
+        self.role_with_data(group, node, advice).await?;
         self.lead_without(group, node).await?;
         let is_learner = |m: &Membership| role_of(m, node) == Some(MemberRole::Learner);
         let change = one(Change::Learner(node));
@@ -107,6 +90,24 @@ impl Operations {
 
     async fn role(&self, group: GroupId, node: NodeId) -> Result<Option<MemberRole>, Status> {
         Ok(convert::role_in(&self.group(group).await?, node))
+    }
+
+    /// The role of a voter or a learner. `advice` ends the refusal of a witness.
+    async fn role_with_data(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        advice: &str,
+    ) -> Result<MemberRole, Status> {
+        match self.role(group, node).await? {
+            Some(role @ (MemberRole::Learner | MemberRole::Voter)) => Ok(role),
+            Some(MemberRole::Witness) => Err(Status::failed_precondition(format!(
+                "node {node} is a witness of group {group}: {advice}"
+            ))),
+            None => Err(Status::not_found(format!(
+                "node {node} is no member of group {group}"
+            ))),
+        }
     }
 
     /// Sees to it that somebody can lead the group when `node` has no vote any more, and that it is not
@@ -236,14 +237,6 @@ impl Operations {
 
 fn one(change: Change) -> ConfChange {
     ConfChange::new(Transition::Auto, vec![change])
-}
-
-fn role_of(membership: &Membership, node: NodeId) -> Option<MemberRole> {
-    membership.members.get(&node).map(|member| member.role)
-}
-
-fn no_member(group: GroupId, node: NodeId) -> Status {
-    Status::not_found(format!("node {node} is no member of group {group}"))
 }
 
 /// Of those who can lead, the one that has most of the leader's log; the first if this node does not lead

@@ -29,6 +29,7 @@ use crate::api::Reply;
 use crate::api::admin::AdminService;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
+use crate::groups::convert::role_of;
 use crate::groups::gate::Gate;
 use crate::groups::route::{Authority, PortGroup, host_of};
 use crate::operations::{OnRefusal, Operations, is_unstarted, url_exists};
@@ -218,10 +219,7 @@ impl<B: Backend> ClusterService<B> {
     /// Refuses at once what etcd refuses: its clients ask again until a learner has caught up.
     fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let membership = self.membership(group)?;
-        let is_voter = membership
-            .members
-            .get(&node)
-            .is_some_and(|member| member.role == MemberRole::Voter);
+        let is_voter = role_of(&membership, node) == Some(MemberRole::Voter);
         let is_unstarted = is_unstarted(&membership, node);
         let refusal = if is_voter
             || (is_unstarted && Invitation::of(node.get()) == Some(Invitation::Voter))
