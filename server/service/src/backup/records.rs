@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use multiraft_engine::types::GroupId;
 use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::Archive;
 use multiraft_server_backup::name::{RecordsName, RecordsPosition};
@@ -55,13 +54,7 @@ impl RecordsFeed {
 
 impl Shipper {
     fn leads_directory(&self) -> bool {
-        let group = self
-            .node
-            .gate
-            .backend()
-            .catalog()
-            .directory()
-            .map(|group| GroupId(group.group_id));
+        let group = self.node.gate.backend().records().directory();
         group.and_then(|group| self.node.events.leader(group)) == Some(self.node.about.node)
     }
 

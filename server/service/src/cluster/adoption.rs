@@ -221,10 +221,11 @@ impl Agent {
     }
 
     /// Waits a little for the records of adopted groups. One without a leader gets its record later.
-    pub(super) async fn await_records(&self, groups: &[u32]) {
+    pub(super) async fn await_records(&self, found: &[Description]) {
         let has_all = || {
             let catalog = self.records().read();
-            groups.iter().all(|group| catalog.group(*group).is_some())
+            let mut groups = found.iter().flat_map(|node| &node.groups);
+            groups.all(|group| catalog.group(group.group_id).is_some())
         };
         drop(timeout(REGISTRATION_PATIENCE, self.until(has_all)).await);
     }
@@ -254,9 +255,7 @@ impl Agent {
         self.enrol_as_founder(records).await?;
         // The leader tells the nodes, and the order returns when they have reported.
         self.submit(Order::Adopt(AdoptRequest::default())).await?;
-        let groups = found.iter().flat_map(|node| &node.groups);
-        self.await_records(&groups.map(|group| group.group_id).collect::<Vec<_>>())
-            .await;
+        self.await_records(&found).await;
         Ok(adoption)
     }
 

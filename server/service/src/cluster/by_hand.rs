@@ -65,7 +65,7 @@ impl Agent {
         let sighting = self.sighting(group, membership);
         let is_recorded = (self.records().read().group(group.0))
             .is_some_and(|record| same_group(record, &sighting));
-        if !is_recorded && self.current_leader().is_some() {
+        if !is_recorded && self.records().current_leader().is_some() {
             match self.submit_briefly(Order::Register(sighting)).await {
                 Ok(()) => {}
                 Err(status) if status.code() == Code::AlreadyExists => return Err(status),

@@ -74,7 +74,7 @@ impl Agent {
 
     /// Asks the directory's members and a few other nodes, and then each node that one of them names as the leader.
     pub(crate) async fn search(&self) -> Option<NodeId> {
-        self.directory()?;
+        self.records().directory()?;
         let draw = rand::random::<u16>().into();
         let mut asked = follow::search_targets(&self.records().read(), self.node.about.node, draw);
         let ask = async |peer: NodeId| (peer, self.exchange(peer, self.report(true).await).await);
@@ -132,7 +132,7 @@ impl Agent {
             if is_due {
                 due = Instant::now() + SIZE_PERIOD;
             }
-            let Some(Contact { leader, term, .. }) = self.current_leader() else {
+            let Some(Contact { leader, term, .. }) = self.records().current_leader() else {
                 continue;
             };
             // A recovery has lost this node's enrolment, and the leader ignores its reports.

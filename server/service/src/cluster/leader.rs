@@ -58,7 +58,7 @@ impl Drop for Office<'_> {
 impl Agent {
     /// The directory's group and term, if Raft has this node as its leader.
     fn led_directory(&self) -> Option<(GroupId, Term)> {
-        let (events, group) = (&self.node.events, self.directory()?);
+        let (events, group) = (&self.node.events, self.records().directory()?);
         let term = events.term(group)?;
         (events.leader(group) == Some(self.node.about.node)).then_some((group, term))
     }
@@ -340,9 +340,7 @@ impl Leader {
             let silent = leading::strangers(self.core.lock().directory(), own);
             drop(timeout(SPREAD_PATIENCE, self.notify(silent)).await);
             self.await_reports().await;
-            let groups = found.iter().flat_map(|node| &node.groups);
-            let groups: Vec<u32> = groups.map(|group| group.group_id).collect();
-            self.agent.await_records(&groups).await;
+            self.agent.await_records(&found).await;
         }
         Ok(adoption)
     }

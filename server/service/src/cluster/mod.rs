@@ -31,7 +31,7 @@ use multiraft_proto::cluster::{
 };
 use multiraft_server_client::NOT_ENROLLED;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
-use multiraft_server_cluster::internal::follow::{CURRENT, Contact, News};
+use multiraft_server_cluster::internal::follow::{CURRENT, News};
 use multiraft_server_cluster::internal::leading::no_leader;
 use multiraft_server_cluster::{address, position};
 use parking_lot::Mutex;
@@ -171,22 +171,12 @@ impl Agent {
             .map(|contact| now().saturating_sub(contact.at))
     }
 
-    /// The leader, if the copy is current.
-    fn current_leader(&self) -> Option<Contact> {
-        self.records().current_leader()
-    }
-
-    /// The directory's group.
-    fn directory(&self) -> Option<GroupId> {
-        Some(GroupId(self.records().read().directory()?.group_id))
-    }
-
     /// Has the directory's leader carry out an order. Returns when the copy here has the result.
     pub async fn submit(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
         let (order, began) = (SubmitRequest { order: Some(order) }, Instant::now());
         let outcome = loop {
-            let submitted = match self.current_leader() {
+            let submitted = match self.records().current_leader() {
                 Some(contact) => self.submit_to(contact.leader, order.clone()).await,
                 None => Err(no_leader()),
             };

@@ -90,16 +90,13 @@ impl Peer for Agent {
             Some(leader) => leader.take_report(report).await,
             None => 0,
         };
-        let own = self
+        let records = self.records();
+        let own = records
             .directory()
             .and_then(|group| self.node.events.leader(group));
-        let leader = own.or(self.current_leader().map(|contact| contact.leader));
-        Ok(Response::new(follow::response(
-            &self.records().read(),
-            &copy,
-            leader,
-            term,
-        )))
+        let leader = own.or(records.current_leader().map(|contact| contact.leader));
+        let response = follow::response(&records.read(), &copy, leader, term);
+        Ok(Response::new(response))
     }
 
     async fn submit(&self, request: Request<SubmitRequest>) -> Result<Response<Outcome>, Status> {

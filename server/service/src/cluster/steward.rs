@@ -69,7 +69,7 @@ impl Agent {
 
     fn decide<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
         // In this order, the catalog is at least as new as the leader has confirmed.
-        let is_current = self.current_leader().is_some();
+        let is_current = self.records().current_leader().is_some();
         decide(&Steward {
             node: self.node.about.node,
             catalog: &self.records().read(),

@@ -84,6 +84,11 @@ impl LocalRecords {
         self.read().cluster().copied()
     }
 
+    /// The directory's group.
+    pub(crate) fn directory(&self) -> Option<GroupId> {
+        Some(GroupId(self.read().directory()?.group_id))
+    }
+
     pub(crate) fn is_enrolled(&self) -> bool {
         self.cluster().is_some()
     }
