@@ -228,10 +228,7 @@ impl Incoming {
 }
 
 /// What is wrong with a copy.
-#[derive(Debug, thiserror::Error)]
-#[error("the snapshot is damaged or cut short: {0}")]
-struct Invalid(&'static str);
-
-fn invalid(what: &'static str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, Invalid(what))
+fn invalid(what: &str) -> io::Error {
+    let text = format!("the snapshot is damaged or cut short: {what}");
+    io::Error::new(ErrorKind::InvalidData, text)
 }
