@@ -194,9 +194,7 @@ fn config(args: &DevArgs, id: u16) -> Result<Config, Failure> {
             .base_port
             .checked_add(id)
             .and_then(|port| port.checked_add(offset));
-        port.ok_or(Failure::Usage {
-            message: message.clone(),
-        })
+        port.ok_or_else(|| Failure::usage(&message))
     };
     let node = NodeId::new(u32::from(id)).expect("ids are counted from 1");
     Ok(Config {

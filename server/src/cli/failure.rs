@@ -108,6 +108,12 @@ pub(super) fn report_warning(warning: Warning) {
 }
 
 impl Failure {
+    /// A mistake in the command line.
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self::Usage { message }
+    }
+
     /// A failure to read or write this file.
     pub(crate) fn file(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();

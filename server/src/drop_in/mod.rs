@@ -64,10 +64,6 @@ pub(crate) fn with_subcommand(arguments: impl Iterator<Item = OsString>) -> Vec<
     arguments
 }
 
-fn usage(message: String) -> Failure {
-    Failure::Usage { message }
-}
-
 fn refused(message: String) -> Failure {
     Failure::Refused {
         what: NAME,
@@ -85,7 +81,7 @@ impl EtcdArgs {
         let variables = std::env::vars_os();
         let variables = variables
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let flags = match Flags::gather(&self.words, variables).map_err(usage)? {
+        let flags = match Flags::gather(&self.words, variables).map_err(Failure::usage)? {
             Request::Run(flags) => flags.with_file().map_err(refused)?,
             Request::Help => {
                 return print_line(&format!("Usage: etcd [FLAG]...\n\n{}", table::help()));

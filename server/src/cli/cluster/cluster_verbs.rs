@@ -102,9 +102,9 @@ pub(super) async fn set(settings: &Settings, connection: &ConnectionArgs) -> Res
         ..UpdateClusterRequest::default()
     };
     if request == UpdateClusterRequest::default() {
-        return Err(Failure::Usage {
-            message: "nothing to set: give --dead-after or --voters".to_owned(),
-        });
+        return Err(Failure::usage(
+            "nothing to set: give --dead-after or --voters",
+        ));
     }
     update("cluster set", request, connection).await
 }

@@ -159,9 +159,7 @@ impl BumpArgs {
             }
             (amount, _) => return Ok(amount),
         };
-        Err(Failure::Usage {
-            message: message.to_owned(),
-        })
+        Err(Failure::usage(message))
     }
 }
 
@@ -193,9 +191,7 @@ async fn import_and_follow(
     announce: Announce,
 ) -> Result<(), Failure> {
     let [first, others @ ..] = args.connection.endpoint.as_slice() else {
-        return Err(Failure::Usage {
-            message: "--endpoint is empty".to_owned(),
-        });
+        return Err(Failure::usage("--endpoint is empty"));
     };
     let client = Client::connect(first, &args.connection.options())
         .await?

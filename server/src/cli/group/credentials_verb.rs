@@ -149,16 +149,15 @@ impl CredentialsArgs {
 
     /// The URLs for the tenant.
     fn urls(&self) -> Result<Vec<String>, Failure> {
-        let usage = |message: String| Failure::Usage { message };
         let format = self.format.unwrap_or_default();
         if self.is_to_stdout() && !format.has_secrets() {
-            return Err(usage(
-                "this format consists of files: give --out a directory".to_owned(),
+            return Err(Failure::usage(
+                "this format consists of files: give --out a directory",
             ));
         }
         if self.address.len() > 1 && format.has_one_address() {
-            return Err(usage(
-                "this format takes one --address, such as that of a load balancer".to_owned(),
+            return Err(Failure::usage(
+                "this format takes one --address, such as that of a load balancer",
             ));
         }
         let mut addresses = self.address.clone();
@@ -170,7 +169,7 @@ impl CredentialsArgs {
                 .map(|endpoint| parse_address(endpoint));
             addresses = endpoints
                 .collect::<Result<_, _>>()
-                .map_err(|reason| usage(format!("--endpoint: {reason}")))?;
+                .map_err(|reason| Failure::usage(format!("--endpoint: {reason}")))?;
         }
         Ok(addresses
             .iter()

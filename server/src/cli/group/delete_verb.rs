@@ -54,11 +54,9 @@ pub(crate) struct DeleteFlags {
 pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), Failure> {
     let (group, options, json) = (&args.group, args.connection.options(), args.connection.json);
     if args.confirm.as_ref() != Some(group) {
-        return Err(Failure::Usage {
-            message: format!(
-                "this deletes group {group} and all its data on all nodes: say so with --confirm {group}"
-            ),
-        });
+        return Err(Failure::usage(format!(
+            "this deletes group {group} and all its data on all nodes: say so with --confirm {group}"
+        )));
     }
     let is_gone = format!("group {group} is gone");
     if let Some(directory) = Directory::find("delete", &options).await? {

@@ -74,9 +74,7 @@ pub(crate) struct PinArgs {
 pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
     let destination: BTreeSet<u32> = args.to.iter().copied().collect();
     if destination.len() < args.to.len() {
-        return Err(Failure::Usage {
-            message: "--to names a node twice".to_owned(),
-        });
+        return Err(Failure::usage("--to names a node twice"));
     }
     let mut directory = Directory::connect("move", &args.connection.options()).await?;
     let request = UpdateGroupRequest {
@@ -109,9 +107,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
 /// A group that is refused does not keep the others pinned.
 pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
     if args.groups.is_empty() && !args.all {
-        return Err(Failure::Usage {
-            message: "name groups, or give --all".to_owned(),
-        });
+        return Err(Failure::usage("name groups, or give --all"));
     }
     let directory = Directory::connect("manage", &args.connection.options()).await?;
     let request = ListGroupsRequest {

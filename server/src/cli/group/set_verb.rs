@@ -54,11 +54,9 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
         connection,
     } = args;
     if port.is_none() && policy.is_empty() {
-        return Err(Failure::Usage {
-            message:
-                "nothing to set: give --quota, --rate, --retention, --port, --voters or --label"
-                    .to_owned(),
-        });
+        return Err(Failure::usage(
+            "nothing to set: give --quota, --rate, --retention, --port, --voters or --label",
+        ));
     }
     policy.warn_of_missing_unit();
     let Some(directory) = policy.directory("set", &connection).await? else {

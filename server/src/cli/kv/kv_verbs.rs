@@ -57,13 +57,10 @@ fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
 
 /// All of standard input.
 fn read_value() -> Result<Bytes, Failure> {
-    let usage = |message: &str| Failure::Usage {
-        message: message.to_owned(),
-    };
     let input = io::stdin().lock();
     if input.is_terminal() {
         let message = "put: there is no value: write it behind the key, or pipe it in";
-        return Err(usage(message));
+        return Err(Failure::usage(message));
     }
     let mut value = Vec::new();
     let read = input.take(INPUT_BYTES + 1).read_to_end(&mut value);
@@ -72,12 +69,12 @@ fn read_value() -> Result<Bytes, Failure> {
         source,
     })?;
     if value.len() as u64 > INPUT_BYTES {
-        return Err(usage("put: the value is longer than 64 MiB"));
+        return Err(Failure::usage("put: the value is longer than 64 MiB"));
     }
     // A script whose input is closed has most likely forgotten the value.
     if value.is_empty() {
         let message = "put: standard input is empty: write \"\" behind the key for an empty value";
-        return Err(usage(message));
+        return Err(Failure::usage(message));
     }
     Ok(value.into())
 }
