@@ -9,6 +9,7 @@ use super::{
     BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, KIND_BRANCH, KIND_LEAF, MAGIC,
     META_BYTES, VERSION, damaged, fnv1a,
 };
+use crate::rows::{u16_at, u32_at, u64_at};
 
 /// Sizes of pages that there can be.
 const PAGE_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 20;
@@ -267,20 +268,4 @@ impl Page {
         };
         read().ok_or_else(|| damaged("a row is longer than its page"))
     }
-}
-
-fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..)?.first_chunk().copied()
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes_at(bytes, at).map(u16::from_le_bytes)
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes_at(bytes, at).map(u32::from_le_bytes)
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    bytes_at(bytes, at).map(u64::from_le_bytes)
 }
