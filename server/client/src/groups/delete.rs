@@ -9,13 +9,13 @@
 use std::collections::BTreeSet;
 
 use multiraft_proto::admin::group_status::Role;
-use multiraft_proto::admin::{GroupStatus, RecoverQuorumRequest, StatusResponse};
+use multiraft_proto::admin::{RecoverQuorumRequest, StatusResponse};
 use multiraft_proto::node::member_config::Role as MemberRole;
 use multiraft_proto::node::{GroupConfig, LeaveRequest};
 use tonic::Code;
 
 use super::names::name_group;
-use super::target::{Target, target};
+use super::target::{Target, replica, target};
 use crate::{Client, Error, GroupRef, Options, Warning};
 
 /// Deletes a group with all its data. `on_removed` receives the id of each member that was removed, except the last.
@@ -91,11 +91,6 @@ async fn last_member(asked: Client, group_id: u32, options: &Options) -> Result<
             voters.join(", ")
         ),
     })
-}
-
-fn replica(status: &StatusResponse, group_id: u32) -> Option<&GroupStatus> {
-    let mut groups = status.groups.iter();
-    groups.find(|group| group.group_id == group_id)
 }
 
 fn is_voter_with_data(status: &StatusResponse, group_id: u32) -> bool {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use multiraft_proto::admin::{GroupStatus, NameGroupRequest, StatusResponse};
 use multiraft_proto::node::MemberConfig;
 
+use super::target::replica;
 use crate::cluster::{Directory, reach};
 use crate::text::members_text;
 use crate::{Client, Error, GroupRef, Options, Survey, Warning};
@@ -136,11 +137,7 @@ pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Resu
         });
     }
     let group_id = group_id?;
-    let group = status
-        .groups
-        .iter()
-        .find(|group| group.group_id == group_id);
-    let replaces = group.map_or("", |group| group.name.as_str());
+    let replaces = replica(status, group_id).map_or("", |group| group.name.as_str());
     name_group(client, group_id, replaces, new_name).await?;
     Ok(group_id)
 }

@@ -18,11 +18,13 @@ impl Target {
     }
 
     pub fn replica(&self, group_id: u32) -> Option<&GroupStatus> {
-        self.status
-            .groups
-            .iter()
-            .find(|replica| replica.group_id == group_id)
+        replica(&self.status, group_id)
     }
+}
+
+pub(super) fn replica(status: &StatusResponse, group_id: u32) -> Option<&GroupStatus> {
+    let mut groups = status.groups.iter();
+    groups.find(|group| group.group_id == group_id)
 }
 
 pub(super) async fn target(endpoint: &str, options: &Options) -> Result<Target, Error> {
