@@ -93,6 +93,18 @@ pub(crate) fn group_in_query(uri: &http::Uri) -> Option<&str> {
     parts.find_map(|part| part.strip_prefix("group="))
 }
 
+/// `group=` in the query stands for the metadata that selects a group.
+pub(crate) fn metadata_of<B>(request: &http::Request<B>) -> Result<MetadataMap, Status> {
+    let mut metadata = MetadataMap::new();
+    if let Some(group) = group_in_query(request.uri()) {
+        let group = group
+            .parse()
+            .map_err(|_| Status::invalid_argument("the group's name is not text"))?;
+        metadata.insert(GROUP_METADATA, group);
+    }
+    Ok(metadata)
+}
+
 /// An address without its port.
 pub fn host_of(address: &str) -> &str {
     let parts = address.rsplit_once(':');

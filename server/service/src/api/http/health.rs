@@ -14,9 +14,7 @@ use axum::routing::get;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::etcdserverpb::AlarmType;
-use multiraft_server_client::GROUP_METADATA;
 use multiraft_server_cluster::is_live;
-use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::metrics::Metrics;
@@ -25,7 +23,7 @@ use crate::api::etcd::ETCD_VERSION;
 use crate::config::Role;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::route::{PortGroup, group_in_query};
+use crate::groups::route::{PortGroup, metadata_of};
 
 /// The pages, for a node behind this gate.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
@@ -256,18 +254,6 @@ fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
 /// The group that the query, the port or the host name selects.
 fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, Status> {
     gate.meant_by(&metadata_of(request)?, request.extensions())
-}
-
-/// `group=` in the query stands for the metadata that selects a group.
-fn metadata_of(request: &Request) -> Result<MetadataMap, Status> {
-    let mut metadata = MetadataMap::new();
-    if let Some(group) = group_in_query(request.uri()) {
-        let group = group
-            .parse()
-            .map_err(|_| Status::invalid_argument("the group's name is not text"))?;
-        metadata.insert(GROUP_METADATA, group);
-    }
-    Ok(metadata)
 }
 
 fn told(asked: Result<(), Status>) -> Response {

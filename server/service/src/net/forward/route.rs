@@ -6,7 +6,7 @@ use axum::http::Request;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
-use multiraft_server_client::{GROUP_METADATA, GroupRef, NODE_METADATA};
+use multiraft_server_client::{GroupRef, NODE_METADATA};
 use multiraft_server_cluster::internal::route::{
     Candidate, Fitness, other_voters, rank, serves_here,
 };
@@ -17,7 +17,7 @@ use tonic::{Code, Extensions, Status};
 use super::{ForwardTarget, Forwarder, Members, Route, with_metadata};
 use crate::config::Role;
 use crate::error::BackendError;
-use crate::groups::route::{PortGroup, group_in_query};
+use crate::groups::route::{PortGroup, metadata_of};
 use crate::methods::{Method, is_group_page};
 
 /// How long the list of members for unknown names is used.
@@ -69,10 +69,7 @@ impl Forwarder {
     /// A page about a group. One that selects none is about this node, unless the cluster has the default group.
     fn route_page<B>(&self, request: &mut Request<B>) -> Option<ForwardTarget> {
         let gate = &self.node.gate;
-        let mut metadata = MetadataMap::new();
-        if let Some(group) = group_in_query(request.uri()) {
-            metadata.insert(GROUP_METADATA, group.parse().ok()?);
-        }
+        let metadata = metadata_of(request).ok()?;
         let extensions = request.extensions();
         let is_selected = gate.selects_group(&metadata, extensions);
         if !is_selected && request.uri().path() == "/metrics" {
