@@ -87,9 +87,8 @@ impl<B: Backend> WaitQueue<B> {
         };
         let mut place = QueueEntry { key, revision: 0 };
         let txn = command::Request::Txn(TxnRequest {
-            compare: vec![created(&place)],
-            success: only(Request::RequestPut(put)),
             failure: only(Request::RequestRange(get(&place.key))),
+            ..when(created(&place), Request::RequestPut(put))
         });
         // A cancelled call leaves first. Else it would delete the key that its repetition has found.
         let turn = self.gate.lock_queues.take(self.id_of(&place)).await;
@@ -244,11 +243,7 @@ impl<B: Backend> WaitQueue<B> {
     /// and gets the lock; 3. the first call leaves, and another client gets the lock too.
     async fn leave(&self, place: &QueueEntry) -> Result<(), Status> {
         while let Some(before) = self.before(place).await? {
-            let own = Request::RequestTxn(TxnRequest {
-                compare: vec![created(place)],
-                success: only(delete(place)),
-                failure: Vec::new(),
-            });
+            let own = Request::RequestTxn(when(created(place), delete(place)));
             if self.txn(created(&before), own).await?.succeeded {
                 break;
             }
@@ -301,14 +296,8 @@ impl<B: Backend> WaitQueue<B> {
     }
 
     async fn txn(&self, compare: Compare, then: Request) -> Result<TxnResponse, Status> {
-        let txn = TxnRequest {
-            compare: vec![compare],
-            success: only(then),
-            failure: Vec::new(),
-        };
-        self.gate
-            .propose(self.group, &self.from, command::Request::Txn(txn))
-            .await
+        let txn = command::Request::Txn(when(compare, then));
+        self.gate.propose(self.group, &self.from, txn).await
     }
 }
 
@@ -316,6 +305,14 @@ fn get(key: &Bytes) -> RangeRequest {
     RangeRequest {
         key: key.clone(),
         ..RangeRequest::default()
+    }
+}
+
+fn when(compare: Compare, then: Request) -> TxnRequest {
+    TxnRequest {
+        compare: vec![compare],
+        success: only(then),
+        failure: Vec::new(),
     }
 }
 
