@@ -97,7 +97,7 @@ impl<B: Backend> AuthService<B> {
         &self,
         request: Request<T>,
         ask: impl FnOnce(&Rules, &Caller, T) -> Result<A, AuthRefusal> + Send + 'static,
-    ) -> Result<(Option<ResponseHeader>, A), Status> {
+    ) -> Result<(GroupId, Option<ResponseHeader>, A), Status> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let request = request.into_inner();
         let needed = gate.barrier(group, false).await?;
@@ -109,7 +109,7 @@ impl<B: Backend> AuthService<B> {
         let (header, answer) = told.await?;
         let mut header = Some(header);
         self.gate.sign_for(group, &mut header);
-        Ok((header, answer))
+        Ok((group, header, answer))
     }
 }
 
@@ -133,7 +133,7 @@ impl<B: Backend> Auth for AuthService<B> {
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Reply<AuthStatusResponse> {
         let status = self.ask(request, |rules, caller, _| rules.status(caller));
-        let (header, (enabled, auth_revision)) = status.await?;
+        let (_, header, (enabled, auth_revision)) = status.await?;
         Ok(Response::new(AuthStatusResponse {
             header,
             enabled,
@@ -194,11 +194,10 @@ impl<B: Backend> Auth for AuthService<B> {
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Reply<AuthUserGetResponse> {
-        let group = self.gate.group(&request)?;
         let roles = self.ask(request, |rules, caller, request| {
             rules.user_roles(caller, &request.name)
         });
-        let (header, roles) = roles.await?;
+        let (group, header, roles) = roles.await?;
         self.gate
             .answers()
             .reply(group, AuthUserGetResponse { header, roles })
@@ -208,9 +207,8 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthUserListRequest>,
     ) -> Reply<AuthUserListResponse> {
-        let group = self.gate.group(&request)?;
         let users = self.ask(request, |rules, caller, _| rules.users(caller));
-        let (header, users) = users.await?;
+        let (group, header, users) = users.await?;
         self.gate
             .answers()
             .reply(group, AuthUserListResponse { header, users })
@@ -257,11 +255,10 @@ impl<B: Backend> Auth for AuthService<B> {
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Reply<AuthRoleGetResponse> {
-        let group = self.gate.group(&request)?;
         let perm = self.ask(request, |rules, caller, request| {
             rules.permissions(caller, &request.role)
         });
-        let (header, perm) = perm.await?;
+        let (group, header, perm) = perm.await?;
         self.gate
             .answers()
             .reply(group, AuthRoleGetResponse { header, perm })
@@ -271,9 +268,8 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> Reply<AuthRoleListResponse> {
-        let group = self.gate.group(&request)?;
         let roles = self.ask(request, |rules, caller, _| rules.roles(caller));
-        let (header, roles) = roles.await?;
+        let (group, header, roles) = roles.await?;
         self.gate
             .answers()
             .reply(group, AuthRoleListResponse { header, roles })
