@@ -84,9 +84,7 @@ impl Agent {
     }
 
     async fn store(&self, records: &Records) -> Result<(), Status> {
-        let (copy, records) = (Arc::clone(self.records()), records.clone());
-        let saved = tokio::task::spawn_blocking(move || copy.save(Some(&records))).await;
-        let saved = saved.unwrap_or_else(|error| Err(error.into()));
+        let saved = Arc::clone(self.records()).save(Some(records.clone())).await;
         saved.map_err(|error| {
             Status::unavailable(format!("the enrolment cannot be stored: {error}"))
         })

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
@@ -146,23 +146,22 @@ impl LocalRecords {
         }
     }
 
-    /// Writes these records, or else the present ones, to the file. Blocks.
-    pub(crate) fn save(&self, records: Option<&Records>) -> io::Result<()> {
-        let path = self.path.lock();
-        if let Some(records) = records {
-            return checked_file::write(&path, records);
-        }
-        let records = self.read().since(0);
-        checked_file::write(&path, &records)
+    /// Writes these records, or else the present ones, to the file.
+    pub(crate) async fn save(self: Arc<Self>, records: Option<Records>) -> io::Result<()> {
+        let saved = tokio::task::spawn_blocking(move || {
+            let path = self.path.lock();
+            let records = records.unwrap_or_else(|| self.read().since(0));
+            checked_file::write(&path, &records)
+        });
+        saved.await?
     }
 
     /// Keeps the file up to date, until it is dropped. An older copy is as valid, so nothing waits for a write.
-    pub(crate) async fn keep_saved(self: std::sync::Arc<Self>) {
+    pub(crate) async fn keep_saved(self: Arc<Self>) {
         let (mut changes, mut is_saved) = (self.changes(), !self.is_enrolled());
         while !is_saved || changes.changed().await.is_ok() {
-            let (records, began) = (std::sync::Arc::clone(&self), Instant::now());
-            let saved = tokio::task::spawn_blocking(move || records.save(None)).await;
-            let saved = saved.unwrap_or_else(|error| Err(error.into()));
+            let began = Instant::now();
+            let saved = Arc::clone(&self).save(None).await;
             if let (Err(error), true) = (&saved, is_saved) {
                 tracing::warn!(%error, "the copy of the directory's records is not saved");
             }
