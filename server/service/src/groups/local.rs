@@ -217,16 +217,24 @@ impl Backend for HostBackend {
         matches!(self.events.standing(group), Standing::Current { .. })
     }
 
+    /// Waits while a replica replays, for as long as a read would.
     async fn catch_up(&self, group: GroupId) -> Result<(), BackendError> {
-        self.await_replay(group).await
+        while let Standing::Replaying(replay) = self.events.standing(group) {
+            Box::pin(self.end_replay(group, replay)).await?;
+        }
+        Ok(())
     }
 
     fn condition(&self) -> NodeCondition {
         condition_of(&self.host)
     }
 
+    /// Whether the open streams date from a time when the node was well. A later stream has found no better member.
     fn is_evicting(&self) -> bool {
-        self.has_just_fallen_sick()
+        let is_sick = condition_of(&self.host) != NodeCondition::Serving;
+        let mut since = self.sick_since.lock();
+        *since = is_sick.then(|| since.unwrap_or_else(Instant::now));
+        since.is_some_and(|since| since.elapsed() < self.settling_time())
     }
 
     async fn lease_remaining(

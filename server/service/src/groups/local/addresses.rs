@@ -49,7 +49,8 @@ pub(super) struct Directory {
 impl Directory {
     pub fn open(config: &Config) -> Self {
         let path = config.data_dir.join(FILE);
-        let entries = read(&path).unwrap_or_else(|error| {
+        let stored = checked_file::read(&path).map(|stored: PeerResponse| stored.directory);
+        let entries = stored.unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
                 tracing::warn!(path = %path.display(), %error, "the client addresses of peers are learned again");
             }
@@ -212,10 +213,6 @@ async fn ask(
         pause *= 2;
     }
     None
-}
-
-fn read(path: &Path) -> io::Result<Vec<Entry>> {
-    Ok(checked_file::read::<PeerResponse>(path)?.directory)
 }
 
 fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {

@@ -1,6 +1,6 @@
 //! Whether a replica can serve. Forwarding, streams, the health pages, the console and the metrics all ask here.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::NodeCondition;
@@ -89,7 +89,7 @@ impl HostBackend {
             Some(Obstacle::NoState | Obstacle::Failed) => return self.check_local(group).map(drop),
             Some(Obstacle::DiskFull) if leads() == Some(true) => return Ok(()),
             Some(Obstacle::Stuck | Obstacle::DiskFull)
-                if leads() == Some(false) && self.has_just_fallen_sick() =>
+                if leads() == Some(false) && self.is_evicting() =>
             {
                 return Err(eviction());
             }
@@ -100,14 +100,6 @@ impl HostBackend {
         Err(BackendError::Unavailable(format!(
             "this node's replica of group {group} {why}: ask another node"
         )))
-    }
-
-    /// Whether the open streams date from a time when the node was well. A later stream has found no better member.
-    pub(super) fn has_just_fallen_sick(&self) -> bool {
-        let is_sick = condition_of(&self.host) != NodeCondition::Serving;
-        let mut since = self.sick_since.lock();
-        *since = is_sick.then(|| since.unwrap_or_else(Instant::now));
-        since.is_some_and(|since| since.elapsed() < self.settling_time())
     }
 
     /// The groups that record this node as a voter, and have no replica here.

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{HostBackend, read_error};
 use crate::error::BackendError;
-use crate::groups::events::standing::{Replay, Standing};
+use crate::groups::events::standing::Replay;
 
 /// The most read indexes that the task waits for at a time. They share the shards' inboxes with clients.
 const MOST_OPEN: usize = 512;
@@ -48,15 +48,11 @@ impl HostBackend {
         group
     }
 
-    /// Waits while a replica replays, for as long as a read would.
-    pub(super) async fn await_replay(&self, group: GroupId) -> Result<(), BackendError> {
-        while let Standing::Replaying(replay) = self.events.standing(group) {
-            Box::pin(self.end_replay(group, replay)).await?;
-        }
-        Ok(())
-    }
-
-    async fn end_replay(&self, group: GroupId, replay: Replay) -> Result<(), BackendError> {
+    pub(super) async fn end_replay(
+        &self,
+        group: GroupId,
+        replay: Replay,
+    ) -> Result<(), BackendError> {
         match self.host.read_index_within(group, self.patience).await {
             // A witness has no state. It begins another replay if it gets one.
             Ok(_) | Err(ReadError::Witness(_)) => self.events.end_replay(group, replay),
