@@ -145,7 +145,7 @@ pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
             behind_text(group),
             log_text(group),
             HumanBytes(group.log_bytes).to_string(),
-            snapshot_text(group),
+            number_or_none(group.snapshot_index),
             members_text(&group.members),
         ]);
     }
@@ -174,9 +174,13 @@ pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
 }
 
 pub(super) fn leader_text(group: &GroupStatus) -> String {
-    match group.leader_id {
+    number_or_none(group.leader_id.into())
+}
+
+fn number_or_none(number: u64) -> String {
+    match number {
         0 => "none".to_owned(),
-        id => id.to_string(),
+        number => number.to_string(),
     }
 }
 
@@ -235,13 +239,6 @@ fn behind_text(group: &GroupStatus) -> String {
     });
     let all: Vec<String> = failure.into_iter().chain(own).chain(followers).collect();
     all.join(", ")
-}
-
-fn snapshot_text(group: &GroupStatus) -> String {
-    match group.snapshot_index {
-        0 => "none".to_owned(),
-        index => index.to_string(),
-    }
 }
 
 fn log_text(group: &GroupStatus) -> String {
