@@ -44,6 +44,10 @@ fn problem(
     }
 }
 
+fn about(node_id: u32, problem: Problem) -> Problem {
+    Problem { node_id, ..problem }
+}
+
 fn remedy(text: impl Into<String>, command: impl Into<String>) -> Remedy {
     Remedy {
         text: text.into(),
@@ -171,12 +175,7 @@ pub(super) fn of_cluster(
 ) -> Vec<Problem> {
     let mut problems: Vec<_> = nodes
         .iter()
-        .filter_map(|node| {
-            Some(Problem {
-                node_id: node.node_id,
-                ..of_node(node, nodes, directory)?
-            })
-        })
+        .filter_map(|node| Some(about(node.node_id, of_node(node, nodes, directory)?)))
         .collect();
     let live = nodes.iter().filter(|node| node.silence.is_empty());
     problems.extend(live.flat_map(|node| serving::of_node(node, nodes)));

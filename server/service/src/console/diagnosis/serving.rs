@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use multiraft_proto::console::{Health, Node, Problem, Report};
 use multiraft_server_client::text::groups;
 
-use super::{MOST_LISTED, command, label, problem, remedy};
+use super::{MOST_LISTED, about, command, label, problem, remedy};
 
 const CHECK_NETWORK: &str =
     "Check the network between the nodes, their certificates, and their logs.";
@@ -174,10 +174,6 @@ pub fn retired_but_running(id: u32, address: &str, replicas: u32) -> Problem {
             vec![stop],
         ),
     )
-}
-
-fn about(node_id: u32, problem: Problem) -> Problem {
-    Problem { node_id, ..problem }
 }
 
 #[cfg(test)]
