@@ -66,7 +66,10 @@ pub(super) fn max_rss_mib() -> f64 {
 
 /// The number behind a name in a file of /proc; zero if it is not there.
 pub(super) fn proc_number(path: &str, name: &str) -> u64 {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+    number_behind(&std::fs::read_to_string(path).unwrap_or_default(), name)
+}
+
+pub(super) fn number_behind(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|rest| rest.split_whitespace().next()?.parse().ok());
     number.unwrap_or(0)
