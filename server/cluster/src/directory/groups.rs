@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashMap};
 
 use multiraft_kv::name::check_name;
 use multiraft_proto::cluster::group_record::State;
-use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::update_group_request::Setting;
 use multiraft_proto::cluster::{
     ClusterRecord, CreateGroupsRequest, DeleteGroupRequest, GroupRecord, Policy,
@@ -294,12 +293,9 @@ impl Directory {
     /// The voters that a group has under the planner. A pinned group on one node gets the cluster's default, if there are nodes for it.
     pub(super) fn managed_voters(&self, group: &GroupRecord) -> u32 {
         let default = self.cluster().default_voters;
-        let active = self
-            .serving_nodes()
-            .filter(|node| node.wish() == Wish::Active);
         match group.nodes.len() {
             _ if !group.is_pinned => group.voters,
-            1 if active.count() < default as usize => 1,
+            1 if self.active_nodes().count() < default as usize => 1,
             1 => default,
             ..=3 => 3,
             _ => 5,
@@ -347,21 +343,17 @@ impl Directory {
                 "name one different node for each voter",
             ));
         }
-        let active = || {
-            self.serving_nodes()
-                .filter(|node| node.wish() == Wish::Active)
-        };
-        if voters > group.voters && active().count() < voters as usize {
+        if voters > group.voters && self.active_nodes().count() < voters as usize {
             return refuse(format!(
                 "a group of {voters} voters needs {voters} active nodes, and the cluster has {}",
-                active().count()
+                self.active_nodes().count()
             ));
         }
         let may_stay = |id: u32| group.nodes.contains(&id) && self.planner.is_staying(id);
         let mut new = destination.iter().filter(|id| !may_stay(**id));
-        if let Some(node) =
-            new.find(|id| !self.planner.is_staying(**id) || active().all(|it| it.node_id != **id))
-        {
+        if let Some(node) = new.find(|id| {
+            !self.planner.is_staying(**id) || self.active_nodes().all(|it| it.node_id != **id)
+        }) {
             return refuse(format!(
                 "node {node} is dead, or no active node of the cluster: `multiraft node list` shows its nodes"
             ));

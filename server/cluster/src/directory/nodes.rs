@@ -76,6 +76,10 @@ impl Directory {
         (self.catalog.nodes()).filter(|node| node.wish() != Wish::Retired)
     }
 
+    pub(super) fn active_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
+        (self.catalog.nodes()).filter(|node| node.wish() == Wish::Active)
+    }
+
     pub(super) fn silence(&self, node: u32) -> Duration {
         let since = self
             .observed
