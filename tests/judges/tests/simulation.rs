@@ -254,23 +254,32 @@ fn a_release_build_does_the_same() {
     gives_the_hashes_of_this_build(cargo.args(["-p", "multiraft-judges", "--"]));
 }
 
+/// The seeds go on until each kind of fault has happened. The program rejects a run that lacks one.
 fn gives_the_hashes_of_this_build(simulate: &mut Command) {
     let options = Options {
         ticks: 600,
         ..Options::default()
     };
+    let (mut counters, mut lines) = (Counters::default(), Vec::new());
+    for seed in 0.. {
+        let missing = options.faults.iter().find(|&it| counters.of(it) == 0);
+        if seed >= 40 && missing.is_none() {
+            break;
+        }
+        assert!(seed < 400, "{missing:?} never happens");
+        let outcome = run(seed, &options);
+        counters.add(&outcome.counters);
+        lines.push(format!("seed {seed} hash {:016x}", outcome.hash));
+    }
     let output = simulate
-        .args(["--print-hash", "--seeds", "40", "--ticks", "600"])
+        .args(["--print-hash", "--ticks", "600", "--seeds"])
+        .arg(lines.len().to_string())
         .output()
         .unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
     let text = String::from_utf8(output.stdout).unwrap();
-    for seed in 0..40 {
-        let line = format!("seed {seed} hash {:016x}", run(seed, &options).hash);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{text}{errors}");
+    for line in lines {
         assert!(
             text.lines().any(|other| other == line),
             "{line} is not in\n{text}"
