@@ -238,6 +238,13 @@ impl Reach {
         }
     }
 
+    /// If the request only deletes: the most bytes of previous values that applying it can return.
+    #[doc(hidden)]
+    pub fn most_previous_bytes(&self) -> Option<usize> {
+        let deletes = |range: &Range| matches!(range.usage, Usage::Delete(_));
+        (self.rules.is_none() && self.ranges.iter().all(deletes)).then_some(MAX_ANSWER_BYTES)
+    }
+
     fn count(&self, most_deleted: u64, look: Look<'_>) -> Result<Work, KvError> {
         let mut begun = Ok(Count::default());
         look(&mut |group| begun = self.count_beside_keys(group))?;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use bytesize::ByteSize;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::command::Request;
 use multiraft_kv::machine::Reach;
@@ -80,7 +81,9 @@ impl<B: Backend> Gate<B> {
         let (mut paid, mut heavy) = (Cost::default(), None);
         loop {
             self.catch_up(group).await?;
-            let cost = Cost::of_work(self.work(group, reach).await?);
+            let work = self.work(group, reach).await?;
+            self.check_previous_values(reach, work)?;
+            let cost = Cost::of_work(work);
             let due = cost.beyond(paid);
             // A request does not wait again for a little more: a growing group would hold it back for ever.
             if due >= Cost::HEAVY && due > paid {
@@ -93,6 +96,26 @@ impl<B: Backend> Gate<B> {
                 return Ok(heavy);
             }
         }
+    }
+
+    /// Refuses a deletion whose previous values fit no response. They would fill the memory, and then be lost.
+    fn check_previous_values(&self, reach: &Reach, work: Work) -> Result<(), Status> {
+        let Some(highest) = reach.most_previous_bytes() else {
+            return Ok(());
+        };
+        let most = highest.min(self.answers().most());
+        if work.read_bytes <= most as u64 {
+            return Ok(());
+        }
+        let raise = if most < highest {
+            ", or raise the node's --answer-memory"
+        } else {
+            ""
+        };
+        Err(Status::resource_exhausted(format!(
+            "multiraft: the previous values would have more than {}: delete without them or in parts{raise}",
+            ByteSize(most as u64)
+        )))
     }
 
     /// Proposes a command. A heavy one keeps its turn until it is applied, also where its client has gone.
@@ -120,10 +143,13 @@ impl<B: Backend> Gate<B> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
-    use multiraft_proto::etcdserverpb::{PutRequest, PutResponse};
+    use multiraft_proto::etcdserverpb::{
+        DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    };
 
     use super::*;
     use crate::admission::MOST_EXPENSIVE_WRITES;
+    use crate::config::ClientLimits;
     use crate::groups::testing::{GROUPS, GroupOfOne};
 
     /// Puts so many bytes; without any the put keeps the value.
@@ -150,6 +176,28 @@ mod tests {
         while backend.late.lock().unwrap().as_ref().unwrap().len() < count {
             tokio::task::yield_now().await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_deletion_whose_previous_values_fit_no_response_takes_no_effect() {
+        let limits = ClientLimits {
+            answer_bytes: 1 << 20,
+            ..ClientLimits::default()
+        };
+        let gate = Gate::with_limits(GroupOfOne::new(), &limits);
+        put(gate.clone(), 1 << 20).await;
+        let delete = |prev_kv| {
+            let (key, range_end) = ("a".into(), "z".into());
+            let request = Request::DeleteRange(DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv,
+            });
+            gate.propose::<DeleteRangeResponse>(GROUPS[0], &Credentials::None, request)
+        };
+        let refusal = delete(true).await.unwrap_err();
+        assert!(refusal.message().contains("--answer-memory"), "{refusal}");
+        assert_eq!(delete(false).await.unwrap().deleted, 1);
     }
 
     #[tokio::test]
