@@ -76,6 +76,7 @@ enum Chore {
     ShortenLog(GroupId, u64),
     Discard(GroupId),
     PeerUp(NodeId),
+    Decline(Arc<BTreeSet<GroupId>>),
 }
 
 /// Told of connections on the transport's threads: must not block.
@@ -301,6 +302,14 @@ impl<M: StateMachine> Host<M> {
         &self.inner.peer_budget
     }
 
+    /// The replicas of these groups, and of no others, behave as on a full disk from the next tick on.
+    #[doc(hidden)]
+    pub fn decline_entries(&self, groups: &Arc<BTreeSet<GroupId>>) {
+        for chores in &self.inner.chores {
+            chores.lock().push(Chore::Decline(Arc::clone(groups)));
+        }
+    }
+
     /// Asks for [`Shard::discard`]. A group that is moving to another shard ignores the request.
     ///
     /// Only for a group that is deleted on all its nodes, or that has long removed this one. Otherwise the group loses a copy
@@ -447,7 +456,7 @@ impl<M: StateMachine> Inner<M> {
         }
         effects.send.retain(|envelope| {
             let displaced = shard.displaced_by(envelope);
-            displaced.is_none_or(|address| transport.may_displace(address))
+            displaced.is_none_or(|(address, is_called)| transport.may_displace(address, is_called))
         });
         let unsent = if effects.send.is_empty() {
             Vec::new()

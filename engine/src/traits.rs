@@ -259,8 +259,9 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// Whether no other process with this node's id runs at `address`. Never blocks: the caller asks again.
+    /// With a call of Join, a silent address counts as vacant.
     #[doc(hidden)]
-    fn may_displace(&self, _address: &PeerAddress) -> bool {
+    fn may_displace(&self, _address: &PeerAddress, _is_called: bool) -> bool {
         true
     }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use multiraft_engine::enrolment::{NotAdmitted, Roster};
 use multiraft_engine::types::NodeId;
@@ -38,6 +38,8 @@ pub struct Admission {
     pub(crate) dialler: Dialler,
     pub(crate) standbys: Standbys,
     pub(crate) twin: Twin,
+    /// When this node last met an enrolled peer without being enrolled.
+    pub(crate) met_directory: Mutex<Option<Instant>>,
     /// All nodes are refused.
     pub(crate) is_isolated: AtomicBool,
 }
@@ -51,6 +53,7 @@ impl Admission {
             book: AddressBook::default(),
             dialler: Dialler::default(),
             twin: Twin::default(),
+            met_directory: Mutex::default(),
             standbys: Standbys::default(),
             is_isolated: false.into(),
         }
@@ -74,6 +77,9 @@ impl Admission {
         directory: Option<NonZeroU64>,
     ) -> Result<(), NotAdmitted> {
         let roster = self.roster.borrow();
+        if roster.is_none() && directory.is_some() {
+            *self.met_directory.lock() = Some(Instant::now());
+        }
         (roster.as_ref()).map_or(Ok(()), |roster| roster.admit(node, incarnation, directory))
     }
 
@@ -100,7 +106,7 @@ impl Admission {
         if self.refused.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
             return Err(Error::Banned(node.get()));
         }
-        Ok(())
+        self.twin.check()
     }
 
     /// Whether `node` may be connected at this moment, with the `chain` that it has shown.
@@ -147,6 +153,7 @@ impl Admission {
         let mut refused = self.refused.subscribe();
         tokio::select! {
             _ = refused.wait_for(|nodes| nodes.contains(&node)) => Error::Banned(node.get()),
+            error = self.twin.yielded() => error,
             error = invalid(credentials, chain), if !self.is_plain(chain) => error,
         }
     }

@@ -301,7 +301,7 @@ async fn greet(
         (Some(peer), found) if found == Some(peer) => peer,
         (None, Some(peer)) if peer == config.node => {
             if theirs.incarnation != config.incarnation {
-                common.admission.twin.on_seen();
+                common.admission.twin.on_met();
             }
             return Err(Error::Duplicate(peer));
         }

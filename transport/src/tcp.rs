@@ -122,10 +122,11 @@ impl TcpTransport {
             .store(false, Ordering::Relaxed);
     }
 
-    /// Whether another process with this node's id was seen in the last seconds.
+    /// Whether peers have refused this process in the last seconds: for another one with its id, or because only they are enrolled.
     #[doc(hidden)]
-    pub fn has_twin(&self) -> bool {
-        twin::is_seen(&self.shared.common)
+    pub fn is_shut_out(&self) -> bool {
+        let common = &self.shared.common;
+        twin::is_seen(common) || twin::is_recent(common, *common.admission.met_directory.lock())
     }
 
     /// Where it listens.
@@ -281,8 +282,8 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    fn may_displace(&self, address: &PeerAddress) -> bool {
-        twin::is_ruled_out(&self.shared.common, &self.shared.links, address)
+    fn may_displace(&self, address: &PeerAddress, is_called: bool) -> bool {
+        twin::is_ruled_out(&self.shared.common, &self.shared.links, address, is_called)
     }
 
     fn send_snapshot(&self, envelope: Envelope) {

@@ -4,13 +4,18 @@
 //! id and an empty disk; 2. the leader restarts, and the second process connects first; 3. it replaces the member. A process
 //! therefore dials a member's recorded address before it asks to replace that member. After any evidence, the dial must
 //! reach the process itself: a silent address may be that of a member that restarts.
+//!
+//! A process that meets the member there also gives up its connections. It would otherwise lock the member out after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::error::Error;
 use crate::handshake;
@@ -20,12 +25,18 @@ use crate::throttle::Throttle;
 
 /// How long evidence counts, in longest pauses between two dials.
 const LIFETIME_PAUSES: u32 = 2;
+/// A process yields for this many lifetimes of evidence, within which it dials again.
+const YIELD_LIFETIMES: u32 = 3;
 
 /// See the module's documentation.
 #[derive(Default)]
 pub(crate) struct Twin {
     /// When a peer last refused this process as a duplicate, or a dial met the other process.
     seen: Mutex<Option<Instant>>,
+    /// The dials that have met the other process.
+    meetings: AtomicU64,
+    /// This node, and the time until which it leaves all connections to the member.
+    yields: watch::Sender<Option<(NodeId, Instant)>>,
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
     warnings: Throttle,
 }
@@ -33,10 +44,15 @@ pub(crate) struct Twin {
 enum Dial {
     Running,
     /// The result ages from its first use, because a long election timeout makes requests rare.
-    Ended {
-        is_clear: bool,
-        read: Option<Instant>,
-    },
+    Ended(Listener, Option<Instant>),
+}
+
+/// The process that a dial has reached.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listener {
+    Own,
+    Twin,
+    None,
 }
 
 impl Twin {
@@ -46,45 +62,92 @@ impl Twin {
             tracing::warn!("another process runs with this node's id: stop one of them");
         }
     }
+
+    /// A dial has reached the other process.
+    pub(crate) fn on_met(&self) {
+        self.meetings.fetch_add(1, Ordering::Relaxed);
+        self.on_seen();
+    }
+
+    /// Fails while this process leaves the connections to the member.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        match *self.yields.borrow() {
+            Some((node, until)) if Instant::now() < until => Err(Error::Duplicate(node)),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Waits until [`Self::check`] fails.
+    pub(crate) async fn yielded(&self) -> Error {
+        let mut changes = self.yields.subscribe();
+        loop {
+            if let Err(error) = self.check() {
+                return error;
+            }
+            drop(changes.changed().await); // the sender lives as long as `self`
+        }
+    }
 }
 
 fn lifetime(common: &Common) -> Duration {
     LIFETIME_PAUSES * common.config.backoff_max
 }
 
+pub(crate) fn is_recent(common: &Common, evidence: Option<Instant>) -> bool {
+    evidence.is_some_and(|at| at.elapsed() < lifetime(common))
+}
+
 /// Whether there is recent evidence.
 pub(crate) fn is_seen(common: &Common) -> bool {
-    let seen = *common.admission.twin.seen.lock();
-    seen.is_some_and(|at| at.elapsed() < lifetime(common))
+    is_recent(common, *common.admission.twin.seen.lock())
 }
 
 /// Whether there is no evidence after a recent dial of `address`. Starts a dial if none is recent.
-pub(crate) fn is_ruled_out(common: &Arc<Common>, links: &Links, address: &PeerAddress) -> bool {
-    let mut dials = common.admission.twin.dials.lock();
+pub(crate) fn is_ruled_out(
+    common: &Arc<Common>,
+    links: &Links,
+    address: &PeerAddress,
+    is_called: bool,
+) -> bool {
+    let twin = &common.admission.twin;
+    let mut dials = twin.dials.lock();
     match dials.get_mut(address) {
         Some(Dial::Running) => return false,
-        Some(Dial::Ended { is_clear, read }) => {
-            let age = read.get_or_insert_with(Instant::now).elapsed();
-            if age < lifetime(common) {
-                return *is_clear && !is_seen(common);
-            }
+        Some(Dial::Ended(listener, read))
+            if read.is_none_or(|at| at.elapsed() < lifetime(common)) =>
+        {
+            read.get_or_insert_with(Instant::now);
+            let is_clear = match listener {
+                Listener::Own => true,
+                Listener::Twin => false,
+                Listener::None => is_called || twin.seen.lock().is_none(),
+            };
+            return is_clear && !is_seen(common);
         }
-        None => {}
+        Some(Dial::Ended(..)) | None => {}
     }
     dials.insert(address.clone(), Dial::Running);
     drop(dials);
-    let (common, address) = (Arc::clone(common), address.clone());
-    links.spawn(async move {
-        let dial = handshake::connect_to_any(&common, &address);
-        // The handshake notes the evidence.
-        let dialled = tokio::time::timeout(common.config.handshake_timeout, dial).await;
-        let is_own = matches!(dialled, Ok(Err(Error::Duplicate(_)))) && !is_seen(&common);
-        let (is_clear, read) = (is_own || common.admission.twin.seen.lock().is_none(), None);
-        if !is_clear && !is_seen(&common) {
-            tracing::warn!(%address, "the member at this address may only be restarting: call Join to replace it");
-        }
-        let dials = &common.admission.twin.dials;
-        dials.lock().insert(address, Dial::Ended { is_clear, read });
-    });
+    links.spawn(dial(Arc::clone(common), address.clone()));
     false
+}
+
+async fn dial(common: Arc<Common>, address: PeerAddress) {
+    let twin = &common.admission.twin;
+    let meetings = twin.meetings.load(Ordering::Relaxed);
+    let dial = handshake::connect_to_any(&common, &address);
+    let listener = match tokio::time::timeout(common.config.handshake_timeout, dial).await {
+        _ if twin.meetings.load(Ordering::Relaxed) > meetings => Listener::Twin,
+        Ok(Err(Error::Duplicate(_))) => Listener::Own,
+        Ok(_) | Err(_) => Listener::None,
+    };
+    if listener == Listener::Twin {
+        let until = Instant::now() + YIELD_LIFETIMES * lifetime(&common);
+        twin.yields.send_replace(Some((common.config.node, until)));
+    } else if listener == Listener::None && twin.seen.lock().is_some() && !is_seen(&common) {
+        tracing::warn!(%address, "the member at this address may only be restarting: call Join to replace it");
+    }
+    twin.dials
+        .lock()
+        .insert(address, Dial::Ended(listener, None));
 }

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 
 use crate::support::certificates::{Age, Authority};
-use crate::support::node::{End, end, local};
+use crate::support::node::{End, end, local, wait_until};
 use crate::support::raw::{Hello, MESSAGES, call, told};
 use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::enrolment::NotAdmitted::{NotEnrolled, OtherDirectory, OtherIncarnation};
@@ -117,6 +117,19 @@ async fn a_peer_of_version_2_6_connects_unless_an_enrolled_node_does_not_list_it
                 Seen::Connection(id(1), ConnectionKind::Messages, Established)
             );
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wiped_node_knows_that_enrolled_peers_refuse_it() {
+    for (own, peer) in [(1, 2), (2, 1)] {
+        let (wiped, enrolled) = (end(own, |_| {}).await, end(peer, |_| {}).await);
+        enrolled.transport.set_roster(roster(5, &[(own, 9)]));
+        assert!(!wiped.transport.is_shut_out());
+        (wiped.transport).set_peer(id(peer), vec![local(enrolled.port())]);
+        (enrolled.transport).set_peer(id(own), vec![local(wiped.port())]);
+        wait_until("the refusal", || wiped.transport.is_shut_out()).await;
+        assert!(!enrolled.transport.is_shut_out());
     }
 }
 

@@ -140,6 +140,7 @@ impl<M: StateMachine> Inner<M> {
                 Chore::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
                 Chore::Discard(group) => running.shard.discard(group),
                 Chore::PeerUp(node) => running.shard.on_peer_up(node),
+                Chore::Decline(groups) => running.shard.decline_entries(groups),
             }
         }
         self.check_stall(at, running.shard.log_wait_ticks(), stall);

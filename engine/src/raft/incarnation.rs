@@ -24,7 +24,7 @@ use super::conf_change::{Change, ConfChange, Transition};
 use super::formats::FIRST_FORMAT;
 use super::message::{Envelope, Message, VoteRequest};
 use super::{Group, Role};
-use crate::types::NodeId;
+use crate::types::{Index, NodeId};
 
 /// A node, and which life of its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,17 +53,24 @@ impl Group {
     /// before the log says so.
     pub(super) fn is_admitted(&mut self, envelope: &Envelope) -> bool {
         let (from, incarnation) = (envelope.from, envelope.incarnation);
+        let is_disowned = self.membership.disowns(from, incarnation);
         let is_trusted = match &envelope.message {
             // A joiner names the incarnation of its connection, and not 0 or that of its former life.
             Message::Join(request) if request.node == from => {
+                if is_disowned {
+                    self.tell_membership(from);
+                }
                 return incarnation == 0 || request.incarnation == incarnation;
             }
+            // Another incarnation of a member can lead only in a later term than the one that recorded this one.
             Message::AppendEntries { .. }
             | Message::Heartbeat { .. }
             | Message::Rest { .. }
             | Message::InstallSnapshot { .. }
-            | Message::TimeoutNow
-            | Message::AmIMember
+            | Message::TimeoutNow => {
+                !is_disowned || Some(envelope.term) > self.log.term(self.membership.index)
+            }
+            Message::AmIMember
             | Message::Removed { .. }
             | Message::Join(_)
             | Message::JoinRefused(_) => true,
@@ -82,8 +89,11 @@ impl Group {
             | Message::ReadIndex { .. }
             | Message::ReadIndexResponse { .. } => false,
         };
-        let is_question = matches!(envelope.message, Message::AmIMember);
-        if (is_question || !is_trusted) && self.membership.disowns(from, incarnation) {
+        let is_periodic = matches!(
+            envelope.message,
+            Message::AmIMember | Message::Heartbeat { .. } | Message::Rest { .. }
+        );
+        if is_disowned && (is_periodic || !is_trusted) {
             self.tell_membership(from);
         }
         if incarnation == 0 || is_trusted {
@@ -165,6 +175,7 @@ impl Group {
         if met.is_empty() || !is_time {
             return;
         }
+        self.has_founded |= self.membership.index == Index::ZERO;
         let change = ConfChange {
             incarnations: met.clone(),
             ..ConfChange::new(

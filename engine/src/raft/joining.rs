@@ -289,7 +289,9 @@ impl Group {
         let known = self.membership.incarnations.get(&node).copied();
         if request.incarnation != 0 && known.is_some_and(|known| known != request.incarnation) {
             // Its former life has the membership. If that one speaks the request is older than it, and comes late.
-            return Ok((!self.is_heard(node)).then_some(Change::Remove(node)));
+            // A first request only gets the membership, from which its sender learns where a twin would run.
+            let is_due = self.asks_again(node) && !self.is_heard(node);
+            return Ok(is_due.then_some(Change::Remove(node)));
         }
         if present.role == member.role {
             let has_moved = present.address != member.address;
@@ -328,7 +330,7 @@ impl Group {
         before.is_some_and(|round| matched >= round.target && is_recent(&round))
     }
 
-    /// Whether a node that is no member has asked before, a little while ago. A witness has a vote at once, and nobody
+    /// Whether a node has asked before, a little while ago. A witness has a vote at once, and nobody
     /// would know whether it is there. Else: 1. its request is late, in a process that stood still; 2. its caller gives up,
     /// and nothing is left of it; 3. the request arrives, and the group counts on a vote that nobody gives.
     fn asks_again(&mut self, node: NodeId) -> bool {

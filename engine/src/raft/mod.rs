@@ -151,6 +151,8 @@ pub struct Group {
     doubt: u32,
     /// Its log was empty when this process started it.
     began_empty: bool,
+    /// It has logged the first record of incarnations in this process.
+    has_founded: bool,
     /// It logs no format: see [`Self::hold_format`].
     holds_format: bool,
     now: Moment,
@@ -245,6 +247,7 @@ impl Group {
             silence: 0,
             doubt: 0,
             began_empty,
+            has_founded: false,
             holds_format: false,
             now: Moment::UNKNOWN,
             forwarding: 0,

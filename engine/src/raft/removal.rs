@@ -130,9 +130,17 @@ impl Group {
         let is_group = !configuration.voters.is_empty() && membership.index <= applied;
         let is_disowned = membership.disowns(self.node, self.incarnation) && !self.is_lost();
         let is_without_us = is_group && (is_disowned || !configuration.contains(self.node));
-        let comes_back = self.wants_to_join() && !self.is_lost();
-        let is_old = is_old || (self.is_joining() && Some(applied) < self.life.told()); // it may not know that we have come
-        if is_old || !is_without_us || comes_back || self.may_have_forgotten(applied) {
+        // A caller's Join turns out to be the return of a wiped member. Such a replica holds nothing.
+        let is_return = is_disowned && self.is_joining() && !self.is_amnesiac();
+        let comes_back = self.wants_to_join() && !self.is_lost() && !is_return;
+        // The sender may not know that we have come.
+        let is_behind = self.is_joining() && !is_return && Some(applied) < self.life.told();
+        let is_comparable = !self.has_founded_again(membership);
+        if ((is_old || is_behind) && is_comparable)
+            || !is_without_us
+            || comes_back
+            || self.may_have_forgotten(applied)
+        {
             return;
         }
         let is_readable = self.log.unreadable() <= self.log.applied();
@@ -143,7 +151,7 @@ impl Group {
         } else {
             self.log.last() // any entry may be one
         };
-        if needs_kinds || last_change > applied {
+        if needs_kinds || (last_change > applied && is_comparable) {
             return; // it asks again
         }
         let addresses = membership.addresses();

@@ -1,7 +1,7 @@
 //! A replica that its group does not count, because the group has recorded another [incarnation](super::incarnation) of its node.
 //!
 //! ```text
-//! replica ─ a vote request, a response or AmIMember ─▶ any member that knows
+//! replica ─ a vote request, a response, a heartbeat, Join or AmIMember ─▶ any member that knows
 //! replica ◀─ Removed, with a membership that has the other incarnation ─ it stops voting and campaigning
 //! its log is empty, or a quorum has told it ─▶ the shard deletes it, and joins again (shard/rejoining.rs)
 //! ```
@@ -27,7 +27,7 @@ impl Group {
     /// The newest membership that this replica was told, if that one does not count it.
     pub(crate) fn disowned_by(&self) -> Option<&Membership> {
         let told = self.life.farewell()?.newest();
-        let is_current = told.index >= self.membership.index;
+        let is_current = told.index >= self.membership.index || self.has_founded_again(told);
         (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
     }
 
@@ -37,6 +37,9 @@ impl Group {
         let told = self.disowned_by()?;
         if self.log.last() > Index::ZERO && !self.life.farewell()?.has_quorum() {
             return None;
+        }
+        if let Some(wished) = self.wished_place().filter(|_| self.is_joining()) {
+            return Some(wished);
         }
         let mut place = told.members.get(&self.node)?.clone();
         let call = Some(&*self.membership).filter(|call| call.index == Index::ZERO);
@@ -70,6 +73,11 @@ impl Group {
             && self.limits.joins == Joins::Open
             && told.shares_founders_with(&self.membership)
             && told.disowns(self.node, self.incarnation)
+    }
+
+    /// Whether this replica has begun a second history of its group. The indexes of two histories cannot be compared.
+    pub(super) fn has_founded_again(&self, told: &Membership) -> bool {
+        self.has_founded && self.was_founded_before(told)
     }
 
     /// Ends a campaign or a leadership that began before the replica knew.

@@ -49,7 +49,9 @@ impl<P, R> Replica<P, R> {
             leads: self.raft.leader() == Some(node),
             has_handed_over: self.raft.has_handed_over(),
         });
-        turn.spread.lock().set(self.group, stake);
+        let mut spread = turn.spread.lock();
+        spread.set(self.group, stake);
+        spread.release_unless(self.group, |former| configuration.may_lead(former));
     }
 
     /// Shows the node's [`Spread`] a message that moves a leadership, and accepts an offer for which there is room.
@@ -75,7 +77,7 @@ impl<P, R> Replica<P, R> {
     }
 
     fn can_lead(&self, turn: &Turn<P, R>) -> bool {
-        let is_well = !turn.wanted.gives_way && turn.room == Room::Free;
+        let is_well = !turn.wanted.gives_way && turn.room_of(self.group) == Room::Free;
         is_well && self.failure().is_none() && !self.awaits_state()
     }
 

@@ -120,15 +120,15 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// The recorded address of the member that this message of the last turn asks to replace, without a call of Join.
-    pub(crate) fn displaced_by(&self, envelope: &Envelope) -> Option<&PeerAddress> {
+    /// The recorded address of the member that this message of the last turn asks to replace, and whether Join was called.
+    pub(crate) fn displaced_by(&self, envelope: &Envelope) -> Option<(&PeerAddress, bool)> {
         if !matches!(envelope.message, Message::Join(_)) {
             return None;
         }
         let replica = self.groups.get(&envelope.group)?;
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
-        let is_unattended = replica
-            .is_changing(|changing| changing.rejoins_as.is_some() && changing.joiners.is_empty());
-        (is_unattended && replica.raft.is_joining()).then_some(&recorded.address)
+        let is_called = replica.is_changing(|changing| !changing.joiners.is_empty());
+        (replica.rejoins_as().is_some() && replica.raft.is_joining())
+            .then_some((&recorded.address, is_called))
     }
 }

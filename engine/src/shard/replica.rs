@@ -112,7 +112,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn tell(&mut self, turn: &Turn<P, R>, input: Input) {
         self.catch_up(turn.ticks);
         self.raft.set_time(turn.now);
-        self.raft.set_room(turn.room);
+        self.raft.set_room(turn.room_of(self.group));
         self.raft.step(input);
         self.check_invariants(turn);
     }

@@ -5,6 +5,7 @@
 //!
 //! A sweep visits the replicas that retain something, about once a second. It wakes no quiesced group.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::Shard;
 use super::peer_budget::{Backlog, PeerBudget};
 use super::replica::Replica;
 use super::turn::Turn;
-use crate::types::Index;
+use crate::types::{GroupId, Index};
 
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 /// An unused snapshot file stays this long, for another peer or an export.
@@ -203,6 +204,12 @@ impl<P, R> Shard<P, R> {
     pub fn with_peer_budget(mut self, budget: Arc<PeerBudget>) -> Self {
         self.turn.peer_budget = budget;
         self
+    }
+
+    /// The replicas of these groups, and of no others, behave as on a full disk.
+    #[doc(hidden)]
+    pub fn decline_entries(&mut self, groups: Arc<BTreeSet<GroupId>>) {
+        self.turn.declined = groups;
     }
 
     /// Called at each tick.

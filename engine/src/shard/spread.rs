@@ -113,6 +113,14 @@ impl Spread {
         self.changed_in = self.round;
     }
 
+    /// A transfer binds only while its node is a voter of the group.
+    pub(super) fn release_unless(&mut self, group: GroupId, is_voter: impl Fn(NodeId) -> bool) {
+        if (self.entrusted.get(&group)).is_some_and(|from| !is_voter(*from)) {
+            self.entrusted.remove(&group);
+            self.changed_in = self.round;
+        }
+    }
+
     /// Chooses the next offers. The groups take turns.
     pub(super) fn begin_round(&mut self) {
         let most = match self.round - self.changed_in {

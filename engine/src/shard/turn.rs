@@ -74,6 +74,8 @@ pub(super) struct Turn<P, R> {
     /// Replicas that the next sweep visits ([`super::retention`]).
     pub retaining: BTreeSet<GroupId>,
     pub peer_budget: Arc<PeerBudget>,
+    /// Groups that leave the rest of the disk to others.
+    pub declined: Arc<BTreeSet<GroupId>>,
     pub out: TurnEffects<P, R>,
 }
 
@@ -112,6 +114,7 @@ impl<P, R> Turn<P, R> {
             sending: BTreeSet::new(),
             retaining: BTreeSet::new(),
             peer_budget: Arc::default(),
+            declined: Arc::default(),
             out: TurnEffects::default(),
             config,
             log,
@@ -130,6 +133,14 @@ impl<P, R> Turn<P, R> {
         self.room = self.log.room();
         self.is_overfull =
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
+    }
+
+    pub fn room_of(&self, group: GroupId) -> Room {
+        if self.declined.contains(&group) {
+            Room::Full
+        } else {
+            self.room
+        }
     }
 
     /// Where the others in a membership are reached.

@@ -81,7 +81,7 @@ impl Readiness {
         let releasing = async {
             loop {
                 tokio::time::sleep(LONELY_PERIOD).await;
-                if !node.transport.has_twin() {
+                if !node.transport.is_shut_out() {
                     node.events.release_lonely(LONELY_WAIT);
                 }
             }
