@@ -45,6 +45,18 @@ impl Disks {
     fn path(&self, id: u32) -> PathBuf {
         self.0.path().join(format!("disk-{id}"))
     }
+
+    /// Fills a disk, once its log has a spare file and therefore all its files.
+    async fn leave_free(&self, id: u32, bytes: u64) -> Ballast {
+        until("a spare segment", || {
+            let files = std::fs::read_dir(self.path(id).join("node/log")).unwrap();
+            let names: Vec<_> = files.map(|file| file.unwrap().file_name()).collect();
+            let names = format!("{names:?}");
+            (names.contains("spare-"), names)
+        })
+        .await;
+        Ballast::leaving(&self.path(id), bytes)
+    }
 }
 
 impl Drop for Disks {
@@ -173,6 +185,15 @@ async fn full_disks_of_one_two_and_all_nodes_are_survived_without_a_hand() {
     load.agrees(&cluster.nodes).await;
 }
 
+async fn delete(node: &Process) {
+    let delete = DeleteRangeRequest {
+        key: "key".into(),
+        ..DeleteRangeRequest::default()
+    };
+    let mut client = KvClient::new(node.channel().await);
+    client.delete_range(to_group(1, delete)).await.unwrap();
+}
+
 /// Waits until a put at the node has this outcome.
 async fn put_gives(node: &Process, wanted: Result<(), Code>) {
     wait::until(&format!("node {} gives {wanted:?}", node.id), async || {
@@ -190,15 +211,7 @@ async fn puts_leave_the_reserve_of_a_needed_voter_to_deletions() {
     let mut cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
     cluster.bootstrap(1).await;
     put_gives(&cluster.nodes[0], Ok(())).await;
-    // The log has all its files once it has a spare one.
-    until("a spare segment", || {
-        let files = std::fs::read_dir(disks.path(1).join("node/log")).unwrap();
-        let names: Vec<_> = files.map(|file| file.unwrap().file_name()).collect();
-        let names = format!("{names:?}");
-        (names.contains("spare-"), names)
-    })
-    .await;
-    let ballast = Ballast::leaving(&disks.path(1), 300 << 20);
+    let ballast = disks.leave_free(1, 300 << 20).await;
     put_gives(&cluster.nodes[1], Ok(())).await;
     cluster.nodes[2].kill();
     let survivors = &cluster.nodes[..2];
@@ -210,12 +223,7 @@ async fn puts_leave_the_reserve_of_a_needed_voter_to_deletions() {
         .await;
         for node in survivors {
             put_gives(node, Err(Code::ResourceExhausted)).await;
-            let delete = DeleteRangeRequest {
-                key: "key".into(),
-                ..DeleteRangeRequest::default()
-            };
-            let mut client = KvClient::new(node.channel().await);
-            client.delete_range(to_group(1, delete)).await.unwrap();
+            delete(node).await;
         }
     }
     let problems = overview(&survivors[1]).await.problems;
@@ -229,4 +237,55 @@ async fn puts_leave_the_reserve_of_a_needed_voter_to_deletions() {
     for node in survivors {
         put_gives(node, Ok(())).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn a_connected_voter_without_its_replica_does_not_count_as_room() {
+    let disks = Disks::mount(3).unwrap();
+    let mut cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
+    cluster.bootstrap(1).await;
+    put_gives(&cluster.nodes[2], Ok(())).await;
+    cluster.nodes[2].kill();
+    std::fs::remove_dir_all(&cluster.nodes[2].data_dir).unwrap();
+    cluster.nodes[2].start();
+    let _ballast = disks.leave_free(1, 300 << 20).await;
+    let survivors = &cluster.nodes[..2];
+    for leader in ["1", "2"] {
+        let transfer = ["group", "transfer", "1", "--to", leader];
+        until("a transfer", || {
+            multiraft(&[&survivors[0], &survivors[1]], &transfer)
+        })
+        .await;
+        put_gives(&survivors[1], Err(Code::ResourceExhausted)).await;
+        delete(&survivors[1]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn other_groups_leave_the_reserve_to_a_group_that_needs_the_node() {
+    let disks = Disks::mount(3).unwrap();
+    let cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
+    cluster.bootstrap_on(&[1, 2], 1..=1).await;
+    cluster.bootstrap(3).await; // node 1 is its preferred leader
+    let [low, other, _] = &cluster.nodes[..] else {
+        unreachable!("there are three nodes");
+    };
+    put_soon(low, 3, "key", "v").await;
+    let ballast = disks.leave_free(1, 280 << 20).await;
+    low.until_logged("takes entries only for the groups whose quorum needs it");
+    let last = async |node| group_status(node, 3).await.unwrap().last_index;
+    wait::until("the full node falls behind", async || {
+        put_soon(other, 3, "key", "w").await;
+        let ends = (last(low).await, last(other).await);
+        wait::require(ends.0 + 5 < ends.1, ends)
+    })
+    .await;
+    for node in [low, other] {
+        put_gives(node, Err(Code::ResourceExhausted)).await;
+        delete(node).await;
+    }
+    drop(ballast);
+    put_soon(low, 3, "key", "x").await;
 }

@@ -22,6 +22,12 @@ impl KvMachine {
         self.inner.store.space.room_to_grow().unwrap_or(0)
     }
 
+    /// Whether half of the reserve for deletions is used.
+    #[doc(hidden)]
+    pub fn lacks_room_to_share(&self) -> bool {
+        self.inner.store.space.lacks_room_to_share()
+    }
+
     /// Whether the last checkpoint found no room: what is applied stays in memory meanwhile.
     pub fn is_stopped(&self) -> bool {
         self.inner.store.space.is_full()

@@ -145,6 +145,11 @@ impl Space {
         self.is_full() || self.room_to_grow().is_none()
     }
 
+    /// Whether half of the reserve for deletions is used.
+    pub fn lacks_room_to_share(&self) -> bool {
+        self.noted_bytes.load(Ordering::Relaxed) < RESERVE_BYTES + CLEARING_BYTES / 2
+    }
+
     /// The free bytes above the reserves. `None`: the reserves are in use.
     pub fn room_to_grow(&self) -> Option<u64> {
         let free = self.noted_bytes.load(Ordering::Relaxed);

@@ -167,7 +167,7 @@ impl Backend for HostBackend {
         command: Bytes,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<ApplyOutcome, BackendError> {
-        if self.host.machine().lacks_room() {
+        if self.host.machine().lacks_room() || self.full_peers.is_declined(group) {
             return Err(BackendError::DiskFull);
         }
         if self.host.machine().is_stopped() {

@@ -56,7 +56,13 @@ impl HostBackend {
             NodeCondition::Failed => Some(Obstacle::Failed),
             NodeCondition::Stuck => Some(Obstacle::Stuck),
             NodeCondition::DiskFull => Some(Obstacle::DiskFull),
-            NodeCondition::Serving if self.lacks_room() => Some(Obstacle::NearlyFull),
+            NodeCondition::Serving if self.lacks_room() => {
+                Some(if self.full_peers.is_declined(group) {
+                    Obstacle::DiskFull
+                } else {
+                    Obstacle::NearlyFull
+                })
+            }
             NodeCondition::Serving => wait,
         }
     }

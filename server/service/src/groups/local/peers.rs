@@ -81,8 +81,8 @@ impl HostBackend {
     /// The response to a request without a subject.
     pub(crate) fn answer_peer(&self, from: NodeId, question: &PeerRequest) -> PeerResponse {
         let mut answer = PeerResponse::default();
-        if let Some(lacks_room) = question.lacks_room {
-            self.full_peers.on_notice(from, lacks_room);
+        if question.lacks_room.is_some() {
+            self.full_peers.on_notice(from, question);
         }
         if question.directory {
             answer.directory = self.directory.entries();
