@@ -107,6 +107,7 @@ fn wrong_input_is_refused_with_its_cause() {
         ("backup export a a.db --timeline 1", 2, "--revision"),
         ("backup export a key", 1, "--force"),
         ("backup forget a", 2, "--confirm a"),
+        ("group restore a --replace=false", 2, "--confirm a"),
         ("backup list --backup-url file://bucket", 2, "absolute"),
         (
             "backup list --backup-key-file backup.toml",

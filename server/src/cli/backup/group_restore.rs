@@ -60,7 +60,7 @@ fn parse_name(text: &str) -> Result<String, String> {
 }
 
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
-    if args.replace {
+    if args.clone.is_none() {
         check_confirmed(&args.group, args.confirm.as_ref())?;
     }
     let request = Request {
