@@ -218,13 +218,7 @@ impl Catalog {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The live group of a tenant.
-    #[doc(hidden)]
-    pub fn of_tenant(&self, tenant: u32) -> Option<&GroupRecord> {
-        self.of_tenant_from(self.cluster?.directory_id, tenant)
-    }
-
-    /// The same for a tenant that this directory or another one has created.
+    /// The live group of a tenant that this directory or another one has created.
     #[doc(hidden)]
     pub fn of_tenant_from(&self, directory: u64, tenant: u32) -> Option<&GroupRecord> {
         let own = self.cluster?.directory_id;

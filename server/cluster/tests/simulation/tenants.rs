@@ -60,7 +60,7 @@ impl World {
         match choice {
             Choice::Tenant(tenant) => node
                 .catalog
-                .of_tenant(*tenant)
+                .of_tenant_from(node.catalog.cluster()?.directory_id, *tenant)
                 .map(|record| GroupId(record.group_id)),
             Choice::Name(name) => {
                 let local = node
