@@ -236,8 +236,6 @@ fn damage_anywhere_leaves_nothing_wrong_behind() {
     let bench = history(6);
     let index = bench.last();
     let state = state_of(&bench.machine, GROUP);
-    let other = history(8);
-    let old = state_of(&other.machine, GROUP);
     let mut damaged: Vec<_> = (0..state.len()).map(|cut| state[..cut].to_vec()).collect();
     for at in 0..state.len() {
         let mut flipped = state.clone();
@@ -246,22 +244,32 @@ fn damage_anywhere_leaves_nothing_wrong_behind() {
     }
     damaged.push([&state[..], &[0]].concat());
     assert!(state.len() > 250, "cuts and flips of {} bytes", state.len());
-    let mut left_alone = 0;
-    for bytes in damaged {
-        let result = restore(&other.machine, GROUP, index, Source::new(&bytes));
-        assert_eq!(refusal(result).kind(), ErrorKind::InvalidData);
-        if other.machine.applied(GROUP).unwrap() == Index::ZERO {
-            assert_emptied(&other.machine, GROUP);
-            let old_index = other.last();
-            restore(&other.machine, GROUP, old_index, Source::new(&old)).unwrap();
-        } else {
-            left_alone += 1;
+    let refuse_all = |damaged: &[Vec<u8>]| {
+        let (other, mut left_alone) = (history(8), 0);
+        let old = state_of(&other.machine, GROUP);
+        for bytes in damaged {
+            let result = restore(&other.machine, GROUP, index, Source::new(bytes));
+            assert_eq!(refusal(result).kind(), ErrorKind::InvalidData);
+            if other.machine.applied(GROUP).unwrap() == Index::ZERO {
+                assert_emptied(&other.machine, GROUP);
+                let old_index = other.last();
+                restore(&other.machine, GROUP, old_index, Source::new(&old)).unwrap();
+            } else {
+                left_alone += 1;
+            }
+            assert_eq!(state_of(&other.machine, GROUP), old);
         }
-        assert_eq!(state_of(&other.machine, GROUP), old);
-    }
+        restore(&other.machine, GROUP, index, Source::new(&state)).unwrap();
+        assert_same((&bench.machine, GROUP), (&other.machine, GROUP));
+        left_alone
+    };
+    // Each restore waits for several syncs, which threads overlap.
+    let left_alone: usize = std::thread::scope(|scope| {
+        let parts = damaged.chunks(damaged.len().div_ceil(8));
+        let parts: Vec<_> = parts.map(|part| scope.spawn(|| refuse_all(part))).collect();
+        parts.into_iter().map(|part| part.join().unwrap()).sum()
+    });
     assert!(left_alone >= 2 * HEADER_BYTES - 8, "{left_alone}");
-    restore(&other.machine, GROUP, index, Source::new(&state)).unwrap();
-    assert_same((&bench.machine, GROUP), (&other.machine, GROUP));
 }
 
 #[test]
