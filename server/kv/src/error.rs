@@ -46,7 +46,7 @@ pub enum Refusal {
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
-        "multiraft: at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together, can be deleted at once, or as many for each GiB of the node's --memory: raise that, or delete the range in parts"
+        "multiraft: at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together, can be deleted at once, or as many for each GiB of the node's --memory, and only as many as fit into half of it: raise --memory, or delete the range in parts"
     )]
     TooManyKeys,
     /// The end of the lease would delete more than [`MAX_DELETED_KEYS`].

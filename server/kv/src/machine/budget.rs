@@ -26,6 +26,8 @@ pub(super) struct Budget {
     pub blocks: usize,
     /// The number of keys that one request may delete.
     pub deleted_keys: u64,
+    /// The memory that one deletion may take until its checkpoint.
+    pub deletion_bytes: u64,
 }
 
 impl Budget {
@@ -33,6 +35,7 @@ impl Budget {
     pub fn of(memory: u64) -> Self {
         let deleted_keys =
             memory.max(DELETION_BYTES).saturating_mul(MAX_DELETED_KEYS) / DELETION_BYTES;
+        let deletion_bytes = memory;
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         Self {
             indexes: memory / 2,
@@ -42,6 +45,7 @@ impl Budget {
             scans: (memory / 32).min(32 * MIB),
             blocks: (memory / 16).min(4 * MIB + memory / 1024),
             deleted_keys,
+            deletion_bytes,
         }
     }
 

@@ -15,6 +15,7 @@ use multiraft_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest
 use multiraft_proto::kv_command::auth_change::Change;
 
 use super::apply::MAX_ANSWER_BYTES;
+use super::budget::Budget;
 use super::look::STEP_KEYS;
 use super::{KvMachine, Memory};
 use crate::check::{MAX_COPIED_BYTES, MAX_DELETED_BYTES, MAX_DELETED_KEYS};
@@ -38,6 +39,9 @@ const KEYS_A_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 const FEW_KEYS: usize = 1;
 /// For keys of at most this length, the limit on their number also bounds their bytes.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
+/// A deleted key takes this memory until its checkpoint, and [`KEY_COPIES`] times its length.
+const DELETED_KEY_BYTES: u64 = 512;
+const KEY_COPIES: u64 = 3;
 /// Steps of a count that must not take long.
 const MOST_STEPS_NOW: usize = 6;
 
@@ -137,9 +141,7 @@ impl KvMachine {
     /// Counts the work of a request by the group's present state, and refuses too much.
     pub fn work(&self, id: GroupId, reach: &Reach) -> Result<Work, KvError> {
         let _pin = self.pin(id);
-        reach.count(self.inner.budget.deleted_keys, &|step| {
-            self.inner.look(id, step)
-        })
+        reach.count(self.inner.budget, &|step| self.inner.look(id, step))
     }
 
     /// As [`Self::work`], but never waits: `None` if it would have to, or would take long.
@@ -151,7 +153,7 @@ impl KvMachine {
             return None;
         };
         let steps = Cell::new(0);
-        let counted = reach.count(self.inner.budget.deleted_keys, &|step| {
+        let counted = reach.count(self.inner.budget, &|step| {
             if steps.replace(steps.get() + 1) == MOST_STEPS_NOW {
                 return Err(KvError::Interrupted);
             }
@@ -245,7 +247,7 @@ impl Reach {
         (self.rules.is_none() && self.ranges.iter().all(deletes)).then_some(MAX_ANSWER_BYTES)
     }
 
-    fn count(&self, most_deleted: u64, look: Look<'_>) -> Result<Work, KvError> {
+    fn count(&self, budget: Budget, look: Look<'_>) -> Result<Work, KvError> {
         let mut begun = Ok(Count::default());
         look(&mut |group| begun = self.count_beside_keys(group))?;
         let mut count = begun?;
@@ -256,7 +258,7 @@ impl Reach {
                 let start = next.take();
                 let rest = start.as_deref().map_or(span, |start| span.rest(start));
                 look(&mut |group| next = count.step(group, rest, range.at, &mut usage))?;
-                count.check(most_deleted)?;
+                count.check(budget)?;
                 if next.is_none() {
                     break;
                 }
@@ -347,11 +349,13 @@ impl Count {
         keys.next().map(|(name, _)| name.into())
     }
 
-    fn check(&self, most_deleted: u64) -> Result<(), Refusal> {
+    fn check(&self, budget: Budget) -> Result<(), Refusal> {
+        let (deleted, key_bytes) = (self.work.deleted, self.work.deleted_bytes);
         if self.work.looks > self.most_looks || self.fetched_bytes > MAX_ANSWER_BYTES as u64 {
             Err(Refusal::TooManyOps)
-        } else if self.work.deleted > most_deleted
-            || self.work.deleted_bytes > most_deleted * SHORT_KEY_BYTES
+        } else if deleted > budget.deleted_keys
+            || key_bytes > budget.deleted_keys * SHORT_KEY_BYTES
+            || deleted * DELETED_KEY_BYTES + key_bytes * KEY_COPIES > budget.deletion_bytes
         {
             Err(Refusal::TooManyKeys)
         } else if self.work.copied_bytes > MAX_COPIED_BYTES {

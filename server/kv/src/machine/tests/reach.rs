@@ -216,6 +216,20 @@ fn more_memory_admits_a_larger_deletion_and_each_replica_applies_it() {
     assert_eq!(small.delete(delete("b", "\0")).unwrap().deleted, 16);
 }
 
+#[test]
+fn a_deletion_that_would_take_more_than_the_memory_is_refused() {
+    let (mut bench, dir) = (Bench::new(), tempfile::tempdir().unwrap());
+    for key in 'a'..='h' {
+        bench.set(key.to_string().leak(), "v");
+    }
+    let small = KvMachine::open_within(dir.path(), 0, 4096).unwrap();
+    small.apply(&bench.log).unwrap();
+    let from = |key| Request::DeleteRange(delete(key, "\0"));
+    let error = work(&small, &from("a")).unwrap_err();
+    assert!(error.to_string().contains("--memory"), "{error}");
+    assert_eq!(work(&small, &from("b")).unwrap().unwrap().deleted, 7);
+}
+
 /// Four values of 300 KiB. Tests allow a MiB to be copied, and a MiB to be compared.
 fn large_values() -> Bench {
     let mut bench = Bench::new();
