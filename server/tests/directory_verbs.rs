@@ -3,6 +3,7 @@
 mod authorities;
 mod backup;
 mod credentials;
+mod disasters;
 mod recovery;
 mod seats;
 

@@ -47,6 +47,7 @@ CASES = {
     "MassFailure": [("multiraft_cluster_guarded_cells", "0 1 0", 1)],
     "PlannerPaused": [("multiraft_cluster_paused", "1x50 0", 1)],
     "BackupLate": [("multiraft_backup_late", "0 1 0", 1)],
+    "BackupUpkeepFailing": [("multiraft_backup_upkeep_failing", "0 1 0", 1)],
     "BackupGap": [("multiraft_backup_gaps_total", 2, "0 0 1")],
     "NodeWithoutBucket": [('multiraft_backup_enabled{node="1"}', 1, 1), ('multiraft_backup_enabled{node="2"}', "0 0 1", 0)],
     "MoveStuck": [("multiraft_cluster_move_stall_seconds", "0+60x3 0", "0+60x3 0x2 " * 5 + "0")],

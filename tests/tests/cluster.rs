@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use multiraft_judges::linearize::{Call, Operation, Verdict, check};
+use multiraft_tests::cluster::campaign::disaster;
 use multiraft_tests::cluster::{
     self, Check, Choice, Fault, Plan, Porcupine, Register, Settings, campaign, controller,
 };
@@ -137,6 +138,26 @@ async fn a_controller_runs_nodes_unattended() {
     let (problems, dir) = (outcome.problems.join("\n"), outcome.dir.display());
     assert!(problems.is_empty(), "{problems}\nwritten down in {dir}");
     assert!(outcome.registers > outcome.undecided, "{outcome:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes a minute"]
+async fn a_lost_cluster_comes_back_on_a_bad_day() {
+    let options = disaster::Options::parse_from(["disaster", "--points", "1"]);
+    let report = disaster::run(1, &options, &settings("disaster"))
+        .await
+        .unwrap();
+    assert!(report.problems.is_empty(), "{}", report.problems.join("\n"));
+    for kind in [
+        "loss",
+        "outage",
+        "bases",
+        "open ways",
+        "refused ways",
+        "lease clocks",
+    ] {
+        assert!(report.counts.contains_key(kind), "no {kind}: {report}");
+    }
 }
 
 /// Few operations that overlap, with few values, so that about half of the histories are sound.

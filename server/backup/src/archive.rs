@@ -2,6 +2,7 @@
 
 use std::io::{self, Read};
 use std::sync::Arc;
+use std::time::Duration;
 
 use multiraft_proto::cluster::Records;
 use multiraft_server_cluster::position;
@@ -11,7 +12,11 @@ use crate::bucket::{Bucket, Download, Upload};
 use crate::error::{Error, invalid};
 use crate::name::{GROUPS, Listed, Name, RECORDS, RecordsName, group_folder};
 use crate::object::{self, Body, Header, Opened};
+use crate::plan::parts;
 use crate::time::Time;
+
+/// Each state of the records is uploaded so many times.
+pub const RECORDS_COPIES: usize = 2;
 
 #[derive(Clone)]
 pub struct Archive {
@@ -47,9 +52,17 @@ impl Archive {
         self.bucket.folders(&self.path(GROUPS))
     }
 
-    /// The bases and slices of all timelines of a group, in order.
+    /// The bases and slices of all timelines of a group, in order. Slices whose base has never arrived are left out.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
-        self.list(&group_folder(group), None)
+        let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
+        for (is_loose, part) in parts(&objects) {
+            match is_loose.then(|| self.header(&part[part.len() - 1])) {
+                Some(Ok(header)) if header.lacks_base => {}
+                Some(Err(error)) if !error.is_unreadable() => return Err(error),
+                Some(_) | None => pieces.extend(part),
+            }
+        }
+        Ok(pieces)
     }
 
     /// Deletes all objects of a group, and returns their number.
@@ -110,22 +123,56 @@ impl Archive {
         self.list(RECORDS, after.map(|name| name.to_string()))
     }
 
-    pub fn records(&self, object: &Listed<RecordsName>) -> Result<Records, Error> {
+    pub(crate) fn message<M: Message + Default>(
+        &self,
+        object: &Listed<impl Name>,
+    ) -> Result<M, Error> {
         self.read(self.download(object), |mut opened| {
             let mut bytes = Vec::new();
             opened.read_to_end(&mut bytes)?;
-            Records::decode(&bytes[..]).map_err(invalid)
+            M::decode(&bytes[..]).map_err(invalid)
         })
     }
 
+    pub(crate) fn put_message(&self, name: impl Name, message: &impl Message) -> Result<(), Error> {
+        let bytes = message.encode_to_vec();
+        self.put(name, &Header::default(), 0, &|out| out.write_all(&bytes))
+            .map(drop)
+    }
+
+    /// The last of these copies that can be read, with its place.
+    ///
+    /// One flipped bit can look like an unknown key or format. Two such copies in a row mean that the reader is at fault.
+    pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
+        let (mut first, mut strangers) = (None, 0);
+        for (at, copy) in copies.iter().enumerate().rev() {
+            match self.message(copy) {
+                Ok(records) => return Ok((at, records)),
+                Err(error) if !error.is_unreadable() => return Err(error),
+                Err(error) => {
+                    let is_damage = matches!(error, Error::Damaged { .. } | Error::Missing { .. });
+                    strangers = if is_damage { 0 } else { strangers + 1 };
+                    first.get_or_insert(error);
+                }
+            }
+            if strangers == RECORDS_COPIES {
+                break;
+            }
+        }
+        let directory = self.directory;
+        Err(first.unwrap_or(Error::NoRecords { directory }))
+    }
+
+    /// Returns the name of the last copy.
     pub fn put_records(&self, records: &Records, term: u64) -> Result<RecordsName, Error> {
-        let name = RecordsName {
+        let mut name = RecordsName {
             position: (position(&records.cluster.unwrap_or_default()), term),
-            time: Time::now(),
+            time: Time::now().minus(Duration::from_millis(1)),
         };
-        self.put(name, &Header::default(), 0, &|out| {
-            out.write_all(&records.encode_to_vec())
-        })?;
+        for _ in 0..RECORDS_COPIES {
+            name.time.0 += 1;
+            self.put_message(name, records)?;
+        }
         Ok(name)
     }
 }

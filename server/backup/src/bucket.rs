@@ -14,7 +14,7 @@ use object_store::path::Path;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-pub use self::location::{Access, Location};
+pub use self::location::{Access, Location, Retries};
 pub(crate) use self::transfer::{Download, Upload};
 use crate::Error;
 use crate::keys::Keyring;
@@ -43,9 +43,9 @@ pub struct Closer {
 
 impl Bucket {
     /// Checks the settings, and makes no request. The current runtime will drive the requests.
-    pub fn open(access: &Access) -> Result<(Arc<Self>, Closer), Error> {
+    pub fn open(access: &Access, retries: Retries) -> Result<(Arc<Self>, Closer), Error> {
         let keys = Keyring::read(&access.key_file)?;
-        let (store, prefix) = access.connect()?;
+        let (store, prefix) = access.connect(retries)?;
         let (sender, is_closed) = watch::channel(());
         let bucket = Self {
             store,

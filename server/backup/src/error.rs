@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
 use crate::plan::{Moment, Point};
+use crate::time::Time;
 
 /// See the module's documentation.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +37,20 @@ pub enum Error {
     UnknownKey { object: String, key: u64 },
     #[error("the object {object} is damaged, or needs a newer program: its format is {version}")]
     Format { object: String, version: u32 },
+    #[error(
+        "{cause}; without records, `multiraft backup export ID` still reads the groups {groups:?}"
+    )]
+    OnlyGroups { cause: Box<Self>, groups: Vec<u32> },
+    #[error(
+        "the newest records are lost, so the tenants, names and revocations are those of {time}"
+    )]
+    OldRecords { time: Time },
+    #[error("the bucket is complete only until {complete}, which is older than --max-age")]
+    Stale { complete: Time },
+    #[error("the group has no such timeline: see `multiraft backup list`")]
+    NoTimeline,
+    #[error("an old base of group {group} is missing, so {lost} cannot be restored")]
+    NoOldBase { group: u32, lost: Moment },
     #[error("the base of group {group} is missing: `multiraft backup now` uploads one")]
     NoBase { group: u32 },
     #[error(
@@ -91,15 +106,25 @@ impl Error {
             })
     }
 
+    /// The object that is unreadable.
+    pub(crate) fn object(&self) -> Option<&String> {
+        match self {
+            Self::Missing { object }
+            | Self::Damaged { object, .. }
+            | Self::UnknownKey { object, .. }
+            | Self::Format { object, .. } => Some(object),
+            _ => None,
+        }
+    }
+
     /// Whether another attempt to read the object would fail too.
     pub fn is_unreadable(&self) -> bool {
-        matches!(
-            self,
-            Self::Missing { .. }
-                | Self::Damaged { .. }
-                | Self::UnknownKey { .. }
-                | Self::Format { .. }
-        )
+        self.object().is_some()
+    }
+
+    /// Whether a read of the records has failed for good.
+    pub(crate) fn lacks_records(&self) -> bool {
+        self.is_unreadable() || matches!(self, Self::NoRecords { .. })
     }
 }
 

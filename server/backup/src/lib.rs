@@ -2,16 +2,18 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `procedures` | Restores into a cluster, and requested uploads |
+//! | `procedures` | The commands: restores into a cluster, checks, erasures and requested uploads |
+//! | `point` | One point of a tenant, and the doubts about it |
 //! | `ship`, `restore`, `retention` | One upload, join or deletion |
 //! | `tenants` | The directory's records in the bucket |
+//! | `heartbeat` | The nodes' signs of life, and the ends that the chains must have |
 //! | `plan`, `marks` | The objects that a point needs, and the times of revisions; without I/O |
 //! | `archive` | The objects of one cluster |
 //! | `name`, `object`, `keys` | The format |
 //! | `bucket` | S3, or a directory |
 //!
 //! Invariants:
-//! - The bucket is the only state, and no object is ever changed.
+//! - The bucket is the only state, and only heartbeats are ever overwritten.
 //! - A cluster writes and deletes only below its directory's id.
 //! - A time never resolves to a revision that the group's leader applied later.
 //!
@@ -25,6 +27,8 @@ pub mod archive;
 pub mod bucket;
 mod error;
 #[doc(hidden)]
+pub mod heartbeat;
+#[doc(hidden)]
 pub mod keys;
 #[doc(hidden)]
 pub mod marks;
@@ -34,6 +38,8 @@ pub mod name;
 pub mod object;
 #[doc(hidden)]
 pub mod plan;
+#[doc(hidden)]
+pub mod point;
 #[doc(hidden)]
 pub mod procedures;
 #[doc(hidden)]

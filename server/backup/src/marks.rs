@@ -11,6 +11,7 @@ pub struct Marks {
     list: Vec<Mark>,
     last: Option<Mark>,
     behind_since: Option<Time>,
+    is_thinned: bool,
 }
 
 impl Marks {
@@ -41,10 +42,25 @@ impl Marks {
             // The end of a quiet time. That time can be restored even if a gap follows.
             self.list.extend(before);
         } else if self.list.len() >= MOST_MARKS {
-            self.list = self.list.iter().copied().step_by(2).collect();
+            self.thin();
         }
         self.list.push(mark);
         self.note_behind(now);
+    }
+
+    /// Keeps the first mark, and the last one of each step of time. The step doubles with the length of the outage.
+    fn thin(&mut self) {
+        let (first, last) = (self.list[0], self.list[self.list.len() - 1]);
+        let span = last.millis.abs_diff(first.millis);
+        let step = (2 * span / MOST_MARKS as u64 + 1).next_power_of_two();
+        let steps = self.list[1..].chunk_by(|a, b| a.millis / step == b.millis / step);
+        let kept = steps.map(|marks| marks[marks.len() - 1]);
+        self.list = std::iter::once(first).chain(kept).collect();
+        self.is_thinned = true;
+    }
+
+    pub fn is_thinned(&self) -> bool {
+        self.is_thinned
     }
 
     pub fn up_to(&self, revision: i64) -> Vec<Mark> {
@@ -59,6 +75,7 @@ impl Marks {
     pub fn on_shipped(&mut self, time: Time, revision: i64) {
         self.list.retain(|mark| mark.revision > revision);
         self.list.shrink_to_fit();
+        self.is_thinned &= self.list.len() > 1;
         self.behind_since = self.list.first().map(|mark| Time(mark.millis));
         if self.last.is_none_or(|last| last.revision < revision) {
             self.last = Some(Mark {

@@ -4,6 +4,7 @@
 //! records/GENERATION-REVISION-TERM-TIME
 //! groups/ID/TIMELINE/base/REVISION-INDEX-COMPACTED-TIME
 //! groups/ID/TIMELINE/slice/REVISION-INDEX-AFTER-TIME
+//! nodes/NODE-SLOT
 //! ```
 //! The numbers of the last part have 20 digits, so names sort. Readers ignore any other name.
 
@@ -16,9 +17,6 @@ use crate::time::Time;
 /// The name of an object.
 pub trait Name: Display + Copy + Ord {
     fn parse(text: &str) -> Option<Self>;
-
-    /// The writer's clock, just after it took the content.
-    fn time(&self) -> Time;
 }
 
 /// One history of a group. A quorum recovery reuses revisions, and so begins another timeline.
@@ -46,6 +44,7 @@ impl Timeline {
 }
 
 pub(crate) const RECORDS: &str = "records";
+pub(crate) const HEARTBEATS: &str = "nodes";
 pub(crate) const GROUPS: &str = "groups";
 
 pub(crate) fn group_folder(group: u32) -> String {
@@ -66,6 +65,7 @@ pub struct Piece {
     pub revision: i64,
     pub index: u64,
     pub kind: Kind,
+    /// The writer's clock, just after it took the content.
     pub time: Time,
     /// The revision that a slice follows, or at which a base is compacted.
     pub from: i64,
@@ -108,10 +108,6 @@ impl Name for Piece {
         ((piece.from.max(1)..i64::MAX).contains(&piece.revision) && piece.to_string() == text)
             .then_some(piece)
     }
-
-    fn time(&self) -> Time {
-        self.time
-    }
 }
 
 impl Display for Piece {
@@ -150,10 +146,6 @@ impl Name for RecordsName {
         };
         (name.to_string() == text).then_some(name)
     }
-
-    fn time(&self) -> Time {
-        self.time
-    }
 }
 
 impl Display for RecordsName {
@@ -163,6 +155,28 @@ impl Display for RecordsName {
             f,
             "{RECORDS}/{generation:020}-{revision:020}-{term:020}-{time:020}"
         )
+    }
+}
+
+/// A node overwrites its two heartbeats in turn, so one of them is always whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HeartbeatName {
+    pub node: u32,
+    pub slot: bool,
+}
+
+impl Name for HeartbeatName {
+    fn parse(text: &str) -> Option<Self> {
+        let [node, slot] = numbers(text.split_once('/')?.1)?;
+        let (node, slot) = (node.try_into().ok()?, slot == 1);
+        Some(Self { node, slot }).filter(|name| name.to_string() == text)
+    }
+}
+
+impl Display for HeartbeatName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (node, slot) = (self.node, u8::from(self.slot));
+        write!(f, "{HEARTBEATS}/{node:020}-{slot:020}")
     }
 }
 

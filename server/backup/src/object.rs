@@ -44,6 +44,12 @@ pub struct Header {
     /// Slices reached this base when it was written. A gap before it is therefore damage.
     #[prost(bool, tag = "4")]
     pub follows_slices: bool,
+    /// The base that this slice follows was still uploading. The absence of that base is therefore no damage.
+    #[prost(bool, tag = "5")]
+    pub lacks_base: bool,
+    /// An outage has thinned the marks, so the group may have changed between two of them.
+    #[prost(bool, tag = "6")]
+    pub is_thinned: bool,
 }
 
 /// The leader had this revision shortly before this time.

@@ -9,7 +9,7 @@ use multiraft_kv::backup::join::Ending;
 
 use crate::Error;
 use crate::name::{Listed, Piece, Timeline};
-use crate::object::Mark;
+use crate::object::Header;
 use crate::time::Time;
 
 /// The time between two marks of a group that keeps changing.
@@ -112,6 +112,23 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
     })
 }
 
+/// Splits a history where its slices lose or regain their connection to a base. The flag marks the parts without one.
+pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
+    lines(history).flat_map(|mut line| {
+        let mut end = None;
+        let mut is_loose = move |Listed { name, .. }: &Listed| {
+            let is_loose = !name.is_base() && end.is_none_or(|end| name.from > end);
+            end = if is_loose { end } else { Some(name.revision) };
+            is_loose
+        };
+        std::iter::from_fn(move || {
+            let kind = is_loose(line.first()?);
+            let count = line.iter().take_while(|it| is_loose(it) == kind).count();
+            Some((kind, line.split_off(..count)?))
+        })
+    })
+}
+
 /// The last object of a run's chain.
 pub(crate) fn reach(run: &[Listed]) -> Piece {
     chain(run).last().expect("a run has a base").name
@@ -142,15 +159,14 @@ pub fn ranges(line: &[Listed]) -> Vec<Range> {
     ranges
 }
 
-/// Reads the marks in an object's header.
-pub type ReadMarks<'a> = &'a dyn Fn(&Listed) -> Result<Vec<Mark>, Error>;
+pub type ReadHeader<'a> = &'a dyn Fn(&Listed) -> Result<Header, Error>;
 
 /// Plans the restore of a point, from the newest line that spans it. `group` is the tenant's newest group.
 pub fn plan(
     group: u32,
     history: &[Listed],
     point: Point,
-    marks: ReadMarks<'_>,
+    header: ReadHeader<'_>,
 ) -> Result<Plan, Error> {
     // The newest group has no object, so the end of the history is data that a replacement has discarded.
     if let Some(last) = history
@@ -193,7 +209,7 @@ pub fn plan(
                     earlier + usize::from(end.revision == revision),
                 ))
             }
-            Point::At(time) => match resolve(line, time, marks)? {
+            Point::At(time) => match resolve(line, time, header)? {
                 Resolved::Earlier => None,
                 Resolved::Found(moment, ended) if moment.revision >= first.revision => {
                     Some((moment, ended))
@@ -257,13 +273,13 @@ enum Resolved {
     Earlier,
     /// The revision, and the number of the line's objects that had ended.
     Found(Moment, usize),
-    /// The same, where an election has lost the times of the next revisions.
+    /// The same, where an election or an outage has lost the times of the next revisions.
     Rough(Moment, usize),
     /// The group may have had this revision, which the line lacks.
     Unknown(i64),
 }
 
-fn resolve(line: &[Listed], time: Time, marks: ReadMarks<'_>) -> Result<Resolved, Error> {
+fn resolve(line: &[Listed], time: Time, header: ReadHeader<'_>) -> Result<Resolved, Error> {
     let ended = line
         .iter()
         .rposition(|object| object.name.time <= time)
@@ -272,7 +288,9 @@ fn resolve(line: &[Listed], time: Time, marks: ReadMarks<'_>) -> Result<Resolved
         .last()
         .map(|object| Moment::end_of(object.name));
     let next = line.get(ended);
-    let marks = next.map(marks).transpose()?.unwrap_or_default();
+    let Header {
+        marks, is_thinned, ..
+    } = next.map(header).transpose()?.unwrap_or_default();
     let reached = marks
         .iter()
         .filter(|mark| mark.millis <= time.0)
@@ -280,13 +298,15 @@ fn resolve(line: &[Listed], time: Time, marks: ReadMarks<'_>) -> Result<Resolved
     if let Some(mark) =
         reached.filter(|mark| before.is_none_or(|before| mark.revision > before.revision))
     {
-        return Ok(Resolved::Found(
-            Moment {
-                revision: mark.revision,
-                time: Time(mark.millis),
-            },
-            ended,
-        ));
+        let moment = Moment {
+            revision: mark.revision,
+            time: Time(mark.millis),
+        };
+        let is_last = next.is_some_and(|next| next.name.revision == mark.revision);
+        if is_thinned && !is_last && time.minus(PRECISION) > moment.time {
+            return Ok(Resolved::Rough(moment, ended));
+        }
+        return Ok(Resolved::Found(moment, ended));
     }
     let Some(before) = before else {
         return Ok(Resolved::Earlier);
@@ -300,7 +320,7 @@ fn resolve(line: &[Listed], time: Time, marks: ReadMarks<'_>) -> Result<Resolved
     if continues
         && has_changed
         && !was_quiet
-        && reached.is_none()
+        && (reached.is_none() || is_thinned)
         && time.minus(PRECISION) > before.time
     {
         return Ok(Resolved::Rough(before, ended));

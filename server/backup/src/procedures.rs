@@ -1,7 +1,10 @@
 //! The procedures of the commands that read a bucket. They are asynchronous, and print nothing themselves.
 
 pub mod cluster_restore;
+mod folders;
+pub mod forget;
 mod former_ids;
 pub mod group_restore;
 pub mod source;
 pub mod uploads;
+pub mod verify;

@@ -9,11 +9,12 @@ use sha2::{Digest, Sha256};
 
 use crate::archive::Archive;
 use crate::error::{Error, invalid};
+use crate::heartbeat::Heartbeats;
 use crate::name::Listed;
-use crate::plan::{self, Moment, Plan, Point, chain, lines, reach, runs};
+use crate::plan::{self, Moment, Plan, Point, chain, lines, parts, reach, runs};
 use crate::time::Time;
 
-/// The objects whose first ranges are fetched together. A chain may have a thousand small slices.
+/// The objects whose first ranges are fetched together. A chain may have thousands of small slices.
 const OBJECTS_AHEAD: usize = 16;
 
 /// A group at one point.
@@ -47,6 +48,10 @@ pub struct Verdict {
     pub objects: usize,
     /// The end of the last chain.
     pub newest: Option<Moment>,
+    /// The time up to which the bucket has all changes.
+    pub complete: Option<Time>,
+    /// The group has no object at all.
+    pub is_empty: bool,
     pub key_ids: BTreeSet<u64>,
     pub errors: Vec<Error>,
 }
@@ -71,9 +76,7 @@ impl Archive {
 
     /// See [`plan::plan`].
     pub fn plan(&self, group: u32, history: &[Listed], point: Point) -> Result<Plan, Error> {
-        plan::plan(group, history, point, &|object| {
-            Ok(self.header(object)?.marks)
-        })
+        plan::plan(group, history, point, &|object| self.header(object))
     }
 
     /// Fetches and checks all objects of a plan. `progress` counts the bytes of their streams.
@@ -145,12 +148,13 @@ impl Archive {
         &self,
         group: u32,
         extent: Extent,
+        heartbeats: &Heartbeats,
         progress: &AtomicU64,
     ) -> Result<Verdict, Error> {
         let mut objects = self.pieces(group)?;
         let mut is_repeated = false;
         loop {
-            let verdict = self.verify_listing(group, &objects, extent, progress);
+            let verdict = self.verify_listing(group, &objects, extent, heartbeats, progress);
             if verdict.errors.is_empty() {
                 return Ok(verdict);
             }
@@ -168,27 +172,49 @@ impl Archive {
         group: u32,
         objects: &[Listed],
         extent: Extent,
+        heartbeats: &Heartbeats,
         progress: &AtomicU64,
     ) -> Verdict {
-        let mut verdict = Verdict::default();
-        let newest = lines(objects)
-            .next_back()
-            .and_then(|line| runs(line).next_back());
-        match (newest, extent) {
-            (None, _) => verdict.errors.push(Error::NoBase { group }),
-            (Some(run), Extent::Newest) => self.verify_run(run, &mut verdict, progress),
-            (Some(_), Extent::All) => {
-                for line in lines(objects) {
-                    runs(line).for_each(|run| self.verify_run(run, &mut verdict, progress));
-                    let joints = runs(line).zip(runs(line).skip(1));
-                    verdict.errors.extend(
-                        joints.filter_map(|(run, next)| self.verify_joint(run, &next[0]).err()),
-                    );
-                }
+        let mut verdict = Verdict {
+            is_empty: objects.is_empty(),
+            ..Verdict::default()
+        };
+        match (self.plan(group, objects, Point::Newest), extent) {
+            (Ok(plan), Extent::Newest) => self.verify_plan(&plan, &mut verdict, progress),
+            (planned, _) => verdict.errors.extend(planned.err()),
+        }
+        for line in lines(objects).filter(|_| extent == Extent::All) {
+            runs(line).for_each(|run| self.verify_run(run, &mut verdict, progress));
+            let joints = runs(line).zip(runs(line).skip(1));
+            verdict
+                .errors
+                .extend(joints.filter_map(|(run, next)| self.verify_joint(run, &next[0]).err()));
+        }
+        if let Some(last) = objects.last().map(|object| object.name) {
+            verdict.complete = heartbeats.complete_until(group, objects);
+            if verdict.complete.is_none() {
+                let last = Moment::end_of(last);
+                verdict.errors.push(Error::Hole { group, last });
+            }
+            // An interrupted deletion leaves slices without a base, but only before its anchor.
+            let keep = heartbeats.keep();
+            let anchor = keep.and_then(|keep| keep.anchor(objects, last.timeline, Time::now()));
+            let kept = lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
+            for (_, part) in kept.filter_map(|line| parts(line).next().filter(|part| part.0)) {
+                let lost = Moment::end_of(part[part.len() - 1].name);
+                verdict.errors.push(Error::NoOldBase { group, lost });
             }
         }
-        verdict.errors.dedup_by_key(|error| error.to_string());
+        let mut seen = BTreeSet::new();
+        verdict.errors.retain(|it| seen.insert(it.to_string()));
         verdict
+    }
+
+    fn verify_plan(&self, plan: &Plan, verdict: &mut Verdict, progress: &AtomicU64) {
+        verdict.newest = Some(plan.moment);
+        let mut join = Join::new(plan.moment.revision, None);
+        let joined = self.join(plan, &mut join, verdict, progress);
+        verdict.errors.extend(joined.err());
     }
 
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
@@ -201,14 +227,7 @@ impl Archive {
             ended: objects.len(),
             chain: objects,
         };
-        verdict.newest = Some(plan.moment);
-        let joined = self.join(
-            &plan,
-            &mut Join::new(last.revision, None),
-            verdict,
-            progress,
-        );
-        verdict.errors.extend(joined.err());
+        self.verify_plan(&plan, verdict, progress);
         for object in run.iter().filter(|object| {
             plan.chain
                 .binary_search_by_key(&object.name, |it| it.name)

@@ -5,8 +5,8 @@ use std::time::Duration;
 use multiraft_proto::cluster::group_record::State;
 
 use crate::Error;
-use crate::archive::Archive;
-use crate::name::{Listed, Name, Timeline};
+use crate::archive::{Archive, RECORDS_COPIES};
+use crate::name::{HEARTBEATS, HeartbeatName, Listed, RecordsName, Timeline, group_folder};
 use crate::time::Time;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -16,7 +16,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 pub struct Keep(pub Duration);
 
 impl Keep {
-    /// The time between two deletions, and the age of a slice at which a base is due.
+    /// The time between two deletions, and the least time between two bases of a group that changes little.
     pub fn period(self) -> Duration {
         (self.0 / 4).min(24 * HOUR)
     }
@@ -25,23 +25,31 @@ impl Keep {
     ///
     /// Without the margin: 1. a restore plans the oldest kept point; 2. a later base becomes old enough; 3. the deletion takes
     /// the objects that the restore is reading.
-    fn has_passed(self, object: &Listed<impl Name>, now: Time) -> bool {
-        object.name.time().max(object.stored) < now.minus(self.0 + self.0.min(HOUR))
+    fn has_passed(self, written: Time, stored: Time, now: Time) -> bool {
+        written.max(stored) < now.minus(self.0 + self.0.min(HOUR))
     }
 
     /// The place of the newest base that precedes all kept points. The leader of a former timeline deletes nothing in a later one.
     pub(crate) fn anchor(self, objects: &[Listed], own: Timeline, now: Time) -> Option<usize> {
-        objects.iter().rposition(|object| {
-            object.name.is_base() && object.name.timeline <= own && self.has_passed(object, now)
+        objects.iter().rposition(|Listed { name, stored, .. }| {
+            name.is_base() && name.timeline <= own && self.has_passed(name.time, *stored, now)
         })
     }
 }
 
 impl Archive {
+    /// The earlier of this machine's clock and the bucket's. The heartbeats show the latter where no group changes.
+    fn now(&self, keep: Keep) -> Result<Time, Error> {
+        if self.bucket.now() < Time::now().minus(keep.period().min(HOUR)) {
+            self.list::<HeartbeatName>(HEARTBEATS, None)?;
+        }
+        Ok(self.bucket.now())
+    }
+
     /// Deletes a group's objects before the oldest base that is needed, once that base has proved readable.
     pub fn thin_group(&self, own: Timeline, keep: Keep) -> Result<(), Error> {
-        let objects = self.pieces(own.group)?;
-        let Some(anchor @ 1..) = keep.anchor(&objects, own, self.bucket.now()) else {
+        let objects = self.list(&group_folder(own.group), None)?;
+        let Some(anchor @ 1..) = keep.anchor(&objects, own, self.now(keep)?) else {
             return Ok(());
         };
         self.read_through(&objects[anchor])?;
@@ -59,20 +67,19 @@ impl Archive {
     /// The same for the records. The groups that the oldest kept records show as purged go too.
     pub fn thin_records(&self, keep: Keep) -> Result<(), Error> {
         let objects = self.list_records(None)?;
-        let Some(anchor) = objects
-            .iter()
-            .rposition(|object| keep.has_passed(object, self.bucket.now()))
-        else {
+        let now = self.now(keep)?;
+        let has_passed = |it: &Listed<RecordsName>| keep.has_passed(it.name.time, it.stored, now);
+        let Some(passed) = objects.iter().rposition(has_passed) else {
             return Ok(());
         };
-        let (records, stored) = (self.records(&objects[anchor])?, self.groups()?);
+        let ((anchor, records), stored) = (self.last_records(&objects[..=passed])?, self.groups()?);
         for group in records.groups {
             if group.state() == State::Purged && stored.binary_search(&group.group_id).is_ok() {
                 self.erase(group.group_id)?;
             }
         }
         self.bucket.delete(
-            objects[..anchor]
+            objects[..(anchor + 1).saturating_sub(RECORDS_COPIES)]
                 .iter()
                 .map(|object| self.path(object.name)),
         )

@@ -1,18 +1,20 @@
 //! A leader's position in the bucket, and the uploads that advance it.
 
-use std::time::Duration;
-
 use multiraft_kv::backup::slice::Cut;
 
 use crate::Error;
 use crate::archive::Archive;
+use crate::heartbeat::Claim;
 use crate::name::{Kind, Listed, Piece, Timeline};
 use crate::object::{Header, Mark};
 use crate::plan::chain;
+use crate::retention::Keep;
 use crate::time::Time;
 
 /// A restore reads at most about so many slices.
-pub(crate) const MOST_SLICES: usize = 1000;
+pub(crate) const MOST_SLICES: u64 = 10_000;
+/// The request for a slice takes about as long as so many bytes of a base.
+const SLICE_REQUEST_BYTES: u64 = 16 << 10;
 /// Slices cause a base by their size only above this.
 pub(crate) const LEAST_SLICE_BYTES: u64 = 64 << 20;
 
@@ -21,9 +23,10 @@ pub(crate) const LEAST_SLICE_BYTES: u64 = 64 << 20;
 pub struct Position {
     pub revision: i64,
     pub index: u64,
+    time: Time,
     settings_sum: u64,
     base_bytes: u64,
-    slices: usize,
+    slices: u64,
     slice_bytes: u64,
     first_slice: Option<Time>,
 }
@@ -31,6 +34,7 @@ pub struct Position {
 impl Position {
     pub(crate) fn advance(&mut self, piece: Piece, bytes: u64) {
         (self.revision, self.index) = piece.end();
+        self.time = piece.time;
         if piece.is_base() {
             self.on_base(bytes);
         } else {
@@ -50,12 +54,26 @@ impl Position {
         ) = (bytes, 0, 0, None);
     }
 
-    pub fn is_base_due(&self, period: Duration) -> bool {
+    /// A base is due when its slices cost as much as the base itself. Retention needs one in each `keep`, to delete old data.
+    pub fn is_base_due(&self, Keep(keep): Keep, now: Time) -> bool {
+        let is_older = |age| self.first_slice.is_some_and(|time| time <= now.minus(age));
+        let cost = (self.slice_bytes).saturating_add(self.slices * SLICE_REQUEST_BYTES);
         self.slices >= MOST_SLICES
             || self.slice_bytes > self.base_bytes.max(LEAST_SLICE_BYTES)
-            || self
-                .first_slice
-                .is_some_and(|time| time.elapsed() >= period)
+            || (cost >= self.base_bytes && is_older(Keep(keep).period()))
+            || is_older(keep)
+    }
+
+    /// The claim that the group had no further change at the time `complete`.
+    pub fn claim(&self, timeline: Timeline, complete: Time) -> Claim {
+        Claim {
+            group: timeline.group,
+            timeline: timeline.number,
+            revision: self.revision,
+            index: self.index,
+            complete_millis: complete.0,
+            written_millis: self.time.0,
+        }
     }
 }
 
@@ -66,11 +84,25 @@ pub struct Shipment {
     /// The clock just after the cut.
     pub time: Time,
     pub marks: Vec<Mark>,
+    pub is_thinned: bool,
+    /// The position follows a base that is still uploading.
+    pub lacks_base: bool,
     /// The size of the group.
     pub bytes: u64,
 }
 
 impl Shipment {
+    /// The position after its base.
+    pub fn base_position(&self) -> Position {
+        let (piece, header) = self.describe(Kind::Base, self.cut.compacted());
+        let mut position = Position {
+            settings_sum: header.settings_sum,
+            ..Position::default()
+        };
+        position.advance(piece, self.bytes);
+        position
+    }
+
     fn describe(&self, kind: Kind, from: i64) -> (Piece, Header) {
         let (revision, index) = self.cut.end();
         let header = Header {
@@ -78,6 +110,8 @@ impl Shipment {
             settings_sum: self.cut.settings_sum(),
             marks: self.marks.clone(),
             follows_slices: kind == Kind::Base && self.cut.after().is_some(),
+            lacks_base: kind == Kind::Slice && self.lacks_base,
+            is_thinned: self.is_thinned,
         };
         (
             Piece {
@@ -152,18 +186,9 @@ impl Archive {
     }
 
     /// Uploads the base. The slice of the same cut, if it has one, must be in the bucket.
-    pub fn put_base(&self, shipment: &Shipment) -> Result<Position, Error> {
+    pub fn put_base(&self, shipment: &Shipment) -> Result<(), Error> {
         let (piece, header) = shipment.describe(Kind::Base, shipment.cut.compacted());
-        let mut position = Position {
-            settings_sum: header.settings_sum,
-            ..Position::default()
-        };
-        position.advance(
-            piece,
-            self.put(piece, &header, shipment.bytes, &|out| {
-                shipment.cut.write_base(out)
-            })?,
-        );
-        Ok(position)
+        let body = |out: &mut dyn std::io::Write| shipment.cut.write_base(out);
+        self.put(piece, &header, shipment.bytes, &body).map(drop)
     }
 }

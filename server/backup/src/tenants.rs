@@ -1,6 +1,6 @@
 //! The tenants of a cluster, by the records in its bucket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
@@ -10,23 +10,27 @@ pub use multiraft_server_cluster::is_live;
 
 use crate::Error;
 use crate::archive::Archive;
+use crate::heartbeat::Heartbeats;
 use crate::name::{Listed, RecordsName};
 use crate::time::Time;
 
 pub struct Tenants {
     pub archive: Archive,
-    /// All copies of the records, in order; at least one.
+    pub heartbeats: Heartbeats,
+    /// All copies of the records, in order.
     pub copies: Vec<Listed<RecordsName>>,
-    /// The id of the directory's next group, by the newest copy.
+    /// The number of them up to the newest one that can be read.
+    readable: usize,
+    /// The id of the directory's next group, by that copy.
     pub next_group_id: u32,
-    /// The groups of each tenant in the newest copy, by rising id.
+    /// The groups of each tenant in that copy, by rising id.
     by_tenant: BTreeMap<(u64, u32), Vec<GroupRecord>>,
 }
 
 impl Tenants {
     pub fn read(archive: Archive) -> Result<Self, Error> {
-        let (copies, directory) = (archive.list_records(None)?, archive.directory);
-        let newest = archive.records(copies.last().ok_or(Error::NoRecords { directory })?)?;
+        let (heartbeats, copies) = (archive.heartbeats()?, archive.list_records(None)?);
+        let ((at, newest), directory) = (archive.last_records(&copies)?, archive.directory);
         let mut groups = newest.groups;
         groups.sort_by_key(|group| group.group_id);
         let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
@@ -41,10 +45,51 @@ impl Tenants {
         }
         Ok(Self {
             archive,
+            heartbeats,
             copies,
+            readable: at + 1,
             next_group_id: newest.cluster.unwrap_or_default().next_group_id,
             by_tenant,
         })
+    }
+
+    /// A cluster whose records are lost.
+    pub fn unknown(archive: Archive) -> Result<Self, Error> {
+        Ok(Self {
+            heartbeats: archive.heartbeats()?,
+            archive,
+            copies: Vec::new(),
+            readable: 0,
+            next_group_id: 0,
+            by_tenant: BTreeMap::new(),
+        })
+    }
+
+    /// The time up to which the readable records have all changes. Fails if the bucket has had newer ones.
+    pub fn complete_until(&self) -> Result<Time, Error> {
+        let directory = self.archive.directory;
+        let read = self.copies[..self.readable].last();
+        let RecordsName { position, time } = read.ok_or(Error::NoRecords { directory })?.name;
+        let claims = self.heartbeats.claims.values();
+        let claims = claims.filter(|claim| is_directory(claim.group));
+        let claim = claims.max_by_key(|claim| claim.end()).copied();
+        let (claim, (generation, revision)) = (claim.unwrap_or_default(), position.0);
+        if self.copies[self.copies.len() - 1].name.position.0 > position.0
+            || claim.end() > (generation.into(), 0, revision)
+        {
+            return Err(Error::OldRecords { time });
+        }
+        Ok(time.max(Time(claim.complete_millis)))
+    }
+
+    /// All groups of a tenant, the newest last.
+    pub fn of(&self, tenant: (u64, u32)) -> Option<&[GroupRecord]> {
+        self.by_tenant.get(&tenant).map(Vec::as_slice)
+    }
+
+    pub fn has_objects(&self, lineage: &[GroupRecord]) -> Result<bool, Error> {
+        let stored = self.archive.groups()?;
+        Ok(lineage.iter().any(|it| stored.contains(&it.group_id)))
     }
 
     /// The groups in any state, tenant by tenant.
@@ -70,23 +115,41 @@ impl Tenants {
 
     /// All groups that the tenant of this one has had, the newest last.
     pub fn lineage<'a>(&'a self, group: &'a GroupRecord) -> &'a [GroupRecord] {
-        let known = self
-            .by_tenant
-            .get(&tenant_of(group, self.archive.directory));
-        known.map_or(std::slice::from_ref(group), Vec::as_slice)
+        let known = self.of(tenant_of(group, self.archive.directory));
+        known.unwrap_or(std::slice::from_ref(group))
+    }
+
+    /// The groups in the copy at this place, or in the nearest one that can be read.
+    fn groups_in(&self, at: usize) -> Result<Vec<GroupRecord>, Error> {
+        let twin = self.copies.get(at + 1);
+        let has_twin = twin.is_some_and(|it| it.name.position == self.copies[at].name.position);
+        let copies = &self.copies[..=at + usize::from(has_twin)];
+        Ok(self.archive.last_records(copies)?.1.groups)
     }
 
     /// The groups that were live at a time, or in the newest copy. `None`: the oldest copy is later.
+    ///
+    /// An outage delays the records. A new tenant of the next copy therefore counts if it has a point at that time.
     pub fn live_at(&self, time: Option<Time>) -> Result<Option<Vec<GroupRecord>>, Error> {
-        let Some(copy) = self
-            .copies
-            .iter()
-            .rfind(|copy| time.is_none_or(|time| copy.name.time <= time))
-        else {
+        let copies = &self.copies[..self.readable];
+        let is_earlier = |copy: &Listed<RecordsName>| time.is_none_or(|it| copy.name.time <= it);
+        let Some(at) = copies.iter().rposition(is_earlier) else {
             return Ok(None);
         };
-        let mut groups = self.archive.records(copy)?.groups;
-        groups.retain(|group| is_live(group) && is_backed_up(group));
+        let mut groups = self.groups_in(at)?;
+        let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
+        let is_served = |group: &GroupRecord| is_live(group) && is_backed_up(group);
+        let is_known = |group: &&GroupRecord| is_backed_up(group) || !is_live(group);
+        let known: BTreeSet<_> = groups.iter().filter(is_known).map(tenant).collect();
+        groups.retain(is_served);
+        let is_later = |later: &usize| copies[*later].name.position > copies[at].name.position;
+        if let Some((time, next)) = time.zip((at..copies.len()).find(is_later)) {
+            for new in self.groups_in(next)?.into_iter().filter(is_served) {
+                if !known.contains(&tenant(&new)) && self.began_by(new.group_id, time)? {
+                    groups.push(new);
+                }
+            }
+        }
         groups.sort_by_key(|group| group.group_id);
         Ok(Some(groups))
     }
@@ -98,20 +161,20 @@ impl Tenants {
             return Ok(Some(newest.clone()));
         }
         // No group comes back from a purge, so a bisection finds the last copy before it.
-        let (mut copies, mut found) = (&self.copies[..], None);
+        let (mut places, mut found) = (0..self.readable, None);
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
-        while !copies.is_empty() {
-            let middle = copies.len() / 2;
-            let groups = self.archive.records(&copies[middle])?.groups.into_iter();
+        while !places.is_empty() {
+            let middle = places.start.midpoint(places.end);
+            let groups = self.groups_in(middle)?.into_iter();
             let record = groups
                 .filter(|other| tenant(other) == tenant(newest))
                 .max_by_key(|other| other.group_id);
             if record.as_ref().is_some_and(|record| {
                 record.group_id == newest.group_id && record.state() == State::Purged
             }) {
-                copies = &copies[..middle];
+                places.end = middle;
             } else {
-                (copies, found) = (&copies[middle + 1..], record);
+                (places.start, found) = (middle + 1, record);
             }
         }
         Ok(found.filter(|record| record.state() != State::Purged))

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
 mod format;
+mod losses;
 mod model;
 mod rules;
 mod users;
@@ -28,7 +29,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use tokio::runtime::Runtime;
 
 use crate::archive::Archive;
-use crate::bucket::{Access, Bucket, Closer, Location};
+use crate::bucket::{Access, Bucket, Closer, Location, Retries};
 use crate::marks::Marks;
 use crate::name::{Listed, Name, Timeline};
 use crate::plan::{Plan, Point};
@@ -44,11 +45,14 @@ const COPY: GroupId = GroupId(8);
 fn open(folder: PathBuf, key_file: PathBuf) -> (Arc<Bucket>, Closer) {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     let _entered = RUNTIME.enter();
-    Bucket::open(&Access {
-        location: Location::Directory(folder),
-        key_file,
-        allows_instance_credentials: false,
-    })
+    Bucket::open(
+        &Access {
+            location: Location::Directory(folder),
+            key_file,
+            allows_instance_credentials: false,
+        },
+        Retries::Node,
+    )
     .unwrap()
 }
 
@@ -191,6 +195,8 @@ impl Bench {
                 cut,
                 time: self.now,
                 marks,
+                is_thinned: self.marks.is_thinned(),
+                lacks_base: false,
                 bytes: 0,
             },
         )
@@ -295,7 +301,12 @@ impl Bench {
     fn problems(&self, extent: Extent) -> String {
         let verdict = self
             .archive
-            .verify(GROUP.0, extent, &AtomicU64::new(0))
+            .verify(
+                GROUP.0,
+                extent,
+                &self.archive.heartbeats().unwrap(),
+                &AtomicU64::new(0),
+            )
             .unwrap();
         verdict.errors.iter().map(ToString::to_string).collect()
     }

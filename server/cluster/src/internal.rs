@@ -13,7 +13,7 @@ pub mod steward;
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
 
-use crate::directory::replacement::is_import;
+pub use crate::directory::replacement::is_import;
 use crate::is_directory;
 
 /// The `records_version` of this program.

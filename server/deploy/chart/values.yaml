@@ -47,12 +47,15 @@ settings: ""
 backup:
   # s3://BUCKET/PREFIX. Empty: no backup.
   url: ""
-  # A Secret with backup.key, and any of AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP.
+  # A Secret with backup.key, and any of AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT, AWS_ALLOW_HTTP,
+  # AWS_CHECKSUM_ALGORITHM and AWS_DISABLE_BULK_DELETE.
   secret: ""
   # The machine's role opens the bucket, instead of an access key.
   instanceCredentials: false
   # When `backup verify` runs.
   verifySchedule: "17 3 * * *"
+  # Its flags. --all makes one request for each object in the bucket.
+  verifyFlags: [--all, --max-age=1h]
   # The directory id that it verifies, if the bucket has several. Give it with --set-string.
   directory: ""
 

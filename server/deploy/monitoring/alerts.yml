@@ -210,6 +210,13 @@ groups:
         annotations:
           summary: "Writes at {{ $labels.instance }} do not reach the bucket. `multiraft top` shows the cause."
           runbook: docs/operations/monitoring.md#the-backup-is-late
+      - alert: MultiraftBackupUpkeepFailing
+        expr: multiraft_backup_upkeep_failing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Bases, deletions or heartbeats of {{ $labels.instance }} keep failing in the bucket. `multiraft top` shows the cause."
+          runbook: docs/operations/monitoring.md#the-backup-is-late
       - alert: MultiraftBackupGap
         expr: increase(multiraft_backup_gaps_total[1h]) > 0
         labels: {severity: warning}

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
 use budget::Budget;
@@ -166,6 +166,8 @@ struct Inner {
     missed_checks: corruption::MissedChecks,
     /// The ends of leases that were proposed lately, by group and id.
     ending: Mutex<BTreeMap<(GroupId, i64), Ending>>,
+    /// Whether a group's leases stand still.
+    holds_leases: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     names: Names,
     ports: Ports,
     /// The duration of each checkpoint.
@@ -209,6 +211,7 @@ impl KvMachine {
             checks: broadcast::Sender::new(MOST_CHECKS),
             missed_checks: corruption::MissedChecks::default(),
             ending: Mutex::default(),
+            holds_leases: OnceLock::new(),
             names: Names::default(),
             ports: Ports::default(),
             checkpoint_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),

@@ -77,8 +77,19 @@ impl Planner {
         }
     }
 
+    /// A restore waits for this group. Neither a pause nor a mass failure holds it up, and it waits for no late node.
+    #[doc(hidden)]
+    pub fn set_awaited(&mut self, id: u32, is_awaited: bool) {
+        if !is_awaited {
+            self.awaited.remove(&id);
+        } else if self.awaited.insert(id) {
+            self.replace(id, self.groups.get(&id).cloned());
+        }
+    }
+
     /// Forgets a group.
     pub fn remove_group(&mut self, id: u32) {
+        self.awaited.remove(&id);
         self.replace(id, None);
     }
 

@@ -59,6 +59,8 @@ pub struct Planner {
     queued: FxHashSet<u32>,
     /// The groups whose need lasts until the group, a node or the pause changes.
     parked: FxHashSet<u32>,
+    /// The groups that a restore waits for.
+    awaited: FxHashSet<u32>,
     /// A change has come since the last round.
     is_due: bool,
     is_paused: bool,

@@ -40,7 +40,7 @@ impl Planner {
             && entry
                 .group
                 .moving
-                .is_some_and(|moving| self.is_futile(moving))
+                .is_some_and(|moving| self.is_futile(id, moving))
         {
             return Verdict::Undo;
         }
@@ -74,10 +74,15 @@ impl Planner {
             .count()
     }
 
-    fn is_futile(&self, moving: Move) -> bool {
+    fn is_futile(&self, id: u32, moving: Move) -> bool {
         let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
+        let failed = if self.awaited.contains(&id) {
+            Health::Late
+        } else {
+            Health::Absent
+        };
         let has_failed =
-            host(moving.to).is_some_and(|to| to.node.health >= Health::Absent || !to.is_wanted());
+            host(moving.to).is_some_and(|to| to.node.health >= failed || !to.is_wanted());
         let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
         has_failed || (moving.reason == Reason::Heal && has_returned)
     }
@@ -125,7 +130,8 @@ impl Case<'_> {
         let Need { reason, from, to } = need;
         let (planner, group) = (self.planner, self.group);
         let blocked = |obstacle| self.blocked(reason, from, obstacle);
-        let guard = if group.is_essential {
+        let is_awaited = planner.awaited.contains(&self.id);
+        let guard = if group.is_essential || is_awaited {
             Guard::Clear
         } else {
             planner.guard(&group.voters)
@@ -155,7 +161,7 @@ impl Case<'_> {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
             _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
-            _ if planner.is_paused => Verdict::Blocked(blocked(Obstacle::Paused)),
+            _ if planner.is_paused && !is_awaited => Verdict::Blocked(blocked(Obstacle::Paused)),
             Some(Choice::Busy(node)) => Verdict::Wait(reason, node),
             Some(Choice::Node(to)) => Verdict::Start(Move {
                 from,

@@ -161,6 +161,7 @@ pub struct Node {
     _waking: JoinSet<()>,
     /// Watches the node's condition.
     watching: JoinSet<()>,
+    shipping: backup::Shipping,
 }
 
 impl Node {
@@ -200,6 +201,7 @@ impl Node {
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = open(disk, config, memory.machine).await?;
         let records = enrolment::open_records(config, &log)?;
+        machine.hold_leases_of(records.imports());
         let snapshots = open_snapshots(config, log.incarnation()).await?;
         let api = doors::listen(&settings, &config.api_host, config.api_port, doors::API).await?;
         check_exposure(config, &api)?;
@@ -269,9 +271,7 @@ impl Node {
         let console = Console::new(reporter.clone());
         let mut watching = watch(&parts, config, &health, collector);
         operations.agent.spawn(&mut watching);
-        if let Some((shipper, closer)) = operations.shipper.clone().zip(closer) {
-            watching.spawn(shipper.run(closer));
-        }
+        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer));
         watching.spawn(peers::serve(reporter));
         watching.spawn(console.clone().keep_history());
         watching.spawn(readiness.run(parts.clone()));
@@ -291,6 +291,7 @@ impl Node {
             metrics,
             _waking: waking,
             watching,
+            shipping,
         })
     }
 
@@ -332,6 +333,7 @@ impl Node {
             Ok(Err(error)) => tracing::warn!(%error, "the API's task failed"),
             Err(_) => server.abort(), // watchers that do not leave
         }
+        self.shipping.finish().await;
         self.metrics.iter().for_each(JoinHandle::abort);
         let (host, log) = (self.parts.host, self.parts.log);
         let ended = tokio::task::spawn_blocking(move || {

@@ -10,7 +10,7 @@ mod now_verb;
 use std::path::PathBuf;
 
 use clap::{Subcommand, ValueHint};
-use multiraft_server_backup::procedures::source::Choice;
+use multiraft_server_backup::point::Choice;
 use serde_json::{Value, json};
 
 use self::bucket_verbs::{ExportPointArgs, ForgetArgs, VerifyArgs};
@@ -36,7 +36,7 @@ pub(crate) enum BackupVerb {
     List(ListArgs),
     /// Read backups through, and check them against their digests.
     ///
-    /// The exit code is 1 for damage, and for a live group without a base.
+    /// The exit code is 1 for a damaged or missing object, and for a backup that is older than --max-age.
     Verify(VerifyArgs),
     /// Write a point of a group's backup as an etcd snapshot file.
     Export(ExportPointArgs),
@@ -59,7 +59,7 @@ impl BackupVerb {
 
 fn point_json(choice: &Choice) -> Value {
     let (timeline, moment) = (choice.plan.timeline, choice.plan.moment);
-    json!({"groupId": timeline.group, "timeline": timeline.number, "revision": moment.revision, "time": moment.time.to_string()})
+    json!({"groupId": timeline.group, "timeline": timeline.number, "revision": moment.revision, "time": moment.time.to_string(), "warnings": choice.warnings})
 }
 
 fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {

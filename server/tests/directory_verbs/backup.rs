@@ -12,7 +12,7 @@ use crate::support::cli::until;
 use crate::support::pages::{page, until_page};
 
 /// Writes the key and the configuration file. Returns a shell that has them, and no node yet.
-fn with_bucket(dir: &Path) -> Shell<'_> {
+pub(super) fn with_bucket(dir: &Path) -> Shell<'_> {
     let variables = vec![
         ("MULTIRAFT_CONFIG", "backup.toml".to_owned()),
         ("MULTIRAFT_TIMEOUT", "60s".to_owned()),
@@ -28,7 +28,7 @@ fn with_bucket(dir: &Path) -> Shell<'_> {
 
 impl Shell<'_> {
     /// Starts and founds a cluster, which the shell then talks to.
-    async fn found(&mut self, name: &str, size: u32, flags: &[String]) -> Vec<Process> {
+    pub(super) async fn found(&mut self, name: &str, size: u32, flags: &[String]) -> Vec<Process> {
         let flags = [
             flags,
             &[format!("--config={}/backup.toml", self.dir.display())],
@@ -326,8 +326,8 @@ async fn certificates_and_revocations_outlast_deletions_and_the_cluster() {
     // This group has the id that the old certificates name.
     shell.done("group create billing");
     shell.says(&get("valid"), 1, "another cluster");
-    shell.says("cluster restore --dry-run", 0, "would get revision");
-    shell.says("cluster restore --dry-run", 0, "group ids 1000000000 too");
+    shell.says("cluster restore --dry-run", 1, "the name billing is taken");
+    shell.says("cluster restore --dry-run", 1, "group ids 1000000000 too");
     assert_eq!(shell.group("orders"), Value::Null);
     shell.says(
         &format!("cluster restore --at {before_revocation}"),
@@ -336,9 +336,16 @@ async fn certificates_and_revocations_outlast_deletions_and_the_cluster() {
     );
     check(&shell);
     shell.done("group rename billing stranger");
+    shell.says("cluster restore --dry-run", 0, "would get revision");
     shell.says("cluster restore", 0, "is in the cluster already");
     assert_ne!(shell.group("billing"), Value::Null);
-    assert_eq!(shell.replace(""), 4_000_000_002);
+    let first: u64 = shell.group("orders")["firstRevision"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
+    assert!(first > 3_000_000_002);
+    assert_eq!(shell.replace(""), first + 1_000_000_000);
     check(&shell);
     shell.done("group credentials orders --out later");
     assert_eq!(shell.done(&get("later")), "of-orders");

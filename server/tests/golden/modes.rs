@@ -124,7 +124,7 @@ async fn a_released_etcd_member_opens() {
 }
 
 #[test]
-fn a_released_bucket_gives_each_revision() {
+fn a_released_bucket_gives_each_revision_and_its_cluster() {
     for set in sets_with("bucket.tar.xz") {
         let (dir, mut node) = empty_node();
         unpack(&set.join("bucket.tar.xz"), dir.path());
@@ -151,5 +151,10 @@ fn a_released_bucket_gives_each_revision() {
             cli::done(&[&node], &["group", "import", &name, &file]);
             assert_eq!(&contents(&Client::new(&node, Some(&name)), 0)[2], expected);
         }
+        cli::done(&[&node], &["cluster", "init"]);
+        let config = config.to_str().unwrap();
+        cli::done(&[&node], &["cluster", "restore", "--config", config]);
+        let newest = &recorded(&set.join("bucket.json"))["6"];
+        assert_eq!(&contents(&Client::new(&node, Some("orders")), 0)[2], newest);
     }
 }

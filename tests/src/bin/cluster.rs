@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand, ValueEnum};
 use multiraft_server::stop::StopSignals;
+use multiraft_tests::cluster::campaign::disaster;
 use multiraft_tests::cluster::{
     self, Check, Choice, Fault, Outcome, Plan, Porcupine, Problem, Settings, campaign,
     check_small_disks, controller,
@@ -16,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Called with one of these first, the program is `multiraft` itself, so that the nodes are always of the same build.
-const MULTIRAFT: [&str; 5] = ["serve", "certs", "group", "top", "backup"];
+const MULTIRAFT: [&str; 6] = ["serve", "certs", "group", "top", "backup", "cluster"];
 /// Registers of which a judge may be unable to decide, of a hundred.
 const UNDECIDED_PERCENT: u64 = 1;
 /// How late the machine may wake this process before it is said: a third of an election timeout.
@@ -71,6 +72,8 @@ struct Arguments {
 enum Mode {
     /// Five nodes serve many tenants, while one node after the other is sick and an operator changes the tenants.
     Campaign(campaign::Options),
+    /// A cluster is lost, and restored from a faulty bucket onto other nodes, one of which is sick.
+    Disaster(disaster::Options),
     /// A controller restarts, wipes, grows and shrinks groups through the Node API, with slow links and small disks.
     Controller(controller::Options),
 }
@@ -113,6 +116,10 @@ fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
     match arguments.mode.take() {
         Some(Mode::Campaign(options)) => return until_signal(run_campaign(&arguments, options)),
+        Some(Mode::Disaster(options)) => {
+            let history = async |seed, settings: &_| disaster::run(seed, &options, settings).await;
+            return until_signal(run_reports(&arguments, history));
+        }
         Some(Mode::Controller(options)) => {
             return until_signal(run_controller(&arguments, options));
         }
@@ -185,10 +192,18 @@ async fn run_campaign(
     if let Err(error) = options.drop_impossible_faults() {
         println!("no disk can be filled here: {error}");
     }
+    let history = async |seed, settings: &_| campaign::run(seed, &options, settings).await;
+    run_reports(arguments, history).await
+}
+
+async fn run_reports(
+    arguments: &Arguments,
+    history: impl AsyncFn(u64, &Settings) -> Result<campaign::Report, Problem>,
+) -> Result<ExitCode, Problem> {
     let settings = settings(arguments)?;
     let mut sum = campaign::Report::default();
     for seed in arguments.seeds() {
-        let report = campaign::run(seed, &options, &settings).await?;
+        let report = history(seed, &settings).await?;
         if report.problems.is_empty() {
             println!("seed {seed}: sound");
         } else {

@@ -6,10 +6,12 @@
 //! always: `clients` and `watchers`, by name and by certificate, through every node ─▶ `record` ─▶ `judge`
 //! after each round: random points are restored from the bucket (`backup`)
 //! ```
+//! `disaster` has histories of its own, in which the whole cluster is lost.
 //! A fault lasts until the checks of `service` hold. Times are reported, and only `--patience` limits them.
 
 mod backup;
 mod clients;
+pub mod disaster;
 mod judge;
 mod operations;
 mod record;
@@ -118,6 +120,7 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
     let program = Program {
         path: settings.program.clone(),
         dir: dir.clone(),
+        environment: Vec::new(),
     };
     let campaign = Arc::new(Campaign {
         cluster: Arc::new(setup::start(seed, options, &program).await?),

@@ -5,7 +5,9 @@ use std::io::{self, Cursor, Read};
 use multiraft_kv::backup::join::{Ending, Join};
 use multiraft_server_backup::bucket::Location;
 use multiraft_server_backup::keys::Keyring;
-use multiraft_server_backup::name::{Kind, Listed, Name, Piece, RecordsName, Timeline};
+use multiraft_server_backup::name::{
+    HeartbeatName, Kind, Listed, Name, Piece, RecordsName, Timeline,
+};
 use multiraft_server_backup::object::{self, Header, Mark};
 use multiraft_server_backup::plan::{Point, lines, plan, ranges};
 use multiraft_server_backup::time::Time;
@@ -27,6 +29,7 @@ fn texts(text: &str) {
     let names = [
         Piece::parse(text).map(|name| name.to_string()),
         RecordsName::parse(text).map(|name| name.to_string()),
+        HeartbeatName::parse(text).map(|name| name.to_string()),
     ];
     assert!(names.iter().flatten().all(|name| name == text));
     if let Ok(time) = text.parse::<Time>() {
@@ -111,10 +114,15 @@ fn listing(data: &[u8]) {
     let mut history: Vec<Listed> = data.as_chunks().0.iter().take(64).map(object).collect();
     history.sort_by_key(|object| object.name);
     let marks = |Listed { name, .. }: &Listed| {
-        Ok(vec![Mark {
+        let marks = vec![Mark {
             millis: name.time.0 / 2,
             revision: name.from,
-        }])
+        }];
+        Ok(Header {
+            marks,
+            is_thinned: name.index == 1,
+            ..Header::default()
+        })
     };
     for line in lines(&history) {
         for revision in 1..34 {

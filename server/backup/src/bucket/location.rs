@@ -1,5 +1,6 @@
 //! The URL of a bucket, and the client for it.
 
+use std::collections::HashMap;
 use std::path::{Component, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -12,9 +13,17 @@ use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
 
 use crate::Error;
 
-/// The library's ten retries in three minutes would hide an outage, and a node tries again in each interval anyway.
-const RETRIES: usize = 4;
-const RETRY_TIME: Duration = Duration::from_secs(20);
+/// The value of `AWS_CHECKSUM_ALGORITHM` for a server that refuses checksums.
+const NO_CHECKSUM: &str = "none";
+
+/// Both kinds are the library's ten retries within three minutes, which also cover a timeout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retries {
+    /// The pauses add up to about three seconds. A node tries again in each interval anyway.
+    Node,
+    /// The pauses add up to at least ten seconds, and mostly to thirty.
+    Command,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
@@ -63,21 +72,35 @@ pub struct Access {
 
 impl Access {
     /// The client, and the prefix of all names.
-    pub(super) fn connect(&self) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
+    pub(super) fn connect(&self, retries: Retries) -> Result<(Arc<dyn ObjectStore>, Path), Error> {
         Ok(match &self.location {
             Location::Directory(path) => {
                 let prefix = Path::from_absolute_path(path).map_err(object_store::Error::from)?;
                 (Arc::new(LocalFileSystem::new().with_fsync(true)), prefix)
             }
             Location::S3 { bucket, prefix } => {
-                let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+                let builder = from_env().with_bucket_name(bucket);
                 if asks_metadata_service(&builder) && !self.allows_instance_credentials {
                     return Err(Error::NoCredentials);
                 }
-                (s3(builder)?, prefix.clone())
+                (s3(builder, retries)?, prefix.clone())
             }
         })
     }
+}
+
+/// The `AWS_*` variables. Uploads have a checksum by default, because a bucket with Object Lock refuses them otherwise.
+fn from_env() -> AmazonS3Builder {
+    let variables = std::env::vars_os().filter_map(|(name, value)| {
+        let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
+        let setting: Setting = name.to_ascii_lowercase().parse().ok()?;
+        Some((setting, value.into_string().ok()?))
+    });
+    let default = (Setting::Checksum, "sha256".to_owned());
+    let mut settings: HashMap<_, _> = std::iter::once(default).chain(variables).collect();
+    settings.retain(|setting, value| *setting != Setting::Checksum || value.trim() != NO_CHECKSUM);
+    let with = |builder: AmazonS3Builder, (setting, value)| builder.with_config(setting, value);
+    settings.into_iter().fold(AmazonS3Builder::new(), with)
 }
 
 /// The library falls back to link-local addresses unless it has a key or a web identity.
@@ -99,7 +122,7 @@ fn refused(problem: String) -> Error {
 }
 
 #[expect(deprecated, reason = "the node has no other cryptography library")]
-fn s3(mut builder: AmazonS3Builder) -> Result<Arc<dyn ObjectStore>, Error> {
+fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectStore>, Error> {
     // An error means that a provider is installed already.
     drop(tokio_rustls::rustls::crypto::ring::default_provider().install_default());
     // The library panics at its first request if one of these does not fit into a header or a URL. That would end the node.
@@ -150,11 +173,10 @@ fn s3(mut builder: AmazonS3Builder) -> Result<Arc<dyn ObjectStore>, Error> {
             );
         }
     }
-    let retry = RetryConfig {
-        max_retries: RETRIES,
-        retry_timeout: RETRY_TIME,
-        ..RetryConfig::default()
-    };
+    let mut retry = RetryConfig::default();
+    if retries == Retries::Command {
+        retry.backoff.init_backoff = Duration::from_secs(1);
+    }
     Ok(Arc::new(builder.with_retry(retry).build()?))
 }
 

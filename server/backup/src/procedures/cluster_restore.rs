@@ -1,26 +1,29 @@
 //! `cluster restore`: all tenants of a bucket, into a new cluster.
 
-use std::collections::BTreeSet;
-
 use futures_util::{Stream, StreamExt, stream};
 use multiraft_proto::cluster::GroupRecord;
+use multiraft_proto::cluster::group_record::State;
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::import::Importer;
-use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target, usable_nodes};
-use multiraft_server_client::text::ids_text;
+use multiraft_server_client::import::takeover::{Takeover, Target, usable_nodes};
+use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, Options};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::former_ids;
-use super::group_restore::{all_groups, directory_id, identity, send};
-use super::source::{Choice, Fallback, Location, Source, TOGETHER};
+use super::group_restore::{all_groups, directory_id, identity, revision_gap, send};
+use super::source::{Fallback, Location, Source, TOGETHER};
 use crate::plan::Point;
-use crate::tenants::{is_backed_up, is_live, tenant_of};
+use crate::point::Choice;
+use crate::tenants::{is_live, tenant_of};
 use crate::time::Time;
 
 pub const WHAT: &str = "cluster restore";
 /// The groups under way. Most of them only wait for their voters.
 const UNDER_WAY: usize = 3 * TOGETHER;
+/// The nodes at which the import of one tenant is tried.
+const ATTEMPTS: usize = 3;
 
 pub struct Request {
     /// Without a time, each tenant gets its newest point.
@@ -31,6 +34,8 @@ pub struct Request {
 
 pub enum Outcome {
     Exists,
+    /// This cluster has purged the tenant, or its backups are erased.
+    Erased,
     Planned(Choice),
     /// The point, and the new group.
     Restored(Choice, Box<GroupRecord>),
@@ -40,14 +45,16 @@ pub struct Restore {
     request: Request,
     pub source: Source,
     pub wanted: Vec<GroupRecord>,
-    /// The tenants that the cluster has.
-    present: BTreeSet<(u64, u32)>,
-    importers: Vec<Importer>,
+    /// The cluster's directory id, and its groups before the restore.
+    own: u64,
+    present: Vec<GroupRecord>,
+    /// The importer of each failed attempt.
+    failures: Mutex<Vec<u32>>,
     /// Held while a group has a scratch file.
     transfers: Semaphore,
 }
 
-/// Finds the tenants, and the nodes that import them.
+/// Finds the tenants.
 pub async fn prepare(request: Request, location: Location) -> Result<Restore, Error> {
     let directory = Directory::connect(WHAT, &request.options).await?;
     let (own, at) = (directory_id(&directory), request.at);
@@ -61,42 +68,19 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
                 source.tenants.copies[0].name.time
             ))
         })?;
-    let recorded: BTreeSet<u32> = source
-        .tenants
-        .groups()
-        .filter(|group| is_backed_up(group) || !is_live(group))
-        .map(|group| group.group_id)
-        .collect();
-    let mut unrecorded = source.work(|tenants| tenants.archive.groups()).await?;
-    unrecorded.retain(|group| !recorded.contains(group));
-    if at.is_none() && !unrecorded.is_empty() {
-        source.warn(&format!(
-            "the groups {} are newer than the bucket's records, and are left out",
-            ids_text(&unrecorded)
-        ));
-    }
-    let mut importers = Vec::new();
-    for node in usable_nodes(&directory) {
-        match Importer::at(directory.client().via(node)).await {
-            Ok(importer) => importers.push(importer),
-            Err(failure) => source.warn(&format!("node {node} imports nothing: {failure}")),
-        }
-    }
-    if importers.is_empty() {
-        return Err(source.refusal("no active node is up: see `multiraft node list`".to_owned()));
-    }
+    source.warn_of_unrecorded(&source.work(|tenants| tenants.archive.groups()).await?);
     let present = all_groups(&directory).await?;
     former_ids::warn_of_taken(&source, &directory, &present);
     if !request.dry_run {
         former_ids::skip(&source, &directory).await?;
     }
-    let present = present.iter().map(|group| tenant_of(group, own)).collect();
     Ok(Restore {
         request,
         source,
         wanted,
+        own,
         present,
-        importers,
+        failures: Mutex::default(),
         transfers: Semaphore::new(TOGETHER),
     })
 }
@@ -104,46 +88,110 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
 impl Restore {
     /// Restores the wanted tenants, and yields each when it is done.
     pub fn run(&self) -> impl Stream<Item = (&GroupRecord, Result<Outcome, Error>)> {
-        stream::iter(self.wanted.iter().zip(self.importers.iter().cycle()))
-            .map(move |(group, importer)| async move { (group, self.one(group, importer).await) })
+        stream::iter(self.wanted.iter().enumerate())
+            .map(move |(turn, group)| async move { (group, self.one(group, turn).await) })
             .buffer_unordered(UNDER_WAY)
     }
 
-    async fn one(&self, group: &GroupRecord, importer: &Importer) -> Result<Outcome, Error> {
+    async fn one(&self, group: &GroupRecord, turn: usize) -> Result<Outcome, Error> {
         let source = &self.source;
-        if self.present.contains(&tenant_of(group, source.directory())) {
-            return Ok(Outcome::Exists);
+        let tenant = tenant_of(group, source.directory());
+        let mut present = self.present.iter();
+        match present.rfind(|it| tenant_of(it, self.own) == tenant) {
+            Some(last) if last.state() == State::Purged => return Ok(Outcome::Erased),
+            Some(_) => return Ok(Outcome::Exists),
+            None => {}
         }
-        let permit = self.transfers.acquire().await;
-        let point = (self.request.at.map_or(Point::Newest, Point::At), None);
-        let mut choice = source.choose(source.tenants.lineage(group), point).await?;
-        // Names and ports are those of the chosen time, when no two tenants shared one. Revocations are the newest.
-        let mut wanted = GroupRecord {
-            name: group.name.clone(),
-            ..identity(source, group).await?
-        };
-        wanted.policy.get_or_insert_default().port = group.policy.unwrap_or_default().port;
-        if self.request.dry_run {
-            return Ok(Outcome::Planned(choice));
+        let lineage = source.tenants.lineage(group).to_vec();
+        if lineage.iter().all(|it| it.state() == State::Purged)
+            && !source.work(move |it| it.has_objects(&lineage)).await?
+        {
+            return Ok(Outcome::Erased);
         }
-        let snapshot = source.fetch(&mut choice).await?;
-        let mut directory = Directory::connect(WHAT, &self.request.options).await?;
         let takeover = Takeover {
-            target: Target::Absent(wanted),
+            target: Target::Absent(self.record(group).await?),
             is_forced: false,
         };
-        let options = takeover
-            .options(&directory, REVISION_GAP, choice.highest)
-            .await?;
-        let fill = |id| async move {
-            let _permit = permit;
-            importer.import(id, options, |to| send(snapshot, to)).await
+        let mut attempts = 1..ATTEMPTS;
+        loop {
+            match self.attempt(group, &takeover, turn).await? {
+                Err((node, failure)) if attempts.next().is_some() => {
+                    self.failures.lock().push(node);
+                    let title = group_title(group);
+                    source.warn(&format!("{title} is tried again: {failure}"));
+                }
+                outcome => return outcome.map_err(|(_, failure)| failure),
+            }
+        }
+    }
+
+    /// The newest settings and revocations, with the name and the port of the chosen time.
+    ///
+    /// A name or a port that has gone to another tenant since then would lead that tenant's clients to this data.
+    async fn record(&self, group: &GroupRecord) -> Result<GroupRecord, Error> {
+        let (source, title) = (&self.source, group_title(group));
+        let mut wanted = identity(source, group).await?;
+        let port = |group: &GroupRecord| group.policy.unwrap_or_default().port;
+        wanted.name.clone_from(&group.name);
+        wanted.policy.get_or_insert_default().port = port(group);
+        let tenant = |group| tenant_of(group, source.directory());
+        let others = source.tenants.groups().filter(|it| is_live(it));
+        let others = others.filter(|it| self.request.at.is_some() && tenant(it) != tenant(group));
+        for other in others {
+            let heir = || group_title(other);
+            if other.name == group.name && !group.name.is_empty() {
+                wanted.name = format!("restored-{}", group.group_id);
+                let (name, heir) = (&wanted.name, heir());
+                source.warn(&format!("{title} is named {name}: its name went to {heir}"));
+            }
+            if port(other) == port(group) && port(group) != 0 {
+                wanted.policy.get_or_insert_default().port = 0;
+                source.warn(&format!("{title} has no port: it went to {}", heir()));
+            }
+        }
+        Ok(wanted)
+    }
+
+    /// The inner error has the importer. Another node may succeed.
+    async fn attempt(
+        &self,
+        group: &GroupRecord,
+        takeover: &Takeover,
+        turn: usize,
+    ) -> Result<Result<Outcome, (u32, Error)>, Error> {
+        let (source, permit) = (&self.source, self.transfers.acquire().await);
+        let point = (self.request.at.map_or(Point::Newest, Point::At), None);
+        let lineage = source.tenants.lineage(group);
+        let (choice, snapshot) = source.fetch(lineage, point, true).await?;
+        let mut directory = Directory::connect(WHAT, &self.request.options).await?;
+        takeover.check(&directory, &self.present)?;
+        if self.request.dry_run {
+            return Ok(Ok(Outcome::Planned(choice)));
+        }
+        let gap = revision_gap(source, &directory, &choice);
+        let options = takeover.options(&directory, gap, choice.highest).await?;
+        let node = self.importer(usable_nodes(&directory), turn);
+        let running = async {
+            let importer = &Importer::at(directory.client().via(node)).await?;
+            let fill = |id| async move {
+                let _permit = permit;
+                importer.import(id, options, |to| send(snapshot, to)).await
+            };
+            takeover.run(&mut directory, node, fill, |_| {}).await
         };
-        let mut changed = takeover
-            .run(&mut directory, importer.node(), fill, |_| {})
-            .await?;
-        changed.warnings.iter().for_each(|text| source.warn(text));
-        let new = changed.groups.pop().unwrap_or_default();
-        Ok(Outcome::Restored(choice, new.into()))
+        let restored = running.await.map(|mut changed| {
+            changed.warnings.iter().for_each(|text| source.warn(text));
+            Outcome::Restored(choice, changed.groups.pop().unwrap_or_default().into())
+        });
+        Ok(restored.map_err(|failure| (node, failure)))
+    }
+
+    /// The nodes with the fewest failures take turns.
+    fn importer(&self, mut nodes: Vec<u32>, turn: usize) -> u32 {
+        let failures = self.failures.lock();
+        let count = |node: &u32| failures.iter().filter(|failed| *failed == node).count();
+        let fewest = nodes.iter().map(count).min();
+        nodes.retain(|node| Some(count(node)) == fewest);
+        nodes[turn % nodes.len()]
     }
 }

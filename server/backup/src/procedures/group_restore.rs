@@ -6,23 +6,28 @@ use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
 use multiraft_proto::admin::ImportOptions;
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest, Policy};
 use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target};
+use multiraft_server_client::import::takeover::{REVISION_GAP, Takeover, Target, usable_nodes};
 use multiraft_server_client::import::{Importer, Parts, data_part};
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef, Options};
 
 use super::former_ids;
-use super::source::{Choice, Fallback, Location, Note, Source, blocking, with_progress};
+use super::source::{Fallback, Location, Note, Source, blocking, with_progress};
 use super::uploads::Uploads;
 use crate::plan::Point;
+use crate::point::Choice;
 use crate::restore::Snapshot;
 use crate::tenants::{is_live, tenant_of};
+use crate::time::millis;
 
 const WHAT: &str = "restore";
 /// How long the command waits for the tenant's last writes to reach the bucket.
 const UPLOAD_PATIENCE: Duration = Duration::from_secs(20);
+/// No group makes so many revisions in a millisecond.
+const REVISIONS_A_MILLISECOND: u64 = 1000;
 const PART_BYTES: usize = 256 << 10;
 
 pub struct Request {
@@ -32,21 +37,34 @@ pub struct Request {
     /// The name of a new tenant. Without one, the tenant is replaced.
     pub clone: Option<String>,
     pub force: bool,
+    pub dry_run: bool,
 }
 
 pub(super) fn directory_id(directory: &Directory) -> u64 {
     directory.survey.cluster.unwrap_or_default().directory_id
 }
 
-/// The live and the deleted groups of the cluster.
+/// The groups of the cluster in any state.
 pub(super) async fn all_groups(directory: &Directory) -> Result<Vec<GroupRecord>, Error> {
     Ok(directory
         .list(ListGroupsRequest {
             groups: Vec::new(),
             with_deleted: true,
+            with_purged: true,
         })
         .await?
         .groups)
+}
+
+/// The distance of a restored tenant's first revision from its last known one.
+///
+/// Between clusters it grows with the age of the last upload. Otherwise: 1. two clusters restore from one source; 2. neither knows of
+/// the other's writes; 3. the tenant's clients see the same revisions twice.
+pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choice) -> u64 {
+    if source.directory() == directory_id(directory) {
+        return REVISION_GAP;
+    }
+    REVISION_GAP + millis(choice.last_upload.elapsed()) * REVISIONS_A_MILLISECOND
 }
 
 /// `backup now` for these groups. Returns their highest revision.
@@ -65,12 +83,12 @@ async fn upload(directory: &Directory, groups: &[GroupRecord], note: Note) -> Re
     Ok(highest)
 }
 
-/// Returns the restored point, and the new group.
+/// Returns the restored point, and the new group. A dry run has none.
 pub async fn restore(
     request: Request,
     location: Location,
     options: &Options,
-) -> Result<(Choice, GroupRecord), Error> {
+) -> Result<(Choice, Option<GroupRecord>), Error> {
     let mut directory = Directory::connect(WHAT, options).await?;
     let note = location.note;
     let (own, present) = (directory_id(&directory), all_groups(&directory).await?);
@@ -79,6 +97,7 @@ pub async fn restore(
         GroupRef::Id(id) => group.group_id == id.0,
     });
     let named = named
+        .filter(|group| group.state() != State::Purged)
         .max_by_key(|group| (is_live(group), group.purge_at_millis))
         .cloned();
     let uploaded = upload(&directory, named.as_slice(), note).await;
@@ -96,22 +115,27 @@ pub async fn restore(
             request.group
         )));
     }
-    let mut choice = source.choose(lineage, request.point).await?;
     let live = present
         .iter()
         .find(|group| is_live(group) && tenant_of(group, own) == tenant);
     let target = target(&request, &source, &lineage[0], live).await?;
-    if source.directory() == own {
-        check_uploaded(&request, &source, &target, uploaded, choice.highest)?;
-    }
-    let snapshot = source.reading(source.fetch(&mut choice)).await?;
-    former_ids::warn_of_taken(&source, &directory, &present);
-    former_ids::skip(&source, &directory).await?;
-    note(&format!("restoring {}", choice.text()));
     let takeover = Takeover {
         target,
         is_forced: request.force,
     };
+    takeover.check(&directory, &present)?;
+    let fetching = source.fetch(lineage, request.point, false);
+    let (choice, snapshot) = source.reading(fetching).await?;
+    if source.directory() == own {
+        check_uploaded(
+            &request,
+            &source,
+            &takeover.target,
+            uploaded,
+            choice.highest,
+        )?;
+    }
+    former_ids::warn_of_taken(&source, &directory, &present);
     let options = if let Some(name) = request.clone.clone() {
         ImportOptions {
             name,
@@ -124,9 +148,19 @@ pub async fn restore(
         let known = former
             .map(|group| group.first_revision)
             .fold(choice.highest, i64::max);
-        takeover.options(&directory, REVISION_GAP, known).await?
+        let gap = revision_gap(&source, &directory, &choice);
+        takeover.options(&directory, gap, known).await?
     };
-    let importer = Importer::at(directory.client().clone()).await?;
+    if request.dry_run {
+        return Ok((choice, None));
+    }
+    former_ids::skip(&source, &directory).await?;
+    note(&format!("restoring {}", choice.text()));
+    let mut importer = Importer::at(directory.client().clone()).await?;
+    let usable = usable_nodes(&directory);
+    if !usable.contains(&importer.node()) {
+        importer = Importer::at(directory.client().via(usable[0])).await?;
+    }
     let fill = |id| importer.import(id, options, |to| send(snapshot, to));
     let running = takeover.run(&mut directory, importer.node(), fill, |_| {});
     let mut changed = with_progress(
@@ -148,7 +182,7 @@ pub async fn restore(
         );
     }
     changed.warnings.iter().for_each(|text| source.warn(text));
-    Ok((choice, new))
+    Ok((choice, Some(new)))
 }
 
 /// A replacement drops the writes that the bucket lacks, and no later restore can bring them back.

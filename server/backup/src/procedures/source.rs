@@ -1,19 +1,24 @@
 //! The backup of one cluster, as the commands read it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use indicatif::HumanBytes;
 use multiraft_proto::cluster::GroupRecord;
-use multiraft_server_client::text::{escape, ids_text};
+use multiraft_server_client::text::{escape, group_title, ids_text};
 use multiraft_server_client::{Error, GroupRef};
 
+use super::folders;
+pub use super::folders::Fallback;
+use crate::Error::{Damaged, NoRecords, OnlyGroups};
 use crate::archive::Archive;
-use crate::bucket::{Access, Bucket, Closer};
-use crate::plan::{Plan, Point};
+use crate::bucket::{Access, Bucket, Closer, Retries};
+use crate::plan::Point;
+use crate::point::{Choice, Wanted};
 use crate::restore::Snapshot;
-use crate::tenants::Tenants;
+use crate::tenants::{Tenants, is_backed_up, is_live};
 
 /// The groups that a command reads at a time.
 pub const TOGETHER: usize = 8;
@@ -30,15 +35,6 @@ pub struct Location {
     pub note: Note,
 }
 
-/// The cluster that is meant without `--directory`.
-#[derive(Clone, Copy)]
-pub enum Fallback {
-    TheOnlyOne,
-    /// This one if the bucket has it.
-    Prefer(u64),
-    OtherThan(u64),
-}
-
 pub struct Source {
     pub what: &'static str,
     pub tenants: Arc<Tenants>,
@@ -46,25 +42,6 @@ pub struct Source {
     pub read: Arc<AtomicU64>,
     pub(super) note: Note,
     _closer: Closer,
-}
-
-/// A point of a tenant.
-pub struct Choice {
-    pub plan: Plan,
-    /// The highest revision that any of the tenant's groups and timelines has in the bucket.
-    pub highest: i64,
-}
-
-impl Choice {
-    pub fn text(&self) -> String {
-        let Plan {
-            timeline, moment, ..
-        } = self.plan;
-        format!(
-            "{moment} of group {}, timeline {}",
-            timeline.group, timeline.number
-        )
-    }
 }
 
 pub async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
@@ -92,37 +69,18 @@ pub async fn with_progress<T>(
     }
 }
 
-fn choose_directory(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, String> {
-    let mut ids = bucket.directories().map_err(|error| error.to_string())?;
-    match fallback {
-        Fallback::Prefer(own) if ids.contains(&own) => return Ok(own),
-        Fallback::OtherThan(own) if ids == [own] => {
-            return Err("the bucket has only this cluster's own backup: `multiraft group restore` restores one of its tenants".to_owned());
-        }
-        Fallback::OtherThan(own) => ids.retain(|id| *id != own),
-        Fallback::Prefer(_) | Fallback::TheOnlyOne => {}
-    }
-    let describe = |&directory: &u64| {
-        let copies = Archive {
-            bucket: Arc::clone(bucket),
-            directory,
-        }
-        .list_records(None);
-        match copies.as_deref().map(<[_]>::last) {
-            Ok(Some(newest)) => format!("\n  {directory}: records of {}", newest.name.time),
-            Ok(None) => format!("\n  {directory}: no records"),
-            Err(error) => format!("\n  {directory}: {error}"),
-        }
-    };
-    match ids[..] {
-        [] => {
-            Err("the bucket has no backup: compare --backup-url with that of the nodes".to_owned())
-        }
-        [only] => Ok(only),
-        _ => Err(format!(
-            "the bucket has several clusters: choose one with --directory{}",
-            ids.iter().map(describe).collect::<String>()
-        )),
+/// Without records, a group can still be exported by its id.
+fn read_tenants(archive: &Archive, needs_records: bool) -> Result<Tenants, crate::Error> {
+    match Tenants::read(archive.clone()) {
+        Err(cause) if cause.lacks_records() && !needs_records => Tenants::unknown(archive.clone()),
+        Err(cause @ (Damaged { .. } | NoRecords { .. })) => Err(match archive.groups()? {
+            groups if groups.is_empty() => cause,
+            groups => OnlyGroups {
+                cause: cause.into(),
+                groups,
+            },
+        }),
+        read => read,
     }
 }
 
@@ -132,13 +90,49 @@ impl Source {
         location: Location,
         fallback: Fallback,
     ) -> Result<Self, Error> {
+        Self::open_with(what, location, fallback, true).await
+    }
+
+    /// Reads a point of a tenant for a file. The id of a group needs no record.
+    pub async fn export(
+        location: Location,
+        group: &GroupRef,
+        point: (Point, Option<u64>),
+    ) -> Result<(Choice, Snapshot), Error> {
+        let (what, is_named) = ("backup export", matches!(group, GroupRef::Name(_)));
+        let source = Self::open_with(what, location, Fallback::TheOnlyOne, is_named).await?;
+        let unrecorded;
+        let lineage = match (source.lineage(group), group) {
+            (Err(_), GroupRef::Id(id)) => {
+                unrecorded = [GroupRecord {
+                    group_id: id.0,
+                    ..GroupRecord::default()
+                }];
+                &unrecorded[..]
+            }
+            (lineage, _) => lineage?,
+        };
+        source.reading(source.fetch(lineage, point, false)).await
+    }
+
+    async fn open_with(
+        what: &'static str,
+        location: Location,
+        fallback: Fallback,
+        needs_records: bool,
+    ) -> Result<Self, Error> {
         let (access, chosen, note) = (location.access, location.directory, location.note);
-        let (bucket, closer) = blocking(what, move || Bucket::open(&access)).await?;
+        let (bucket, closer) =
+            blocking(what, move || Bucket::open(&access, Retries::Command)).await?;
         let tenants = blocking(what, move || {
-            let directory = chosen.map_or_else(|| choose_directory(&bucket, fallback), Ok)?;
-            Tenants::read(Archive { bucket, directory }).map_err(|error| error.to_string())
+            let directory = chosen.map_or_else(|| folders::choose(&bucket, fallback), Ok)?;
+            read_tenants(&Archive { bucket, directory }, needs_records)
+                .map_err(|error| error.to_string())
         });
         let tenants = with_progress(note, || "waiting for the bucket".to_owned(), tenants).await?;
+        if let Err(error) = tenants.complete_until() {
+            note(&format!("warning: {error}"));
+        }
         Ok(Self {
             what,
             tenants: Arc::new(tenants),
@@ -161,6 +155,22 @@ impl Source {
 
     pub(super) fn warn(&self, text: &str) {
         (self.note)(&format!("warning: {}", escape(text.as_bytes())));
+    }
+
+    /// Warns of the `stored` groups that the records lack.
+    pub(super) fn warn_of_unrecorded(&self, stored: &[u32]) {
+        let mut unrecorded: BTreeSet<u32> = stored.iter().copied().collect();
+        for group in self.tenants.groups() {
+            if is_backed_up(group) || !is_live(group) {
+                unrecorded.remove(&group.group_id);
+            }
+        }
+        if !unrecorded.is_empty() {
+            self.warn(&format!(
+                "the groups {} are newer than the bucket's records, and are left out: `multiraft backup export ID` reads each",
+                ids_text(&Vec::from_iter(unrecorded))
+            ));
+        }
     }
 
     /// Notes the bytes that were read, until the work is done.
@@ -203,57 +213,28 @@ impl Source {
         }
     }
 
-    pub async fn choose(
+    /// Reads and checks all objects of a point, and warns of each doubt about it. See [`Wanted::takes_older`].
+    pub async fn fetch(
         &self,
         lineage: &[GroupRecord],
         (point, timeline): (Point, Option<u64>),
-    ) -> Result<Choice, Error> {
-        let groups: Vec<u32> = lineage.iter().map(|group| group.group_id).collect();
-        let began = lineage
-            .iter()
-            .map(|group| group.first_revision)
-            .max()
-            .unwrap_or(0);
-        let chosen = self.work(move |Tenants { archive, .. }| {
-            let mut history = archive.history(&groups)?;
-            let highest = history
-                .iter()
-                .map(|object| object.name.revision)
-                .fold(began, i64::max);
-            if let Some(number) = timeline {
-                history.retain(|object| object.name.timeline.number == number);
-                if history.is_empty() {
-                    return Ok(None);
-                }
-            }
-            let plan = archive.plan(groups[groups.len() - 1], &history, point)?;
-            Ok(Some(Choice { plan, highest }))
-        });
-        chosen.await?.ok_or_else(|| {
-            self.refusal("the group has no such timeline: see `multiraft backup list`".to_owned())
-        })
-    }
-
-    /// Reads and checks all objects of a point. The choice then has the time of its revision.
-    pub async fn fetch(&self, choice: &mut Choice) -> Result<Snapshot, Error> {
-        let (plan, read) = (choice.plan.clone(), Arc::clone(&self.read));
-        let snapshot = self
-            .work(move |tenants| tenants.archive.fetch(&plan, &read))
-            .await?;
-        choice.plan.moment = snapshot.moment;
-        if choice.plan.is_rough {
-            self.warn(&format!(
-                "an election has lost the times after {}: --revision reaches the later points",
-                choice.text()
-            ));
+        takes_older: bool,
+    ) -> Result<(Choice, Snapshot), Error> {
+        let wanted = Wanted {
+            groups: lineage.iter().map(|group| group.group_id).collect(),
+            point,
+            timeline,
+            takes_older,
+        };
+        let read = Arc::clone(&self.read);
+        let reading = self.work(move |tenants| tenants.read_point(&wanted, &read));
+        let (mut choice, snapshot) = reading.await?;
+        let began = lineage.iter().map(|group| group.first_revision);
+        choice.highest = began.fold(choice.highest, i64::max);
+        let (title, moment) = (group_title(&lineage[lineage.len() - 1]), choice.plan.moment);
+        for warning in &choice.warnings {
+            self.warn(&format!("{title} gets {moment}: {warning}"));
         }
-        if let Some(time) = snapshot.users_changed_by {
-            self.warn(&format!(
-                "the upload of {time} has changed users, roles or authentication, before or after {}: check \
-                 `etcdctl auth status` and `etcdctl user list`",
-                choice.text()
-            ));
-        }
-        Ok(snapshot)
+        Ok((choice, snapshot))
     }
 }

@@ -169,7 +169,12 @@ fn the_sample_of_format_1_is_restored() {
     );
     let verdict = bench
         .archive
-        .verify(group.group_id, Extent::All, &AtomicU64::new(0))
+        .verify(
+            group.group_id,
+            Extent::All,
+            &tenants.heartbeats,
+            &AtomicU64::new(0),
+        )
         .unwrap();
     assert!(verdict.errors.is_empty(), "{verdict:?}");
     let history = bench.archive.pieces(group.group_id).unwrap();

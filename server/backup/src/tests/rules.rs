@@ -8,7 +8,7 @@ use multiraft_proto::etcdserverpb::LeaseKeepAliveRequest;
 
 use super::*;
 use crate::marks::MOST_MARKS;
-use crate::name::{Kind, Piece};
+use crate::name::{Kind, Piece, RecordsName};
 use crate::retention::Keep;
 use crate::ship::{LEAST_SLICE_BYTES, MOST_SLICES};
 use crate::tenants::Tenants;
@@ -256,7 +256,9 @@ fn a_group_is_erased_only_when_the_oldest_kept_records_show_it_as_purged() {
             .unwrap();
         // The next copy must be later by the bucket's clock too, which is coarse.
         std::thread::sleep(Duration::from_millis(30));
-        bench.set_stored(name, name.time);
+        let time = Time(name.time.0 - 1);
+        bench.set_stored(name, time);
+        bench.set_stored(RecordsName { time, ..name }, time);
     };
     for state in [
         None,
@@ -279,40 +281,70 @@ fn a_group_is_erased_only_when_the_oldest_kept_records_show_it_as_purged() {
             tenants.copies.len(),
             settings.policy.unwrap().oldest_credential_generation
         ),
-        (2, 4)
+        (4, 4)
     );
     record(Some(State::Purged));
     bench.archive.thin_records(keep).unwrap();
     assert_eq!(bench.archive.groups().unwrap(), [0_u32; 0]);
 }
 
-#[test]
-fn a_base_is_due_by_the_number_the_size_or_the_age_of_its_slices() {
-    let slice = Piece {
+const WEEK: Keep = Keep(Duration::from_millis(7 * 24 * HOUR));
+
+fn slice(time: u64) -> Piece {
+    Piece {
         timeline: Timeline::of_term(7, 1),
         revision: 2,
         index: 2,
         kind: Kind::Slice,
-        time: Time::now(),
+        time: Time(time),
         from: 1,
-    };
-    for (base_bytes, count, bytes, time, want) in [
-        (0, MOST_SLICES - 1, 1, slice.time, false),
-        (0, MOST_SLICES, 1, slice.time, true),
-        (0, 2, LEAST_SLICE_BYTES, slice.time, true),
-        (
-            2 * LEAST_SLICE_BYTES,
-            2,
-            LEAST_SLICE_BYTES,
-            slice.time,
-            false,
-        ),
-        (0, 1, 1, slice.time.minus(DAY.0), true),
+    }
+}
+
+#[test]
+fn a_base_is_due_by_the_number_the_size_or_the_age_of_its_slices() {
+    let (now, large) = (1000 * HOUR, 2 * LEAST_SLICE_BYTES);
+    for (base_bytes, count, bytes, hours, want) in [
+        (0, MOST_SLICES - 1, 1, 0, false),
+        (0, MOST_SLICES, 1, 0, true),
+        (0, 2, LEAST_SLICE_BYTES, 0, true),
+        (large, 2, LEAST_SLICE_BYTES, 0, false),
+        (0, 1, 1, 24, true),
+        (large, 1, 1, 24, false),
+        (large, 1, 1, 7 * 24, true),
     ] {
         let mut position = Position::default();
         position.on_base(base_bytes);
-        (0..count).for_each(|_| position.advance(Piece { time, ..slice }, bytes));
-        assert_eq!(position.is_base_due(DAY.period()), want, "{position:?}");
+        (0..count).for_each(|_| position.advance(slice(now - hours * HOUR), bytes));
+        assert_eq!(position.is_base_due(WEEK, Time(now)), want, "{position:?}");
+    }
+}
+
+/// Sixty days with default flags. The bases of 100 MiB are compressed not at all, or to a tenth.
+#[test]
+fn a_large_tenant_with_small_writes_keeps_at_most_ten_bases() {
+    for base_bytes in [100 << 20, 10 << 20] {
+        let (mut position, mut bases, mut most) = (Position::default(), Vec::new(), 0);
+        for now in (1000 * HOUR..1000 * HOUR + 60 * 24 * HOUR).step_by(20_000) {
+            position.advance(slice(now), 20 * 300);
+            if bases.is_empty() || position.is_base_due(WEEK, Time(now)) {
+                position.on_base(base_bytes);
+                bases.push(Listed {
+                    name: Piece {
+                        kind: Kind::Base,
+                        ..slice(now)
+                    },
+                    bytes: base_bytes,
+                    stored: Time(now),
+                });
+            }
+            most = most.max(bases.len());
+            if now % (24 * HOUR) == 0 {
+                let anchor = WEEK.anchor(&bases, slice(0).timeline, Time(now));
+                bases.drain(..anchor.unwrap_or(0));
+            }
+        }
+        assert!((6..=10).contains(&most), "{most}");
     }
 }
 
@@ -320,7 +352,9 @@ fn a_base_is_due_by_the_number_the_size_or_the_age_of_its_slices() {
 fn a_long_outage_thins_the_marks_and_keeps_its_beginning() {
     let mut marks = Marks::default();
     (1..100_000).for_each(|second| marks.sample(Time(second), Some(second.cast_signed())));
-    assert!((MOST_MARKS / 2..=MOST_MARKS).contains(&marks.up_to(i64::MAX).len()));
+    assert!((MOST_MARKS / 4..=MOST_MARKS).contains(&marks.up_to(i64::MAX).len()));
+    let kept = marks.up_to(i64::MAX);
+    assert!(kept.windows(2).all(|it| it[1].millis - it[0].millis <= 256));
     assert_eq!(marks.behind_since(), Some(Time(1)));
     marks.on_shipped(Time(99_998), 99_998);
     assert_eq!(marks.behind_since(), Some(Time(99_999)));

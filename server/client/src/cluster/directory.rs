@@ -187,7 +187,7 @@ pub(super) async fn record(
 ) -> Result<(GroupRecord, u64), Error> {
     let request = ListGroupsRequest {
         groups: vec![group.to_string()],
-        with_deleted: false,
+        ..ListGroupsRequest::default()
     };
     let mut listed = list(what, client, request).await?;
     let record = listed.groups.pop().ok_or_else(|| Error::Refused {

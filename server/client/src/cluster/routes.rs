@@ -85,7 +85,7 @@ impl Directory {
         if !groups.is_empty() {
             let request = ListGroupsRequest {
                 groups: groups.iter().map(ToString::to_string).collect(),
-                with_deleted: false,
+                ..ListGroupsRequest::default()
             };
             for group in self.list(request).await?.groups {
                 hosts(&group).for_each(|node| wanted.entry(node).or_default().push(group.group_id));

@@ -9,10 +9,12 @@ use multiraft_proto::cluster::{Blocked, GroupRecord, Move, MoveState, NodeRecord
 use tonic::Code;
 
 use super::Directory;
+use crate::import::takeover::{import_quorum, usable_nodes};
 use crate::text::{group_label, groups, ids_text};
 use crate::{Error, GroupRef};
 
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
+const HEALTH_PERIOD: Duration = Duration::from_secs(2);
 /// How long all remaining work may be blocked. Some obstacles end by themselves, such as a node that has not reported yet.
 const BLOCKED_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the directory may be out of reach, or the planner idle without a reason.
@@ -102,27 +104,48 @@ impl Directory {
         self.wait(look, on_progress, STAYS).await
     }
 
-    /// Waits until an imported group runs with all its voters. The caller deletes the group after a failure.
+    pub(crate) fn import_quorum(&self, voters: u32) -> usize {
+        let nodes = self.survey.nodes.iter().flat_map(|node| &node.record);
+        import_quorum(voters, nodes.filter(|it| it.wish() == Wish::Active).count())
+    }
+
+    /// Waits until an imported group runs with the voters that it can get, and at least with a quorum. The caller deletes the
+    /// group after a failure.
     #[doc(hidden)]
     pub async fn wait_for_voters(
         &mut self,
         group_id: u32,
         on_progress: impl FnMut(&Progress),
     ) -> Result<(), Error> {
-        let look =
-            async |directory: &Self| {
-                let (record, _) = directory.group(&group_id.into()).await?;
-                let left = (record.voters as usize).saturating_sub(record.nodes.len());
-                match record.state() {
-                    State::Active if left == 0 => Ok(Look::Done(())),
-                    State::Creating | State::Active => Ok(Look::Pending(
-                        directory.progress(left, |id, _| id == group_id),
-                    )),
-                    State::Deleted | State::Purged => Err(directory
-                        .incomplete(format!("another command has deleted group {group_id}"))),
+        let look = async |directory: &Self| {
+            let (record, _) = directory.group(&group_id.into()).await?;
+            let left = (record.voters as usize).saturating_sub(record.nodes.len());
+            let progress = directory.progress(left, |id, _| id == group_id);
+            let has_all_usable = usable_nodes(directory)
+                .iter()
+                .all(|it| record.nodes.contains(it));
+            let is_enough = record.nodes.len() >= directory.import_quorum(record.voters)
+                && (has_all_usable || !progress.blocked.is_empty());
+            match record.state() {
+                State::Active if left == 0 || is_enough => Ok(Look::Done(())),
+                State::Creating | State::Active => Ok(Look::Pending(progress)),
+                State::Deleted | State::Purged => {
+                    let left = format!("another command has deleted group {group_id}");
+                    Err(directory.incomplete(left))
                 }
-            };
+            }
+        };
         self.wait(look, on_progress, "").await
+    }
+
+    /// Returns when the directory has given up on a node. A call to a node whose disk hangs would never end.
+    pub(crate) async fn wait_for_failure(&mut self, node: u32) -> Error {
+        loop {
+            tokio::time::sleep(HEALTH_PERIOD).await;
+            if self.refresh().await.is_ok() && !usable_nodes(self).contains(&node) {
+                return self.incomplete(format!("node {node} has failed, or is no longer active"));
+            }
+        }
     }
 
     /// Waits until a group that was started by hand has a record. Returns whether it has one.

@@ -1,6 +1,7 @@
 //! The steps by which an imported group gets a tenant: it is recorded, filled, given its voters, and put in place.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{
@@ -40,7 +41,28 @@ pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
         .collect()
 }
 
+/// The voters that an import needs before it serves: a majority of those that the cluster's active nodes can give it.
+pub fn import_quorum(voters: u32, active_nodes: usize) -> usize {
+    active_nodes.min(voters as usize) / 2 + 1
+}
+
 impl Takeover {
+    /// Finds what the directory would refuse, before anything is changed. `present` has the cluster's groups.
+    pub fn check(&self, directory: &Directory, present: &[GroupRecord]) -> Result<(), Error> {
+        let (Target::Live(group) | Target::Absent(group)) = &self.target;
+        let is_holder = |other: &&GroupRecord| {
+            matches!(other.state(), State::Creating | State::Active) && other.name == group.name
+        };
+        let is_new = matches!(self.target, Target::Absent(_)) && !group.name.is_empty();
+        if let Some(holder) = present.iter().find(is_holder).filter(|_| is_new) {
+            let (name, id) = (escape(group.name.as_bytes()), holder.group_id);
+            return Err(directory.refused(format!("the name {name} is taken by group {id}")));
+        }
+        let default = directory.survey.cluster.unwrap_or_default().default_voters;
+        let is_managed = group.voters != 0 && !group.is_pinned;
+        check_nodes(directory, if is_managed { group.voters } else { default })
+    }
+
     /// The options of an import that begins `bump_revision` above all that the tenant has had, and above `known`.
     pub async fn options(
         &self,
@@ -74,18 +96,37 @@ impl Takeover {
             .pop()
             .unwrap_or_default();
         let filling = async {
-            self.check_nodes(directory, new.voters)?;
-            let response = fill(new.group_id).await?;
+            check_nodes(directory, new.voters)?;
+            let response = tokio::select! {
+                response = fill(new.group_id) => response?,
+                failure = directory.wait_for_failure(importer) => return Err(failure.into()),
+            };
+            let revision = response.backup.map_or(0, |backup| backup.revision);
             directory.wait_for_voters(new.group_id, on_progress).await?;
-            Ok(response.backup.map_or(0, |backup| backup.revision))
+            Ok((revision, response.is_full))
         };
-        match Box::pin(filling).await {
-            Ok(revision) => Ok(self.step(directory, 0, (new.group_id, revision)).await?),
+        let (revision, is_full) = match Box::pin(filling).await {
+            Ok(filled) => filled,
             Err(failure) => {
                 self.undo(directory, &new).await;
-                Err(failure)
+                return Err(failure);
             }
+        };
+        let mut changed = self.step(directory, 0, (new.group_id, revision)).await?;
+        for group in changed
+            .groups
+            .iter()
+            .filter(|it| it.group_id == new.group_id)
+        {
+            let (title, count, voters) = (group_title(group), group.nodes.len(), group.voters);
+            changed.warnings.extend(is_full.then(|| format!(
+                "{title} is at its quota, and refuses puts: delete keys and compact, or use `multiraft group set --quota`"
+            )));
+            changed.warnings.extend((count < voters as usize).then(|| format!(
+                "{title} has {count} of its {voters} voters: `multiraft cluster plan` shows what the others wait for"
+            )));
         }
+        Ok(changed)
     }
 
     async fn step(
@@ -134,24 +175,6 @@ impl Takeover {
         warn(directory, &text);
     }
 
-    /// An upload can take long, and is in vain if the planner then finds no nodes for the voters.
-    fn check_nodes(&self, directory: &Directory, voters: u32) -> Result<(), Error> {
-        let usable = usable_nodes(directory).len();
-        if usable >= voters as usize {
-            return Ok(());
-        }
-        let fewer = match &self.target {
-            Target::Live(old) if !old.is_pinned => {
-                ", or ask for fewer voters with `multiraft group set --voters`"
-            }
-            Target::Live(_) | Target::Absent(_) => "",
-        };
-        Err(directory.refused(format!(
-            "the new group needs {voters} active nodes that are up, and `multiraft node list` shows {usable}: start, \
-             activate or add nodes{fewer}"
-        )))
-    }
-
     /// The highest revision that a replica has.
     async fn highest_revision(
         &self,
@@ -172,6 +195,21 @@ impl Takeover {
         }
         Ok(revision)
     }
+}
+
+/// An upload can take long, and is in vain if the planner then finds no nodes for a quorum.
+fn check_nodes(directory: &Directory, voters: u32) -> Result<(), Error> {
+    let (needed, usable) = (
+        directory.import_quorum(voters),
+        usable_nodes(directory).len(),
+    );
+    if usable >= needed {
+        return Ok(());
+    }
+    Err(directory.refused(format!(
+        "the new group needs {needed} active nodes that are up, and `multiraft node list` shows {usable}: start, \
+         activate or add nodes"
+    )))
 }
 
 fn warn(directory: &Directory, text: &str) {

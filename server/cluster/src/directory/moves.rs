@@ -10,6 +10,7 @@ use multiraft_proto::cluster::{GroupRecord, Move};
 use multiraft_server_planner::{self as planner, Hold, Step};
 
 use super::Directory;
+use super::replacement::is_import;
 use crate::is_directory;
 
 /// A move without progress for so long is undone, and tried again after as long.
@@ -181,5 +182,6 @@ impl Directory {
             is_essential: is_directory(id),
         };
         self.planner.set_group(id, described);
+        self.planner.set_awaited(id, is_import(group));
     }
 }

@@ -1,12 +1,13 @@
 //! A tenant moves to a group that was imported for it.
 //!
 //! ```text
-//! `restoring-ID` is recorded ─▶ imported on one node ─▶ given its voters ─▶ the old group is sealed ─▶ one transaction swaps both
+//! `restoring-ID` is recorded ─▶ imported on one node ─▶ given a quorum ─▶ the old group is sealed ─▶ one transaction swaps both
 //! ```
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{GroupRecord, Policy, ReplaceGroupRequest, Sighting};
+use multiraft_server_client::import::takeover::import_quorum;
 use multiraft_server_planner::Health;
 use tonic::Status;
 
@@ -25,22 +26,13 @@ fn is_import_for(group: &GroupRecord, old: &GroupRecord) -> bool {
     group.predecessor == old.group_id && is_import(group)
 }
 
-pub(crate) fn is_import(group: &GroupRecord) -> bool {
+/// Whether a group was imported for a tenant, and does not serve it yet.
+pub fn is_import(group: &GroupRecord) -> bool {
     group.predecessor != 0 && !is_sealed(group) && group.name == import_name(group.group_id)
 }
 
 pub(super) fn refuse<T>(why: String) -> Result<T, Status> {
     Err(Status::failed_precondition(why))
-}
-
-pub(super) fn check_filled(import: &GroupRecord) -> Result<(), Status> {
-    if import.state() != State::Active || import.nodes.len() < import.voters as usize {
-        return refuse(format!(
-            "group {} does not have its {} voters yet",
-            import.group_id, import.voters
-        ));
-    }
-    Ok(())
 }
 
 /// The record of an import with the name, credentials and settings of a tenant.
@@ -85,6 +77,18 @@ impl Directory {
             (0, _) => self.seal_for_successor(old, request, fencing),
             (importer, 0) => self.prepare_import(old, importer, fencing),
         }
+    }
+
+    /// The planner adds the other voters later.
+    pub(super) fn check_filled(&self, import: &GroupRecord) -> Result<(), Status> {
+        let needed = import_quorum(import.voters, self.active_nodes().count());
+        if import.state() != State::Active || import.nodes.len() < needed {
+            return refuse(format!(
+                "group {} does not have {needed} voters yet",
+                import.group_id
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn check_upgraded(&self, verb: &str) -> Result<(), Status> {
@@ -163,7 +167,7 @@ impl Directory {
                 label(old)
             ));
         };
-        check_filled(new)?;
+        self.check_filled(new)?;
         let new = GroupRecord {
             first_revision: request.first_revision,
             ..new.clone()

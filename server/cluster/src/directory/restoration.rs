@@ -6,7 +6,7 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
 use tonic::Status;
 
-use super::replacement::{check_filled, heir, is_import, refuse};
+use super::replacement::{heir, is_import, refuse};
 use super::{Directory, check_voters};
 use crate::internal::tenant_of;
 use crate::record::label;
@@ -71,7 +71,7 @@ impl Directory {
         match (request.importer, import) {
             (importer @ 1.., None) => self.prepare_restore(&wanted, importer),
             (0, Some(import)) if is_import_for(import, &wanted) => {
-                check_filled(import)?;
+                self.check_filled(import)?;
                 if wanted.tenant_id == 0 {
                     wanted.tenant_id = import.group_id;
                 }

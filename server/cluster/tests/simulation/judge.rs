@@ -7,6 +7,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{GroupRecord, Records};
+use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::{Catalog, is_directory, is_live, position};
 
 use crate::tenants::{Call, Choice};
@@ -42,6 +43,8 @@ pub struct Judge {
     pub last_split: u64,
     /// The keys that each generation of the directory has recorded for each tenant.
     pub authorities: BTreeMap<(u32, u32), BTreeMap<u32, Vec<u8>>>,
+    /// The last record of each tenant before its purge, as the bucket keeps it.
+    pub archived: BTreeMap<u32, GroupRecord>,
     /// What each id was created for: an owner, or the replacement of a group.
     origins: BTreeMap<u32, String>,
     /// The groups that each name and each tenant were given to, with the tick.
@@ -112,6 +115,16 @@ impl World {
             // A recovered directory may lack the record of a quorum recovery.
             for recovery in judge.recovered.values_mut() {
                 recovery.recorded = None;
+            }
+        }
+        if news.since == 0 {
+            judge.archived.clear();
+        }
+        let served = news.groups.iter().filter(|group| is_backed_up(group));
+        for group in served.filter(|group| !group.name.starts_with("restoring-")) {
+            let known = judge.archived.get(&group.tenant_id);
+            if known.is_none_or(|known| known.group_id <= group.group_id) {
+                judge.archived.insert(group.tenant_id, group.clone());
             }
         }
         judge.newest.apply(news);

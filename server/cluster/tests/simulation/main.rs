@@ -24,6 +24,8 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 
 use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::UpdateClusterRequest;
+use multiraft_proto::cluster::submit_request::Order;
 use world::{SECOND, World};
 
 /// How often each kind of event has happened.
@@ -64,6 +66,8 @@ fn the_control_plane_survives_faults_and_operators() {
         "write",
         "fenced write",
         "replacement",
+        "restoration",
+        "restoration at a quorum",
         "wipe",
         "quorum recovery",
         "directory recovery",
@@ -114,6 +118,21 @@ fn recovered_in_isolation() -> (World, NodeId) {
     world.recover_directory(founder);
     assert!(world.counts.contains_key("directory recovery"));
     (world, founder)
+}
+
+#[test]
+fn a_restoration_needs_neither_the_planner_nor_more_than_a_quorum() {
+    let (mut world, at) = (World::new(0), NodeId::new(1).unwrap());
+    let pause = UpdateClusterRequest {
+        is_paused: Some(true),
+        ..UpdateClusterRequest::default()
+    };
+    world.pass(10 * SECOND);
+    world.submit(at, Order::UpdateCluster(pause), |_, _| {});
+    world.pass(SECOND);
+    world.restore(at, operator::NAMES[0].to_owned());
+    world.pass(12 * SECOND);
+    assert_eq!(world.judge.newest.named(operator::NAMES[0]).len(), 1);
 }
 
 #[test]

@@ -7,8 +7,9 @@ use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    CreateGroupsRequest, DeleteGroupRequest, GroupRecord, ReplaceGroupRequest,
-    UndeleteGroupRequest, UpdateClusterRequest, UpdateGroupRequest, UpdateNodeRequest,
+    Changed, CreateGroupsRequest, DeleteGroupRequest, GroupRecord, ReplaceGroupRequest,
+    RestoreGroupRequest, UndeleteGroupRequest, UpdateClusterRequest, UpdateGroupRequest,
+    UpdateNodeRequest,
 };
 use multiraft_server_cluster::internal::recovery::{Next, Recovery, check_survivor};
 use multiraft_server_cluster::{address, is_live};
@@ -65,7 +66,7 @@ impl World {
         };
         let nodes: Vec<u32> = self.judge.newest.nodes().map(|node| node.node_id).collect();
         let nodes = nodes.into_iter();
-        let order = match self.rng.random_range(0..24) {
+        let order = match self.rng.random_range(0..27) {
             0..4 => return self.create(at, &name),
             4..7 => Order::DeleteGroup(DeleteGroupRequest {
                 group,
@@ -113,6 +114,7 @@ impl World {
                     },
                 );
             }
+            24.. => return self.restore(at, name),
             22 => return self.recover_quorum(at, GroupId(record.group_id)),
             _ => return self.recover_directory(at),
         };
@@ -136,18 +138,7 @@ impl World {
             }),
             move |world, changed| {
                 let successor = changed.groups[0].group_id;
-                world.at(at, SECOND / 2, move |world| {
-                    let (role, address) = (
-                        MemberRole::Voter,
-                        address(&own_record(at).raft_address).unwrap(),
-                    );
-                    let alone = Membership::new([(at, Member { role, address })].into());
-                    world.node(at).engine.inbox.push(ShardInput::Bootstrap(
-                        GroupId(successor),
-                        alone,
-                        Box::new(drop),
-                    ));
-                });
+                world.import(at, successor);
                 for seconds in [1, 5, 9] {
                     let order = Order::ReplaceGroup(ReplaceGroupRequest {
                         successor,
@@ -160,6 +151,58 @@ impl World {
                 }
             },
         );
+    }
+
+    fn import(&mut self, at: NodeId, group: u32) {
+        self.at(at, SECOND / 2, move |world| {
+            let (role, address) = (
+                MemberRole::Voter,
+                address(&own_record(at).raft_address).unwrap(),
+            );
+            let alone = Membership::new([(at, Member { role, address })].into());
+            let input = ShardInput::Bootstrap(GroupId(group), alone, Box::new(drop));
+            world.node(at).engine.inbox.push(input);
+        });
+    }
+
+    /// `group restore`: any tenant that the cluster has ever had comes back, or a clone gets a name. The steps are as above.
+    pub fn restore(&mut self, at: NodeId, name: String) {
+        let former = self.judge.archived.values().choose(&mut self.rng).cloned();
+        let clone = GroupRecord {
+            name,
+            ..GroupRecord::default()
+        };
+        let wanted = former.filter(|_| self.rng.random_ratio(3, 4));
+        let wanted = wanted.unwrap_or(clone);
+        let request = RestoreGroupRequest {
+            wanted: Some(wanted),
+            ..RestoreGroupRequest::default()
+        };
+        let first = RestoreGroupRequest {
+            importer: at.get(),
+            ..request.clone()
+        };
+        self.submit(at, Order::RestoreGroup(first), move |world, changed| {
+            let import_id = changed.groups[0].group_id;
+            world.import(at, import_id);
+            for seconds in [1, 5, 9] {
+                let order = Order::RestoreGroup(RestoreGroupRequest {
+                    import_id,
+                    ..request.clone()
+                });
+                let done = move |world: &mut Self, changed: Changed| {
+                    let new = &changed.groups[0];
+                    let is_short = new.nodes.len() < new.voters as usize;
+                    let event = if is_short {
+                        "restoration at a quorum"
+                    } else {
+                        "restoration"
+                    };
+                    world.note(event, format_args!("group {import_id}"));
+                };
+                world.after(seconds * SECOND, move |world| world.submit(at, order, done));
+            }
+        });
     }
 
     /// `group recover-quorum`, with the members that answer as the survivors. The others may only be cut off.

@@ -43,7 +43,7 @@ securityContext:
 {{- if .instanceCredentials }}
 - {name: MULTIRAFT_BACKUP_INSTANCE_CREDENTIALS, value: "true"}
 {{- end }}
-{{- range list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_REGION" "AWS_ENDPOINT" "AWS_ALLOW_HTTP" }}
+{{- range list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_REGION" "AWS_ENDPOINT" "AWS_ALLOW_HTTP" "AWS_CHECKSUM_ALGORITHM" "AWS_DISABLE_BULK_DELETE" }}
 - name: {{ . }}
   valueFrom:
     secretKeyRef: {name: {{ $.secret | quote }}, key: {{ . }}, optional: true}

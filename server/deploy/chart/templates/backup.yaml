@@ -22,6 +22,9 @@ spec:
               args:
                 - backup
                 - verify
+                {{- range .Values.backup.verifyFlags }}
+                - {{ . | quote }}
+                {{- end }}
                 {{- with .Values.backup.directory }}
                 - --directory={{ . }}
                 {{- end }}

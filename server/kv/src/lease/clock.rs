@@ -79,7 +79,7 @@ impl Clock {
         self.is_unstored = true;
     }
 
-    /// The first entry of a term is applied.
+    /// The first entry of a term is applied, or the time up to now does not count.
     pub fn on_term(&mut self) {
         self.term_began = Instant::now();
     }

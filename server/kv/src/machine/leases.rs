@@ -169,6 +169,12 @@ impl KvMachine {
         }
     }
 
+    /// The leases of these groups do not age, because their owners cannot reach them yet. Only the first call counts.
+    #[doc(hidden)]
+    pub fn hold_leases_of(&self, is_held: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
+        self.inner.holds_leases.get_or_init(|| is_held);
+    }
+
     /// The expiries and checkpoints that are due in the groups that this node leads. An expiry is given again if its lease
     /// has not ended after a while.
     pub(crate) fn tend_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
@@ -176,7 +182,18 @@ impl KvMachine {
         if self.lacks_room() || self.is_stopped() {
             leading.begin_anew();
         }
-        let all_due = self.due_leases(leading);
+        let mut all_due = self.due_leases(leading);
+        let is_held = |due: &mut Due| {
+            self.inner
+                .holds_leases
+                .get()
+                .is_some_and(|it| it(due.group))
+        };
+        for held in all_due.extract_if(.., is_held) {
+            if let Some(slot) = self.inner.find(held.group) {
+                slot.edit(|group| group.leases.clock.on_term());
+            }
+        }
         let mut ending = self.inner.ending.lock();
         ending.retain(|_, ending| ending.since.elapsed() < PATIENCE);
         let mut commands = Vec::new();

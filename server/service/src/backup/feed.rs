@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, Term};
@@ -17,12 +17,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use super::{Occasion, SECOND, Shipper, sleep_until_turn};
+use super::{Job, Occasion, SECOND, Shipper, sleep_until_turn};
 
 /// The base of a larger group is a large transfer.
 const LARGE_BYTES: u64 = 8 << 20;
 /// A group rests for so many times the duration of a base before the next one.
 const BASE_REST: u32 = 10;
+/// The base after a gap waits for at most so many intervals of that rest.
+const GAP_REST: u32 = 8;
 /// The groups are spread over so many turns of a period, so that their timers fire together.
 const TURNS: u32 = 256;
 
@@ -32,6 +34,12 @@ pub(super) struct Feed {
     pub marks: Mutex<Marks>,
     /// Held from a cut until the position has followed it.
     progress: Arc<tokio::sync::Mutex<Progress>>,
+    /// Held during a round that may upload a base.
+    base_turn: Arc<tokio::sync::Mutex<()>>,
+    /// No slice can continue the bucket.
+    has_gap: AtomicBool,
+    /// The position follows a base that is still uploading.
+    lacks_base: AtomicBool,
     /// The next round takes the position from the bucket.
     needs_listing: AtomicBool,
     /// A base is due, whatever the position says.
@@ -47,10 +55,16 @@ struct Progress {
     version: Option<Version>,
 }
 
+impl Progress {
+    fn follow(&mut self, position: Position, shipment: &Shipment) {
+        (self.position, self.version) = (Some(position), Some(shipment.cut.version));
+    }
+}
+
 enum Outcome {
     /// The leader has applied no entry of its term, so its state may be older than the bucket's, or of another timeline.
     Early,
-    /// No slice can continue the bucket.
+    /// The bucket needs a base before any later point can be restored.
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
@@ -74,6 +88,9 @@ impl Feed {
             term,
             marks: marks.into(),
             progress: Arc::default(),
+            base_turn: Arc::default(),
+            has_gap: false.into(),
+            lacks_base: false.into(),
             needs_listing: true.into(),
             needs_base: false.into(),
             base_is_due: Notify::new(),
@@ -95,8 +112,8 @@ impl Feed {
         Timeline::of_term(self.group.0, self.term.0)
     }
 
-    async fn next_turn(&self, period: Duration) {
-        sleep_until_turn(period, period / TURNS * (self.group.0 % TURNS)).await;
+    fn lead(&self, period: Duration) -> Duration {
+        period / TURNS * (self.group.0 % TURNS)
     }
 
     pub(super) async fn run(self: Arc<Self>, shipper: Arc<Shipper>) {
@@ -118,37 +135,58 @@ impl Feed {
     }
 
     async fn ship_slices(self: &Arc<Self>, shipper: &Arc<Shipper>) {
+        let interval = shipper.settings.interval;
         loop {
             match self.ship(shipper, Streams::Slice).await {
-                Ok(Outcome::Early) => sleep(shipper.settings.interval.min(SECOND)).await,
-                Ok(_) | Err(_) => self.next_turn(shipper.settings.interval).await,
+                Ok(Outcome::Early) => sleep(interval.min(SECOND)).await,
+                Ok(_) | Err(_) => sleep_until_turn(interval, self.lead(interval)).await,
             }
         }
     }
 
     async fn ship_bases(self: &Arc<Self>, shipper: &Arc<Shipper>) {
+        let (mut failures, mut rested) = (0, Instant::now());
         loop {
             self.base_is_due.notified().await;
-            if let Ok(Outcome::Rebased(_, taken)) = self.ship(shipper, Streams::Both).await {
-                sleep(BASE_REST * taken).await;
+            if Instant::now() < rested && !self.has_gap.load(SeqCst) {
+                continue;
             }
+            let rest;
+            (failures, rest) = match self.ship(shipper, Streams::Both).await {
+                Ok(Outcome::Rebased(_, taken)) => (0, BASE_REST * taken),
+                Ok(_) => continue,
+                Err(_) => (failures + 1, shipper.backoff(failures + 1)),
+            };
+            rested = Instant::now() + rest;
+            sleep(rest.min(GAP_REST * shipper.settings.interval)).await;
         }
     }
 
     async fn thin(&self, shipper: &Arc<Shipper>) {
         let (timeline, keep) = (self.timeline(), shipper.settings.keep);
-        loop {
-            self.next_turn(keep.period()).await;
+        let thin = || async {
             let permit = take(&shipper.large_transfers).await;
-            let thinned = shipper.work(move |_, archive| {
+            let thinning = shipper.work(move |_, archive| {
                 let _permit = permit;
                 archive.thin_group(timeline, keep)
             });
-            if thinned.await.is_err_and(|error| error.is_unreadable()) {
-                self.needs_base.store(true, Relaxed);
-            }
+            let thinned = thinning.await;
+            let is_unreadable = thinned.as_ref().is_err_and(Error::is_unreadable);
+            self.needs_base.fetch_or(is_unreadable, SeqCst);
             // The listing finds a hole, and a base that is due by its age.
-            self.needs_listing.store(true, Relaxed);
+            self.needs_listing.store(true, SeqCst);
+            thinned
+        };
+        let turn = (self.group, self.lead(keep.period()));
+        shipper.thin_forever(turn, thin).await;
+    }
+
+    /// Uploads what is left. Only a node that stops adds a missing base. A failure is counted and logged.
+    pub(super) async fn end(self: Arc<Self>, shipper: Arc<Shipper>, occasion: Occasion) {
+        if occasion == Occasion::Stop {
+            drop(self.ship_now(&shipper, occasion).await);
+        } else {
+            drop(self.ship(&shipper, Streams::Slice).await);
         }
     }
 
@@ -158,7 +196,8 @@ impl Feed {
         shipper: &Arc<Shipper>,
         occasion: Occasion,
     ) -> Result<Option<i64>, Error> {
-        self.needs_listing.store(true, Relaxed);
+        self.needs_listing
+            .fetch_or(occasion != Occasion::Stop, SeqCst);
         let mut streams = if occasion == Occasion::RequestForBase {
             Streams::Both
         } else {
@@ -191,6 +230,10 @@ impl Feed {
         occasion: Occasion,
     ) -> Result<Outcome, Error> {
         let machine = shipper.node.host.machine();
+        let turn = match streams {
+            Streams::Both => Some(Arc::clone(&self.base_turn).lock_owned().await),
+            Streams::Slice => None,
+        };
         let large = match streams {
             _ if machine.bytes_now(self.group) <= LARGE_BYTES => None,
             Streams::Both => Some(take(&shipper.large_transfers).await),
@@ -200,16 +243,23 @@ impl Feed {
             Streams::Slice => None,
         };
         let progress = Arc::clone(&self.progress).lock_owned().await;
-        let is_current =
-            progress.version.is_some() && progress.version == machine.version_now(self.group);
+        let (now, version) = (Time::now(), machine.version_now(self.group));
+        let is_current = progress.version.is_some() && progress.version == version;
+        let is_idle = streams == Streams::Slice
+            && !(self.needs_listing.load(SeqCst) || self.needs_base.load(SeqCst))
+            && self.marks.lock().behind_since().is_none();
         match progress.position.filter(|_| is_current) {
-            Some(position) if streams == Streams::Slice && !self.needs_listing.load(Relaxed) => {
+            Some(position) if is_idle => {
+                shipper.claim(position.claim(self.timeline(), now));
                 return Ok(Outcome::Shipped(position.revision));
             }
             Some(_) => {}
-            None => self.marks.lock().note_behind(Time::now()),
+            None => self.marks.lock().note_behind(now),
         }
-        let (permits, this) = ((large, take(&shipper.uploads).await), Arc::clone(self));
+        let (permits, this) = (
+            (turn, large, take(&shipper.uploads).await),
+            Arc::clone(self),
+        );
         let round = shipper.work(move |shipper, archive| {
             let _permits = permits;
             let outcome = this.round(shipper, archive, progress, streams, occasion);
@@ -225,7 +275,7 @@ impl Feed {
             Ok(Outcome::Shipped(_) | Outcome::Rebased(..)) => *self.error.lock() = None,
             Err(error) => {
                 // A failed upload may have arrived, and a bucket that comes back may have lost objects.
-                self.needs_listing.store(true, Relaxed);
+                self.needs_listing.store(true, SeqCst);
                 *self.error.lock() = Some(format!("group {}: {error}", self.group));
                 if matches!(error, Error::Source(cause) if cause.kind() == ErrorKind::InvalidData) {
                     shipper
@@ -246,51 +296,76 @@ impl Feed {
         streams: Streams,
         occasion: Occasion,
     ) -> Result<Outcome, Error> {
-        if self.needs_listing.swap(false, Relaxed) {
+        let lacks_base = self.lacks_base.load(SeqCst);
+        if !lacks_base && self.needs_listing.swap(false, SeqCst) {
             let listed = archive
                 .position(self.timeline())
-                .inspect_err(|_| self.needs_listing.store(true, Relaxed))?;
+                .inspect_err(|_| self.needs_listing.store(true, SeqCst))?;
             *progress = Progress {
                 position: listed,
                 version: None,
             };
         }
-        let Some(shipment) = self.cut(shipper, progress.position, streams)? else {
+        let Some(shipment) = self.cut(shipper, progress.position, streams, lacks_base)? else {
             return Ok(Outcome::Early);
         };
-        let (revision, _) = shipment.cut.end();
-        let Some(mut position) = progress.position.filter(|_| shipment.cut.after().is_some())
-        else {
+        let continued = progress.position.filter(|_| shipment.cut.after().is_some());
+        self.has_gap.store(continued.is_none(), SeqCst);
+        let Some(mut position) = continued else {
             if streams == Streams::Slice {
                 self.base_is_due.notify_one();
                 return Ok(Outcome::AwaitsBase);
             }
-            let (position, outcome) = self.put_base(archive, &shipment)?;
-            if let Some(before) = progress.position {
-                shipper.gaps.inc();
-                tracing::warn!(group = %self.group, after = before.revision, before = shipment.cut.compacted(), "the backup has a gap");
-            }
-            self.on_shipped(&mut progress, position, &shipment);
-            return Ok(outcome);
+            return self.begin_chain(shipper, archive, progress, &shipment);
         };
         archive.put_slice(&mut position, &shipment)?;
         let is_due = occasion == Occasion::RequestForBase
-            || self.needs_base.load(Relaxed)
-            || position.is_base_due(shipper.settings.keep.period());
+            || self.needs_base.load(SeqCst)
+            || position.is_base_due(shipper.settings.keep, Time::now());
         let takes_base = is_due && streams == Streams::Both;
         if takes_base {
             position.on_base(shipment.bytes);
         } else if is_due {
             self.base_is_due.notify_one();
         }
-        self.on_shipped(&mut progress, position, &shipment);
+        progress.follow(position, &shipment);
+        if lacks_base {
+            return Ok(Outcome::AwaitsBase);
+        }
+        self.on_shipped(shipper, position, &shipment);
         // Slices go on while the base uploads.
         drop(progress);
-        Ok(if takes_base {
-            self.put_base(archive, &shipment)?.1
-        } else {
-            Outcome::Shipped(revision)
-        })
+        if takes_base {
+            return self.put_base(shipper, archive, &shipment);
+        }
+        Ok(Outcome::Shipped(position.revision))
+    }
+
+    /// Uploads a base that no slice reaches.
+    ///
+    /// Slices follow its cut at once. Otherwise: 1. the base takes longer than the group's history lasts; 2. its end is compacted
+    /// when it arrives; 3. another base is needed, for ever.
+    fn begin_chain(
+        &self,
+        shipper: &Shipper,
+        archive: &Archive,
+        mut progress: OwnedMutexGuard<Progress>,
+        shipment: &Shipment,
+    ) -> Result<Outcome, Error> {
+        let (before, position) = (progress.position, shipment.base_position());
+        progress.follow(position, shipment);
+        self.lacks_base.store(true, SeqCst);
+        drop(progress);
+        let outcome = self.put_base(shipper, archive, shipment);
+        self.needs_listing.fetch_or(outcome.is_err(), SeqCst);
+        self.lacks_base.store(false, SeqCst);
+        let outcome = outcome?;
+        if let Some(before) = before {
+            shipper.gaps.inc();
+            tracing::warn!(group = %self.group, after = before.revision, before = shipment.cut.compacted(), "the backup has a gap");
+        }
+        self.on_shipped(shipper, position, shipment);
+        Ok(outcome)
     }
 
     fn cut(
@@ -298,6 +373,7 @@ impl Feed {
         shipper: &Shipper,
         position: Option<Position>,
         streams: Streams,
+        lacks_base: bool,
     ) -> Result<Option<Shipment>, Error> {
         let machine = shipper.node.host.machine();
         let cut = machine.cut(
@@ -306,42 +382,44 @@ impl Feed {
             streams,
         );
         let cut = cut.map_err(|error| Error::Replica(error.into()))?;
-        if cut.term() != self.term.0 {
+        // Applied changes are the same on all members, so a deposed leader may go on within its timeline.
+        let timeline = self.timeline();
+        if cut.term() < self.term.0 || Timeline::of_term(self.group.0, cut.term()) != timeline {
             return Ok(None);
         }
         let (time, (revision, _)) = (Time::now(), cut.end());
         // A change since the last sample has ended a quiet time, which the object has to tell.
-        self.marks.lock().sample(time, Some(revision));
-        let marks = self.marks.lock().up_to(revision);
-        let (timeline, bytes) = (self.timeline(), machine.bytes_now(self.group));
+        let (marks, is_thinned) = {
+            let mut marks = self.marks.lock();
+            marks.sample(time, Some(revision));
+            (marks.up_to(revision), marks.is_thinned())
+        };
         Ok(Some(Shipment {
             timeline,
             cut,
             time,
             marks,
-            bytes,
+            is_thinned,
+            lacks_base,
+            bytes: machine.bytes_now(self.group),
         }))
     }
 
     fn put_base(
         &self,
+        shipper: &Shipper,
         archive: &Archive,
         shipment: &Shipment,
-    ) -> Result<(Position, Outcome), Error> {
-        let began = Instant::now();
-        let position = archive.put_base(shipment)?;
-        self.needs_base.store(false, Relaxed);
-        Ok((
-            position,
-            Outcome::Rebased(position.revision, began.elapsed()),
-        ))
+    ) -> Result<Outcome, Error> {
+        let (began, put) = (Instant::now(), archive.put_base(shipment));
+        self.needs_base.store(put.is_err(), SeqCst);
+        shipper.note_upkeep(self.group, Job::Base, put.as_ref().err());
+        put.map(|()| Outcome::Rebased(shipment.cut.end().0, began.elapsed()))
     }
 
-    fn on_shipped(&self, progress: &mut Progress, position: Position, shipment: &Shipment) {
-        *progress = Progress {
-            position: Some(position),
-            version: Some(shipment.cut.version),
-        };
+    /// The bucket can restore the end of this shipment.
+    fn on_shipped(&self, shipper: &Shipper, position: Position, shipment: &Shipment) {
+        shipper.claim(position.claim(shipment.timeline, shipment.time));
         self.marks
             .lock()
             .on_shipped(shipment.time, position.revision);

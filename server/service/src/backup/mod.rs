@@ -3,6 +3,7 @@
 //! No write waits for this module, and nothing is queued for it. An upload reads the group's own history.
 
 mod feed;
+mod heartbeat;
 mod records;
 
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ use multiraft_proto::admin::{BackUpRequest, BackUpResponse, BackedUp};
 use multiraft_proto::console::BackupStatus;
 use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::Archive;
-use multiraft_server_backup::bucket::{Bucket, Closer};
+use multiraft_server_backup::bucket::{Bucket, Closer, Retries};
+use multiraft_server_backup::heartbeat::{Claim, GRACE};
 use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::{is_directory, members};
@@ -24,9 +26,9 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::feed::Feed;
 use self::records::RecordsFeed;
@@ -42,8 +44,10 @@ const BACKLOGS: usize = 2;
 const SECOND: Duration = Duration::from_secs(1);
 /// Revisions are sampled so long before each full second, because that is the time that people ask for.
 const SAMPLE_LEAD: Duration = Duration::from_millis(50);
-/// A backup is late after three intervals and this time. One that fails is late after this time alone.
-const GRACE: Duration = Duration::from_secs(10);
+/// A node that stops uploads what is left for at most this time.
+const LAST_UPLOADS: Duration = Duration::from_secs(10);
+/// The pause after a failed base or deletion doubles so many times.
+const MOST_DOUBLINGS: u32 = 8;
 /// An outage fails all groups alike, and is logged once in this time.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 
@@ -55,6 +59,16 @@ enum Occasion {
     Request,
     /// `backup now --base`
     RequestForBase,
+    /// The node stops.
+    Stop,
+}
+
+/// Work whose failure causes no lag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Base,
+    Deletion,
+    Heartbeat,
 }
 
 /// See the module's documentation.
@@ -64,6 +78,10 @@ pub(crate) struct Shipper {
     bucket: Arc<Bucket>,
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
     records: RecordsFeed,
+    claims: Mutex<BTreeMap<u32, Claim>>,
+    sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
+    /// The jobs whose last attempt has failed. Those of the node itself have group 0.
+    upkeep: Mutex<BTreeMap<(GroupId, Job), String>>,
     /// Asks for a look at the leaderships before the next second.
     look: Notify,
     uploads: Arc<Semaphore>,
@@ -79,8 +97,28 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Close
     settings
         .backup
         .as_ref()
-        .map(|backup| Bucket::open(&backup.access).map_err(|error| error.to_string()))
+        .map(|backup| {
+            Bucket::open(&backup.access, Retries::Node).map_err(|error| error.to_string())
+        })
         .transpose()
+}
+
+/// The shipper's task. A drop ends all uploads at once.
+pub(crate) struct Shipping(JoinSet<()>, oneshot::Sender<()>);
+
+impl Shipping {
+    pub fn start(shipper: Option<(Arc<Shipper>, Closer)>) -> Self {
+        let (stop, stopped) = oneshot::channel();
+        let run = shipper.map(|(shipper, closer)| shipper.run(closer, stopped));
+        Self(run.into_iter().collect(), stop)
+    }
+
+    /// Uploads what is left, within a bounded time. The node must acknowledge no more writes.
+    pub async fn finish(self) {
+        let Self(mut task, stop) = self;
+        drop(stop);
+        task.join_next().await;
+    }
 }
 
 /// Sleeps until the wall clock is `lead` before a multiple of the period. Restarts and elections thus postpone no daily work.
@@ -100,6 +138,9 @@ impl Shipper {
             bucket,
             feeds: Mutex::default(),
             records: RecordsFeed::new(),
+            claims: Mutex::default(),
+            sent: Arc::default(),
+            upkeep: Mutex::default(),
             look: Notify::new(),
             uploads: Arc::new(Semaphore::new(UPLOADS)),
             large_transfers: Arc::new(Semaphore::new(LARGE_TRANSFERS)),
@@ -110,14 +151,18 @@ impl Shipper {
         })
     }
 
-    /// Runs until it is dropped, which also ends the uploads.
-    pub async fn run(self: Arc<Self>, _closer: Closer) {
-        let mut tasks = JoinSet::new();
+    async fn run(self: Arc<Self>, _closer: Closer, mut stop: oneshot::Receiver<()>) {
+        let (mut tasks, mut farewells) = (JoinSet::new(), JoinSet::new());
+        tasks.spawn(Arc::clone(&self).keep_beating());
         tasks.spawn(Arc::clone(&self).ship_records());
         tasks.spawn(Arc::clone(&self).thin_records());
         loop {
-            while tasks.try_join_next().is_some() {}
-            self.follow_leadership(&mut tasks);
+            while tasks
+                .try_join_next()
+                .or(farewells.try_join_next())
+                .is_some()
+            {}
+            self.follow_leadership(&mut tasks, &mut farewells);
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
             for (group, (feed, _)) in &*self.feeds.lock() {
                 feed.marks.lock().sample(now, revisions.get(group).copied());
@@ -125,12 +170,70 @@ impl Shipper {
             tokio::select! {
                 () = sleep_until_turn(SECOND, SAMPLE_LEAD) => {}
                 () = self.look.notified() => {}
+                _ = &mut stop => break,
             }
+        }
+        self.follow_leadership(&mut tasks, &mut farewells);
+        tasks.shutdown().await;
+        if timeout(LAST_UPLOADS, self.finish(farewells)).await.is_err() {
+            tracing::warn!("the node stops before the bucket has its last writes");
         }
     }
 
+    async fn finish(self: &Arc<Self>, mut farewells: JoinSet<()>) {
+        if self.own_position().is_none() || self.sync_records(Occasion::Stop).await.is_err() {
+            return;
+        }
+        for (feed, _) in self.feeds.lock().values() {
+            farewells.spawn(Arc::clone(feed).end(Arc::clone(self), Occasion::Stop));
+        }
+        while farewells.join_next().await.is_some() {}
+        self.beat(Time::now()).await;
+    }
+
+    /// The pause after so many failures in a row.
+    fn backoff(&self, failures: u32) -> Duration {
+        let factor = 1 << failures.saturating_sub(1).min(MOST_DOUBLINGS);
+        (self.settings.interval * factor).min(self.settings.keep.period())
+    }
+
+    /// Calls `thin` once a period, `lead` before its end, and again after a failure that may pass.
+    async fn thin_forever<F: Future<Output = Result<(), Error>>>(
+        &self,
+        (group, lead): (GroupId, Duration),
+        thin: impl Fn() -> F,
+    ) {
+        let mut failures = 0;
+        loop {
+            match failures {
+                0 => sleep_until_turn(self.settings.keep.period(), lead).await,
+                _ => sleep(self.backoff(failures)).await,
+            }
+            let error = thin().await.err();
+            let may_pass = error.as_ref().is_some_and(|it| !it.is_unreadable());
+            failures = if may_pass { failures + 1 } else { 0 };
+            self.note_upkeep(group, Job::Deletion, error.as_ref());
+        }
+    }
+
+    fn note_upkeep(&self, group: GroupId, job: Job, error: Option<&Error>) {
+        let what = match (job, group.0) {
+            (Job::Base, _) => format!("the base of group {group}"),
+            (Job::Deletion, 0) => "the deletion of old records".to_owned(),
+            (Job::Deletion, _) => format!("the deletion of old objects of group {group}"),
+            (Job::Heartbeat, _) => "the heartbeat".to_owned(),
+        };
+        let mut upkeep = self.upkeep.lock();
+        match error {
+            Some(error) => upkeep.insert((group, job), format!("{what}: {error}")),
+            None => upkeep.remove(&(group, job)),
+        };
+    }
+
     /// Keeps one feed for each group and term that this node leads.
-    fn follow_leadership(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
+    ///
+    /// A feed that ends uploads a last slice. The group may never get another leader, as when its nodes stop one by one.
+    fn follow_leadership(self: &Arc<Self>, tasks: &mut JoinSet<()>, farewells: &mut JoinSet<()>) {
         let (events, me) = (&self.node.events, self.node.about.node.get());
         let is_shipped = |group: &GroupId| {
             let catalog = self.node.gate.backend().catalog();
@@ -148,8 +251,12 @@ impl Shipper {
             if !goes_on {
                 task.abort();
             }
+            if !goes_on && is_shipped(group) && self.records.newest.borrow().is_some() {
+                farewells.spawn(Arc::clone(feed).end(Arc::clone(self), Occasion::Interval));
+            }
             goes_on
         });
+        (self.upkeep.lock()).retain(|(group, _), _| group.0 == 0 || feeds.contains_key(group));
         for (group, term) in led {
             feeds.entry(group).or_insert_with(|| {
                 let feed = Feed::new(group, term);
@@ -241,9 +348,11 @@ impl Shipper {
                 error,
             })
         });
-        BackUpResponse {
-            groups: join_all(outcomes).await.into_iter().flatten().collect(),
+        let groups: Vec<_> = join_all(outcomes).await.into_iter().flatten().collect();
+        if groups.iter().any(|group| group.error.is_empty()) {
+            self.beat(Time::now()).await;
         }
+        BackUpResponse { groups }
     }
 
     /// The age of the oldest write that the bucket lacks, of a group that this node ships.
@@ -269,6 +378,7 @@ impl Shipper {
             is_late: failing_lag > GRACE || lag > 3 * self.settings.interval + GRACE,
             error,
             gaps: self.gaps.get(),
+            upkeep_error: (self.upkeep.lock().values().next().cloned()).unwrap_or_default(),
         }
     }
 }
@@ -290,6 +400,11 @@ pub(crate) fn register(shipper: Option<&Shipper>, registry: &mut Registry) {
         "late",
         "1 if that age is more than the interval explains",
         ConstGauge::new(i64::from(status.is_late)),
+    );
+    registry.register(
+        "upkeep_failing",
+        "1 if the last attempt at a base, a deletion or a heartbeat has failed",
+        ConstGauge::new(i64::from(!status.upkeep_error.is_empty())),
     );
     let mut count = |name: &str, help: &str, value: fn(&Shipper) -> u64| {
         registry.register(name, help, ConstCounter::new(shipper.map_or(0, value)));

@@ -6,15 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use multiraft_engine::types::GroupId;
 use multiraft_server_backup::Error;
-use multiraft_server_backup::archive::Archive;
+use multiraft_server_backup::archive::{Archive, RECORDS_COPIES};
+use multiraft_server_backup::heartbeat::Claim;
 use multiraft_server_backup::name::{RecordsName, RecordsPosition};
-use multiraft_server_cluster::position;
+use multiraft_server_backup::time::Time;
+use multiraft_server_cluster::{directory_group, position};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Occasion, SECOND, Shipper, sleep_until_turn};
+use super::{Occasion, SECOND, Shipper};
 use crate::groups::Backend;
 
 pub(super) struct RecordsFeed {
@@ -62,7 +65,7 @@ impl Shipper {
     ///
     /// The term makes each leader upload. Otherwise: 1. a node with a wrong URL is elected; 2. it puts the records into its empty
     /// bucket, and ships its groups there; 3. the records do not change, so no other node misses anything.
-    fn own_position(&self) -> Option<RecordsPosition> {
+    pub(super) fn own_position(&self) -> Option<RecordsPosition> {
         let records = self.node.gate.backend().records();
         let cluster = records.cluster().filter(|cluster| cluster.revision != 0)?;
         Some((
@@ -105,15 +108,32 @@ impl Shipper {
 
     pub(super) async fn thin_records(self: Arc<Self>) {
         let keep = self.settings.keep;
-        loop {
-            sleep_until_turn(keep.period(), Duration::ZERO).await;
-            if self.leads_directory() && self.sync_records(Occasion::Request).await.is_ok() {
-                // A failure is counted and logged, and the next turn makes up for it.
-                drop(
-                    self.work(move |_, archive| archive.thin_records(keep))
-                        .await,
-                );
+        let thin = || async {
+            if !self.leads_directory() {
+                return Ok(());
             }
+            self.sync_records(Occasion::Request).await?;
+            let thinning = self.work(move |_, archive| archive.thin_records(keep));
+            thinning.await
+        };
+        self.thin_forever((GroupId(0), Duration::ZERO), thin).await;
+    }
+
+    /// The directory's leader knows whether the bucket has its newest records.
+    pub(super) fn claim_records(&self) {
+        let (now, own) = (Time::now(), self.own_position());
+        let is_current = |it: &RecordsName| own.is_some_and(|own| own.0 <= it.position.0);
+        let newest = self.records.newest().filter(is_current);
+        if let Some(RecordsName { position, time }) = newest.filter(|_| self.leads_directory()) {
+            let (generation, revision) = position.0;
+            self.claim(Claim {
+                group: directory_group(generation),
+                timeline: generation.into(),
+                revision: 0,
+                index: revision,
+                complete_millis: now.0,
+                written_millis: time.0,
+            });
         }
     }
 
@@ -146,31 +166,33 @@ impl Shipper {
         synced
     }
 
-    /// Finds the newest records in the bucket. The leader uploads its own if they are newer.
+    /// Finds the newest records in the bucket. The leader uploads its own if they are newer, and so does a node that stops.
     fn compare_records(
         &self,
         archive: &Archive,
         occasion: Occasion,
     ) -> Result<Option<RecordsName>, Error> {
-        let (known, own) = (
-            self.records.newest(),
-            self.own_position().filter(|_| self.leads_directory()),
-        );
+        let known = self.records.newest();
+        let may_upload = self.leads_directory() || (occasion == Occasion::Stop && known.is_some());
+        let own = self.own_position().filter(|_| may_upload);
         if known.is_none() || occasion == Occasion::RequestForBase {
             archive.create()?;
         }
-        let trusted = known.filter(|_| occasion == Occasion::Interval);
-        let listed = archive.list_records(trusted)?.pop();
-        let newest = listed.map(|object| object.name).or(trusted);
-        let is_damaged = match listed
-            .filter(|_| trusted.is_none())
-            .map(|object| archive.read_through(&object))
-        {
-            // Damage says nothing against this node's settings, and must not end all backups.
-            Some(Err(Error::Damaged { .. })) => true,
-            read => read.transpose().map(|_| false)?,
-        };
-        let is_due = is_damaged
+        let trusted = known.filter(|_| matches!(occasion, Occasion::Interval | Occasion::Stop));
+        let listed = archive.list_records(trusted)?;
+        let newest = listed.last().map(|object| object.name).or(trusted);
+        let mut sound = RECORDS_COPIES;
+        if let Some(newest) = newest.filter(|_| trusted.is_none()) {
+            match archive.last_records(&listed) {
+                // Damage says nothing against this node's settings, and must not end all backups.
+                Ok(_) | Err(Error::Damaged { .. }) => {}
+                Err(error) => return Err(error),
+            }
+            let copies = listed.iter().rev().take(RECORDS_COPIES);
+            let copies = copies.filter(|copy| copy.name.position == newest.position);
+            sound = copies.filter(|it| archive.read_through(it).is_ok()).count();
+        }
+        let is_due = sound < RECORDS_COPIES
             || occasion == Occasion::RequestForBase
             || newest.map(|name| name.position) < own;
         let Some((_, term)) = own.filter(|_| is_due) else {

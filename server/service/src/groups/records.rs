@@ -12,7 +12,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
 use multiraft_server_cluster::internal::follow::Contact;
-use multiraft_server_cluster::internal::{names, tenant_of};
+use multiraft_server_cluster::internal::{is_import, names, tenant_of};
 use multiraft_server_cluster::{Catalog, address, is_live};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
@@ -176,6 +176,12 @@ impl LocalRecords {
         let former = catalog.group(group.0).filter(|group| !is_live(group))?;
         let (directory, tenant) = tenant_of(former, catalog.cluster()?.directory_id);
         Some(GroupId(catalog.of_tenant_from(directory, tenant)?.group_id))
+    }
+
+    /// Tells whether a group is an import that serves no tenant yet.
+    pub(crate) fn imports(self: &Arc<Self>) -> Box<dyn Fn(GroupId) -> bool + Send + Sync> {
+        let records = Arc::clone(self);
+        Box::new(move |group| records.read().group(group.0).is_some_and(is_import))
     }
 
     pub(crate) fn policy(&self, group: GroupId) -> Policy {

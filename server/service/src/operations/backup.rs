@@ -205,7 +205,8 @@ impl Operations {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
-        if !self.agent.awaits_import(group) {
+        let may_be_full = self.agent.awaits_import(group);
+        if !may_be_full {
             self.agent.check_new(group)?;
         }
         tracing::info!(target: "audit", call = "Import", group = group.0);
@@ -218,6 +219,7 @@ impl Operations {
             dir: PathBuf::from(&self.node.about.data_dir),
             quota: (backend.records().policy(group).quota_bytes)
                 .unwrap_or_else(|| backend.quota_of(group, name)),
+            may_be_full,
             bump: Bump {
                 amount: options.bump_revision,
                 least: options.least_revision,

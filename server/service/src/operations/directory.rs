@@ -39,9 +39,12 @@ impl Operations {
             (found, _) => found.cloned(),
         };
         let is_listed = |group: &&GroupRecord| {
-            let is_deleted = group.state() == group_record::State::Deleted;
-            !is_directory(group.group_id)
-                && (is_live(group) || (is_deleted && request.with_deleted))
+            let is_wanted = match group.state() {
+                group_record::State::Deleted => request.with_deleted,
+                group_record::State::Purged => request.with_purged,
+                _ => is_live(group),
+            };
+            is_wanted && !is_directory(group.group_id)
         };
         let groups = if request.groups.is_empty() {
             catalog.groups().filter(is_listed).cloned().collect()

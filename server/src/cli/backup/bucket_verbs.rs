@@ -3,21 +3,20 @@
 use std::collections::BTreeSet;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::pin::pin;
+use std::time::Duration;
 
 use clap::{Args, ValueHint};
-use futures_util::{StreamExt, stream};
-use multiraft_proto::cluster::GroupRecord;
-use multiraft_proto::cluster::group_record::State;
-use multiraft_server_backup::procedures::source::{
-    Fallback, Source, TOGETHER, blocking, with_progress,
-};
-use multiraft_server_backup::restore::{Extent, Verdict};
-use multiraft_server_backup::tenants::{is_backed_up, is_live};
-use multiraft_server_backup::{Error, keys};
+use futures_util::StreamExt;
+use multiraft_server_backup::keys;
+use multiraft_server_backup::procedures::forget;
+use multiraft_server_backup::procedures::source::{Fallback, Source, blocking, with_progress};
+use multiraft_server_backup::procedures::verify::{Request, Verification};
+use multiraft_server_backup::restore::Extent;
+use multiraft_server_backup::tenants::is_live;
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::text::groups;
-use multiraft_server_service::config::values::parse_group;
+use multiraft_server_service::config::values::{parse_duration, parse_group};
 use serde_json::json;
 
 use super::args::{BucketArgs, PointArgs};
@@ -49,6 +48,11 @@ pub(crate) struct VerifyArgs {
     /// Check every object, also of deleted and replaced groups, and not only those of the newest point.
     #[arg(long)]
     all: bool,
+    /// Fail if a live group, or the records, may lack changes of more than this age.
+    ///
+    /// An idle group is confirmed every ten intervals, which is 200 s by default. Choose a longer time.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    max_age: Option<Duration>,
     /// Output as JSON, one object for each group.
     #[arg(long)]
     json: bool,
@@ -56,87 +60,52 @@ pub(crate) struct VerifyArgs {
     bucket: BucketArgs,
 }
 
-async fn groups_to_verify(source: &Source, args: &VerifyArgs) -> Result<Vec<GroupRecord>, Failure> {
-    let stored = source.work(|tenants| tenants.archive.groups()).await?;
-    let is_wanted = |group: &&GroupRecord| {
-        (is_live(group) && is_backed_up(group))
-            || (args.all && stored.binary_search(&group.group_id).is_ok())
-    };
-    if args.groups.is_empty() {
-        return Ok(source.tenants.groups().filter(is_wanted).cloned().collect());
-    }
-    let mut wanted = Vec::new();
-    for group in &args.groups {
-        let (newest, earlier) = source
-            .lineage(group)?
-            .split_last()
-            .expect("a lineage has a group");
-        wanted.extend(earlier.iter().filter(is_wanted).chain([newest]).cloned());
-    }
-    Ok(wanted)
-}
-
 fn key_names(ids: &BTreeSet<u64>) -> Vec<String> {
     ids.iter().map(|id| format!("{id:016x}")).collect()
 }
 
 pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
-    let source = &Source::open(
-        "backup verify",
-        args.bucket.location()?,
-        Fallback::TheOnlyOne,
-    )
-    .await?;
-    let extent = if args.all {
-        Extent::All
-    } else {
-        Extent::Newest
+    let location = args.bucket.location()?;
+    let source = &Source::open("backup verify", location, Fallback::TheOnlyOne).await?;
+    let request = Request {
+        groups: args.groups,
+        extent: if args.all {
+            Extent::All
+        } else {
+            Extent::Newest
+        },
+        max_age: args.max_age,
     };
-    let wanted = groups_to_verify(source, &args).await?;
-    let count = groups(wanted.len());
-    let mut total = with_progress(
-        print_note,
-        || "reading the records".to_owned(),
-        verify_records(source, &args),
-    )
-    .await?;
-    total
-        .errors
-        .iter()
-        .for_each(|error| print_note(&format!("records: {error}")));
-    let verdicts = stream::iter(wanted).map(|group| async move {
-        let (id, read) = (group.group_id, Arc::clone(&source.read));
-        (
-            group,
-            source
-                .work(move |tenants| tenants.archive.verify(id, extent, &read))
-                .await,
-        )
-    });
-    let mut verdicts = verdicts.buffered(TOGETHER);
-    while let Some((group, verdict)) = source.reading(verdicts.next()).await {
-        let mut verdict = verdict?;
-        // A group can be deleted before its first base, and retention erases it later.
-        verdict.errors.retain(|error| {
-            is_live(&group) || !args.groups.is_empty() || !matches!(error, Error::NoBase { .. })
-        });
+    let verification = Verification::prepare(source, request).await?;
+    let count = groups(verification.wanted.len());
+    let reading = || "reading the records".to_owned();
+    let mut total = with_progress(print_note, reading, verification.records()).await?;
+    for error in &total.errors {
+        print_note(&format!("records: {error}"));
+    }
+    let mut verdicts = pin!(verification.groups());
+    while let Some(verdict) = source.reading(verdicts.next()).await {
+        let (group, verdict) = verdict?;
         let errors: Vec<String> = verdict.errors.iter().map(ToString::to_string).collect();
+        let complete = verdict.complete.filter(|_| is_live(group));
+        let heartbeats = &source.tenants.heartbeats;
+        let has_stopped = complete.is_some_and(|it| heartbeats.is_overdue(it, verification.began));
         let json = json!({
             "groupId": group.group_id, "name": group.name, "objects": verdict.objects, "keyIds": key_names(&verdict.key_ids),
-            "errors": errors,
+            "errors": errors, "revision": verdict.newest.map(|it| it.revision), "hasStopped": has_stopped,
+            "time": verdict.newest.map(|it| it.time.to_string()), "completeUntil": complete.map(|it| it.to_string()),
         });
-        let outcome = if errors.is_empty() {
-            verdict.newest.map_or("no backup".to_owned(), |newest| {
-                format!("intact up to {newest}")
-            })
-        } else {
-            errors.join("\n  ")
+        let outcome = match (verdict.newest, complete) {
+            _ if !errors.is_empty() => errors.join("\n  "),
+            (None, _) => "no backup".to_owned(),
+            (Some(newest), None) => format!("intact up to {newest}"),
+            (Some(newest), Some(time)) if has_stopped => {
+                format!("intact up to {newest}, but its backup has stopped after {time}")
+            }
+            (Some(newest), Some(time)) => format!("intact up to {newest}, complete until {time}"),
         };
-        print_either(
-            args.json,
-            &json,
-            &format!("{}: {outcome}", group_title(&group)),
-        )?;
+        let text = format!("{}: {outcome}", group_title(group));
+        print_either(args.json, &json, &text)?;
         total.objects += verdict.objects;
         total.key_ids.extend(verdict.key_ids);
         total.errors.extend(verdict.errors);
@@ -153,36 +122,6 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     };
     let message = format!("failed checks: {}; the first: {first}", total.errors.len());
     Err(source.refusal(message).into())
-}
-
-async fn verify_records(source: &Source, args: &VerifyArgs) -> Result<Verdict, Failure> {
-    let count = if args.all && args.groups.is_empty() {
-        usize::MAX
-    } else {
-        1
-    };
-    let copies = stream::iter(
-        source
-            .tenants
-            .copies
-            .iter()
-            .rev()
-            .take(count)
-            .copied()
-            .collect::<Vec<_>>(),
-    );
-    let mut reads = copies
-        .map(|copy| source.work(move |tenants| Ok(tenants.archive.read_through(&copy))))
-        .buffered(TOGETHER);
-    let mut verdict = Verdict::default();
-    while let Some(read) = reads.next().await {
-        match read? {
-            // Retention has taken it since the listing, and nothing builds on a copy.
-            Err(Error::Missing { .. }) => {}
-            read => verdict.note(read),
-        }
-    }
-    Ok(verdict)
 }
 
 #[derive(Debug, Args)]
@@ -211,19 +150,11 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
         may_exist: args.force,
     };
     destination.check_absent()?;
-    let source = Source::open(
-        "backup export",
-        args.bucket.location()?,
-        Fallback::TheOnlyOne,
-    )
-    .await?;
-    let mut choice = source
-        .choose(source.lineage(&args.group)?, args.point.point())
-        .await?;
-    let snapshot = source.reading(source.fetch(&mut choice)).await?;
+    let location = args.bucket.location()?;
+    let (choice, snapshot) = Source::export(location, &args.group, args.point.point()).await?;
     let (file, partial) = destination.begin()?;
     let (file, name) = (file.into_std().await, args.file.display().to_string());
-    let writing = blocking(source.what, move || {
+    let writing = blocking("backup export", move || {
         let written = snapshot
             .write_to(&mut BufWriter::with_capacity(1 << 20, &file))
             .and_then(|()| file.sync_all());
@@ -270,21 +201,7 @@ pub(super) async fn forget(
         });
     }
     let source = Source::open("backup forget", bucket.location()?, Fallback::TheOnlyOne).await?;
-    let lineage = source.lineage(&group)?;
-    // The leader of a group that is not purged would upload it again.
-    if let Some(kept) = lineage
-        .iter()
-        .rfind(|record| record.state() != State::Purged)
-    {
-        let (title, id) = (group_title(kept), kept.group_id);
-        return Err(source.refusal(format!(
-            "the bucket does not show {title} as purged: `multiraft group delete {id} --now` purges it, and `multiraft backup now` \
-             records that"
-        )).into());
-    }
-    let ids: Vec<u32> = lineage.iter().map(|record| record.group_id).collect();
-    let erasing = source.work(move |tenants| ids.iter().map(|id| tenants.archive.erase(*id)).sum());
-    let count: usize = with_progress(print_note, || "erasing".to_owned(), erasing).await?;
+    let count = forget::forget(&source, &group).await?;
     print_line(&format!(
         "erased the backups of group {group}; objects: {count}"
     ))

@@ -25,7 +25,7 @@ pub(crate) struct RestoreClusterArgs {
     /// The default is the newest point of each tenant.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<Time>,
-    /// Show the point of each tenant, and change nothing.
+    /// Read and check the point of each tenant, show it, and change nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -44,7 +44,12 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
     let (count, mut done, mut failures) = (restore.wanted.len(), 0, Vec::new());
     let (source, mut outcomes) = (&restore.source, restore.run());
     let directory = source.directory();
-    print_note(&format!("directory {directory} has {}", groups(count)));
+    let alive = source.tenants.heartbeats.last();
+    let alive = alive.map_or(String::new(), |it| format!(", and was last alive at {it}"));
+    print_note(&format!(
+        "directory {directory} has {}{alive}",
+        groups(count)
+    ));
     while let Some((group, outcome)) = source.reading(outcomes.next()).await {
         let title = group_title(group);
         let (outcome, mut json, text) = match outcome {
@@ -52,6 +57,11 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
                 "exists",
                 json!({"groupId": group.group_id}),
                 "is in the cluster already".to_owned(),
+            ),
+            Ok(Outcome::Erased) => (
+                "purged",
+                json!({"groupId": group.group_id}),
+                "was purged, and is left out".to_owned(),
             ),
             Ok(Outcome::Planned(choice)) => (
                 "planned",

@@ -2,8 +2,8 @@
 
 use clap::{ArgGroup, Args};
 use multiraft_proto::cluster::GroupRecord;
+use multiraft_server_backup::point::Choice;
 use multiraft_server_backup::procedures::group_restore::{self, Request};
-use multiraft_server_backup::procedures::source::Choice;
 use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
 use serde_json::Value;
@@ -35,7 +35,7 @@ pub(crate) struct RestoreArgs {
     /// Replace the tenant's data, or bring back a deleted tenant.
     ///
     /// The tenant keeps its name, certificates, policy, labels and port. etcd's users and `auth enable` go back too. The revision
-    /// rises by a billion and is marked compacted.
+    /// rises by at least a billion and is marked compacted.
     #[arg(long)]
     replace: bool,
     /// The group's name or id again, to confirm the replacement.
@@ -46,6 +46,9 @@ pub(crate) struct RestoreArgs {
     /// Nodes that are cut off may serve the old group until they reach the cluster.
     #[arg(long, conflicts_with = "clone")]
     force: bool,
+    /// Read and check the point, show it, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     bucket: BucketArgs,
     #[command(flatten)]
@@ -60,7 +63,7 @@ fn parse_name(text: &str) -> Result<String, String> {
 }
 
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
-    if args.clone.is_none() {
+    if args.clone.is_none() && !args.dry_run {
         check_confirmed(&args.group, args.confirm.as_ref())?;
     }
     let request = Request {
@@ -68,9 +71,14 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
         point: args.point.point(),
         clone: args.clone,
         force: args.force,
+        dry_run: args.dry_run,
     };
     let (location, options) = (args.bucket.location()?, args.connection.options());
     let (choice, new) = group_restore::restore(request, location, &options).await?;
+    let Some(new) = new else {
+        let text = format!("the restore would give {}", choice.text());
+        return print_either(args.connection.json, &point_json(&choice), &text);
+    };
     let text = format!(
         "{}\nIt has {}, and goes on from revision {}",
         runs_on(&new),

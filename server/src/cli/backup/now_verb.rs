@@ -33,7 +33,7 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
     let directory = Directory::connect(WHAT, &args.connection.options()).await?;
     let request = ListGroupsRequest {
         groups: args.groups.iter().map(ToString::to_string).collect(),
-        with_deleted: false,
+        ..ListGroupsRequest::default()
     };
     let mut wanted = directory.list(request).await?.groups;
     if let Some(group) = wanted

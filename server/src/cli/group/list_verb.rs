@@ -38,6 +38,7 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
     let request = ListGroupsRequest {
         groups: Vec::new(),
         with_deleted: flags.deleted,
+        with_purged: false,
     };
     let mut listed = directory.list(request).await?;
     let statuses = directory.statuses(&[]).await?;

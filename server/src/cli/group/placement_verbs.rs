@@ -112,7 +112,7 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
     let directory = Directory::connect("manage", &args.connection.options()).await?;
     let request = ListGroupsRequest {
         groups: args.groups.iter().map(ToString::to_string).collect(),
-        with_deleted: false,
+        ..ListGroupsRequest::default()
     };
     let mut groups = directory.list(request).await?.groups;
     groups.retain(|group| group.is_pinned || !args.all);

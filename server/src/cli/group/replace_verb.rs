@@ -20,7 +20,7 @@ pub(crate) struct ReplaceArgs {
     ///
     /// The tenant keeps its name, certificates, policy, labels and port. etcd's users, roles and `auth enable` come from the
     /// snapshot. The revision rises by at least a billion and is marked
-    /// compacted. The old group serves until the new one has all its voters. The flag needs a directory and --confirm.
+    /// compacted. The old group serves until the new one has its voters. The flag needs a directory and --confirm.
     #[arg(long, conflicts_with = "follow")]
     pub replace: bool,
     /// The group's name or id again, to confirm the loss of its present data.

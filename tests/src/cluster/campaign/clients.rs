@@ -74,6 +74,22 @@ impl Client {
         request
     }
 
+    /// A client whose calls are not recorded. Without a name or an id, its certificate selects the group.
+    pub fn plain(channel: Channel, name: Option<String>) -> Self {
+        Self {
+            node: 0,
+            channel,
+            selector: Selector::Name(name.clone().unwrap_or_default()),
+            name,
+            token: None,
+        }
+    }
+
+    pub fn with_token(self, token: String) -> Self {
+        let token = Some((0, token));
+        Self { token, ..self }
+    }
+
     fn without_token(self) -> Self {
         Self {
             token: None,

@@ -394,7 +394,7 @@ pub fn done_if<T>(code: Code, outcome: Result<T, Status>) -> Result<(), Status> 
         .map_or(Ok(()), Err)
 }
 
-async fn enable_authentication(client: &Client) -> Result<(), Status> {
+pub async fn enable_authentication(client: &Client) -> Result<(), Status> {
     let mut auth = AuthClient::new(client.channel.clone());
     let user = AuthUserAddRequest {
         name: ROOT.into(),
@@ -420,7 +420,7 @@ async fn enable_authentication(client: &Client) -> Result<(), Status> {
         .map(drop)
 }
 
-async fn log_in(client: &Client) -> Result<String, Status> {
+pub async fn log_in(client: &Client) -> Result<String, Status> {
     let login = AuthenticateRequest {
         name: ROOT.into(),
         password: ROOT.into(),

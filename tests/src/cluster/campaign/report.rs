@@ -102,6 +102,9 @@ impl fmt::Display for Report {
             .map(|(kind, count)| format!("{kind} {count}"))
             .collect();
         writeln!(f, "{}", counts.join(", "))?;
+        if self.times.is_empty() {
+            return Ok(());
+        }
         let mut table = Table::new();
         table.load_style(ASCII_MARKDOWN);
         table.set_header(["Fault"].into_iter().chain(COLUMNS.map(|(_, title)| title)));

@@ -1,5 +1,6 @@
 //! The certificates and the nodes of a campaign, and the command line of the program under test.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -10,17 +11,21 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use super::sickness::{ROOM_BYTES, Sickness};
 use super::{Campaign, NODES, Options};
 use crate::cluster::harm::{HUNG, SLOW, switch};
+use crate::cluster::process::Node;
 use crate::cluster::{Cluster, Plan, Problem};
 
 const CA: &str = "certs/ca.pem";
 const OPERATOR_CERT: &str = "certs/client-multiraft-operator.pem";
 const OPERATOR_KEY: &str = "certs/client-multiraft-operator.key";
+const LIBRARY: &str = "machine.so";
 const POLL: Duration = Duration::from_millis(10);
 
 /// A program, and the directory of the history in which it runs.
 pub struct Program {
     pub path: PathBuf,
     pub dir: PathBuf,
+    /// Additions to the environment of its commands and nodes.
+    pub environment: Vec<(&'static str, OsString)>,
 }
 
 /// A command that ends with its caller.
@@ -41,6 +46,7 @@ impl Program {
         let child = Command::new(&self.path)
             .args(arguments.split(' '))
             .current_dir(&self.dir)
+            .envs(self.environment.iter().cloned())
             .stdin(Stdio::null())
             .stdout(output.as_file().try_clone()?)
             .stderr(output.as_file().try_clone()?)
@@ -57,6 +63,14 @@ impl Program {
         }
     }
 
+    /// Runs a subcommand as the operator.
+    pub async fn command(&self, node: &Node, arguments: &str) -> Result<String, Status> {
+        let endpoint = node.api_address();
+        let tls = format!("--cacert {CA} --cert {OPERATOR_CERT} --key {OPERATOR_KEY}");
+        self.run(&format!("{arguments} --endpoint {endpoint} {tls}"))
+            .await
+    }
+
     /// The TLS settings of the client with these files.
     pub fn tls(&self, cert: &str, key: &str) -> std::io::Result<ClientTlsConfig> {
         let read = |file| std::fs::read(self.dir.join(file));
@@ -69,36 +83,59 @@ impl Program {
 impl Campaign {
     /// Runs a subcommand as the operator.
     pub async fn command(&self, node: u32, arguments: &str) -> Result<String, Status> {
-        let endpoint = self.cluster.node(node).api_address();
-        let tls = format!("--cacert {CA} --cert {OPERATOR_CERT} --key {OPERATOR_KEY}");
-        self.program
-            .run(&format!("{arguments} --endpoint {endpoint} {tls}"))
-            .await
+        let node = self.cluster.node(node);
+        self.program.command(node, arguments).await
     }
 }
 
-/// Starts the nodes, each in a zone of its own.
 pub async fn start(seed: u64, options: &Options, program: &Program) -> Result<Cluster, Problem> {
     let has_tmpfs = options.faults.contains(&Sickness::FullDisk);
-    let plan = Plan {
+    prepare(program).await?;
+    let backup = options.backup.prepare(program).await?;
+    let plan = plan(seed, *NODES.end(), has_tmpfs);
+    start_nodes(plan, program, &program.dir, &backup).await
+}
+
+pub fn plan(seed: u64, members: u32, has_tmpfs: bool) -> Plan {
+    Plan {
         seed,
-        members: *NODES.end(),
+        members,
         witnesses: 0,
         groups: 0,
         keys: 0,
         clients: 0,
-        small_disks: NODES.filter(|_| has_tmpfs).collect(),
+        small_disks: (1..=members).filter(|_| has_tmpfs).collect(),
         rounds: Vec::new(),
-    };
-    let library = build_library(&program.dir).await?;
+    }
+}
+
+/// Writes the authorities, the operator's certificate and the nodes' library.
+pub async fn prepare(program: &Program) -> Result<(), Problem> {
+    build_library(&program.dir).await?;
     program.run("certs init").await?;
     program
         .run("certs client --name multiraft-operator")
         .await?;
-    let backup = options.backup.prepare(program).await?;
-    let mut cluster = Cluster::prepare(plan, &program.path, &program.dir).await?;
+    Ok(())
+}
+
+/// Starts the nodes below `dir`, each in a zone of its own.
+pub async fn start_nodes(
+    plan: Plan,
+    program: &Program,
+    dir: &Path,
+    flags: &[OsString],
+) -> Result<Cluster, Problem> {
+    let mut cluster = Cluster::prepare(plan, &program.path, dir).await?;
     let peers: Vec<_> = cluster.nodes.values().map(|it| it.advertised).collect();
     for (&id, node) in &mut cluster.nodes {
+        // An earlier cluster of the history may have had a node with this id.
+        for ending in [".pem", ".key", "-peer.pem", "-peer.key"] {
+            let path = program.dir.join(format!("certs/node-{id}{ending}"));
+            if path.exists() {
+                std::fs::remove_file(path)?;
+            }
+        }
         program
             .run(&format!("certs node --node {id} --host {}", node.host))
             .await?;
@@ -113,13 +150,14 @@ pub async fn start(seed: u64, options: &Options, program: &Program) -> Result<Cl
         node.flags = files
             .map(|(flag, file)| [flag.into(), program.dir.join(file).into()])
             .concat();
-        node.flags.extend_from_slice(&backup);
+        node.flags.extend_from_slice(flags);
         node.environment = vec![
-            ("LD_PRELOAD", library.clone().into()),
+            ("LD_PRELOAD", program.dir.join(LIBRARY).into()),
             ("CAMPAIGN_HOST", node.host.to_string().into()),
             ("CAMPAIGN_HUNG", switch(node, HUNG).into()),
             ("CAMPAIGN_SLOW", switch(node, SLOW).into()),
         ];
+        node.environment.extend_from_slice(&program.environment);
         node.zone = id;
         node.join(peers.iter(), id == 1);
         node.channel = node.connect(program.tls(OPERATOR_CERT, OPERATOR_KEY)?)?;
@@ -131,14 +169,14 @@ pub async fn start(seed: u64, options: &Options, program: &Program) -> Result<Cl
     Ok(cluster)
 }
 
-async fn build_library(dir: &Path) -> Result<PathBuf, Problem> {
+async fn build_library(dir: &Path) -> Result<(), Problem> {
     std::fs::write(dir.join("machine.c"), include_str!("machine.c"))?;
     let compiler = Program {
         path: "cc".into(),
         dir: dir.to_owned(),
+        environment: Vec::new(),
     };
-    compiler
-        .run("-shared -fPIC -o machine.so machine.c")
-        .await?;
-    Ok(dir.join("machine.so"))
+    let line = format!("-shared -fPIC -o {LIBRARY} machine.c");
+    compiler.run(&line).await?;
+    Ok(())
 }

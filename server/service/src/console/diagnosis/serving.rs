@@ -82,6 +82,18 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
                 ),
             );
         }
+        Some(backup) if !backup.upkeep_error.is_empty() => add(
+            Health::Degraded,
+            "cannot maintain its backup",
+            &format!(
+                "The bucket grows, and restores get slower. The failure is in {}.",
+                backup.upkeep_error
+            ),
+            remedy(
+                "Check the bucket, and the node's permissions in it. The node tries again by itself.",
+                "",
+            ),
+        ),
         None if nodes.iter().any(|other| other.backup.is_some()) => add(
             Health::Degraded,
             "has no bucket",

@@ -31,6 +31,8 @@ pub(super) struct Upload {
     pub dir: PathBuf,
     /// Bytes that a group may have; 0: any.
     pub quota: u64,
+    /// A tenant comes back, so its data must not be refused.
+    pub may_be_full: bool,
     /// Added to the revision.
     pub bump: Bump,
     /// Told once all came and was right. Closed when the client has left.
@@ -53,7 +55,7 @@ impl SnapshotView for Upload {
         let (incoming, framing) = self.receive()?;
         let done = self.done.take().expect("a view is written once");
         let (imported, backup) = incoming.import(self.bump, &mut Awaited { out, by: &done })?;
-        self.check_quota(imported.restored)?;
+        let is_full = self.check_quota(imported.restored)?;
         let listed = imported.oversized.iter().take(MAX_LISTED_KEYS);
         let response = ImportResponse {
             sha256: backup.sha256.clone(),
@@ -61,6 +63,7 @@ impl SnapshotView for Upload {
             index: imported.index.0,
             oversized_count: imported.oversized.len() as u64,
             oversized_keys: listed.map(|key| key.to_vec()).collect(),
+            is_full,
         };
         done.send(response).map_err(|_| unwanted())
     }
@@ -118,10 +121,11 @@ impl Upload {
         Ok(())
     }
 
-    /// A group at its quota takes hardly any put: it would stand still from its first moment on.
-    fn check_quota(&self, restored: Restored) -> io::Result<()> {
-        if self.quota == 0 || restored.bytes < self.quota {
-            return Ok(());
+    /// A group at its quota takes hardly any put: it would stand still from its first moment on. Returns whether it is.
+    fn check_quota(&self, restored: Restored) -> io::Result<bool> {
+        let is_full = self.quota != 0 && restored.bytes >= self.quota;
+        if !is_full || self.may_be_full {
+            return Ok(is_full);
         }
         let (bytes, quota) = (restored.bytes, self.quota);
         let text = format!(

@@ -1,0 +1,129 @@
+//! The nodes' heartbeats. They tell an idle group from one whose uploads have stopped, and show where each chain must end.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prost::Message;
+
+use crate::Error;
+use crate::archive::Archive;
+use crate::name::{HEARTBEATS, HeartbeatName, Listed};
+use crate::retention::Keep;
+use crate::time::Time;
+
+/// A node whose claims have no new end sends a heartbeat after so many intervals.
+pub const IDLE_INTERVALS: u32 = 10;
+/// A backup is late after three intervals and this time.
+pub const GRACE: Duration = Duration::from_secs(10);
+
+/// The body of a heartbeat. Fields are only added.
+#[derive(Clone, PartialEq, Message)]
+pub struct Heartbeat {
+    #[prost(uint64, tag = "1")]
+    pub millis: u64,
+    #[prost(uint64, tag = "2")]
+    pub interval_millis: u64,
+    #[prost(uint64, tag = "3")]
+    pub keep_millis: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub claims: Vec<Claim>,
+}
+
+/// The end of a chain that a leader has seen in the bucket. A claim stays true when its node no longer leads.
+///
+/// The directory's claim has the generation of its records as the timeline, and their revision as the index.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Claim {
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    #[prost(uint64, tag = "2")]
+    pub timeline: u64,
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
+    /// The group had no further change at this time.
+    #[prost(uint64, tag = "5")]
+    pub complete_millis: u64,
+    /// The time of the chain's last object.
+    #[prost(uint64, tag = "6")]
+    pub written_millis: u64,
+}
+
+impl Claim {
+    pub fn end(&self) -> (u64, i64, u64) {
+        (self.timeline, self.revision, self.index)
+    }
+}
+
+/// The heartbeats of all nodes. A bucket of release 0.2.0 has none.
+#[derive(Default)]
+pub struct Heartbeats {
+    /// The newest one, without its claims.
+    newest: Option<Heartbeat>,
+    /// The furthest claim for each group.
+    pub claims: BTreeMap<u32, Claim>,
+}
+
+impl Heartbeats {
+    pub fn add(&mut self, mut heartbeat: Heartbeat) {
+        for claim in std::mem::take(&mut heartbeat.claims) {
+            let known = self.claims.entry(claim.group).or_insert(claim);
+            *known = claim.max(*known);
+        }
+        if self.last() < Some(Time(heartbeat.millis)) {
+            self.newest = Some(heartbeat);
+        }
+    }
+
+    /// The cluster's last sign of life.
+    pub fn last(&self) -> Option<Time> {
+        self.newest.as_ref().map(|newest| Time(newest.millis))
+    }
+
+    pub(crate) fn keep(&self) -> Option<Keep> {
+        let newest = self.newest.as_ref()?;
+        Some(Keep(Duration::from_millis(newest.keep_millis)))
+    }
+
+    /// Whether a running leader would have confirmed a later time than `complete` by `now`.
+    pub fn is_overdue(&self, complete: Time, now: Time) -> bool {
+        self.newest.as_ref().is_some_and(|newest| {
+            let interval = Duration::from_millis(newest.interval_millis);
+            let silence = interval.saturating_mul(IDLE_INTERVALS + 3);
+            complete < now.minus(silence).minus(GRACE)
+        })
+    }
+
+    /// The time up to which a listing has all changes of a group. `None`: the listing has lost its end.
+    pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
+        let last = objects.last().map(|object| object.name);
+        let last = last.filter(|last| last.timeline.group == group);
+        let time = last.map_or(Time::default(), |last| last.time);
+        let Some(claim) = self.claims.get(&group) else {
+            return Some(time);
+        };
+        let end = last.map(|last| (last.timeline.number, last.revision, last.index));
+        (end >= Some(claim.end())).then(|| time.max(Time(claim.complete_millis)))
+    }
+}
+
+impl Archive {
+    /// Reads the heartbeats. A listing that follows has all that they claim.
+    pub fn heartbeats(&self) -> Result<Heartbeats, Error> {
+        let mut all = Heartbeats::default();
+        for object in self.list::<HeartbeatName>(HEARTBEATS, None)? {
+            match self.message(&object) {
+                Ok(heartbeat) => all.add(heartbeat),
+                // The node may be overwriting it, and its other slot is whole.
+                Err(error) if error.is_unreadable() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(all)
+    }
+
+    pub fn put_heartbeat(&self, name: HeartbeatName, heartbeat: &Heartbeat) -> Result<(), Error> {
+        self.put_message(name, heartbeat)
+    }
+}

@@ -1,0 +1,170 @@
+//! One point of a tenant, read and checked. Exports, restores and their dry runs all take this path.
+
+use std::sync::atomic::AtomicU64;
+
+use crate::Error;
+use crate::name::Listed;
+use crate::plan::{Moment, Plan, Point};
+use crate::restore::Snapshot;
+use crate::tenants::Tenants;
+use crate::time::Time;
+
+/// The lost objects that one search goes around.
+const MOST_LOSSES: usize = 4;
+
+pub struct Wanted {
+    /// All groups that the tenant has had, the newest last.
+    pub groups: Vec<u32>,
+    pub point: Point,
+    pub timeline: Option<u64>,
+    /// If the point is lost, the last one before the loss will do.
+    pub takes_older: bool,
+}
+
+/// A point of a tenant.
+pub struct Choice {
+    pub plan: Plan,
+    /// The highest revision that any of the tenant's groups and timelines has in the bucket.
+    pub highest: i64,
+    pub last_upload: Time,
+    /// The ways in which the point may differ from the one that was asked for.
+    pub warnings: Vec<String>,
+}
+
+impl Choice {
+    pub fn text(&self) -> String {
+        let Plan {
+            timeline, moment, ..
+        } = self.plan;
+        format!(
+            "{moment} of group {}, timeline {}",
+            timeline.group, timeline.number
+        )
+    }
+}
+
+impl Tenants {
+    /// Fetches and checks all objects of a point. `progress` counts the bytes of their streams.
+    pub fn read_point(
+        &self,
+        wanted: &Wanted,
+        progress: &AtomicU64,
+    ) -> Result<(Choice, Snapshot), Error> {
+        let group = wanted.groups[wanted.groups.len() - 1];
+        let mut history = self.archive.history(&wanted.groups)?;
+        let claims = wanted.groups.iter();
+        let claims = claims.filter_map(|group| self.heartbeats.claims.get(group));
+        let highest = (history.iter().map(|object| object.name.revision))
+            .chain(claims.map(|claim| claim.revision))
+            .fold(0, i64::max);
+        let last_upload = history.last().map_or(Time::now(), |it| it.name.time);
+        let doubt = self.doubt(group, &history, wanted.point);
+        if let Some(number) = wanted.timeline {
+            history.retain(|object| object.name.timeline.number == number);
+            if history.is_empty() {
+                return Err(Error::NoTimeline);
+            }
+        }
+        let (mut plan, snapshot, mut warnings) = self.search(wanted, history, progress)?;
+        plan.moment = snapshot.moment;
+        warnings.extend(doubt);
+        if plan.is_rough {
+            warnings.push(
+                "an election or an outage has lost the times of the next revisions: --revision reaches them".to_owned(),
+            );
+        }
+        warnings.extend(snapshot.users_changed_by.map(|time| format!(
+            "the upload of {time} has changed users, roles or authentication, before or after this point: check \
+             `etcdctl auth status` and `etcdctl user list`"
+        )));
+        let choice = Choice {
+            plan,
+            highest,
+            last_upload,
+            warnings,
+        };
+        Ok((choice, snapshot))
+    }
+
+    /// Why the end of a history may be older than the point.
+    fn doubt(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
+        let (heartbeats, end) = (&self.heartbeats, history.last()?.name.time);
+        let complete = heartbeats.complete_until(group, history);
+        let asked = match point {
+            Point::Newest => heartbeats.last()?,
+            Point::At(time) if time > end => time,
+            Point::At(_) | Point::Revision(_) => return None,
+        };
+        let Some(complete) = complete else {
+            return Some("the bucket has lost the group's newest objects".to_owned());
+        };
+        let is_short = match point {
+            Point::Newest => heartbeats.is_overdue(complete, asked),
+            Point::At(_) | Point::Revision(_) => complete < asked,
+        };
+        is_short.then(|| {
+            format!("the bucket is complete until {complete}, and may lack the writes from then until {asked}")
+        })
+    }
+
+    /// Goes around an unreadable base by an earlier one. Returns the losses as warnings.
+    fn search(
+        &self,
+        wanted: &Wanted,
+        mut history: Vec<Listed>,
+        progress: &AtomicU64,
+    ) -> Result<(Plan, Snapshot, Vec<String>), Error> {
+        let (archive, group) = (&self.archive, wanted.groups[wanted.groups.len() - 1]);
+        let (mut losses, mut first, mut is_older) = (Vec::new(), None, false);
+        while losses.len() <= MOST_LOSSES {
+            let read = archive
+                .plan(group, &history, wanted.point)
+                .and_then(|plan| {
+                    let end = (plan.timeline, plan.moment.revision);
+                    is_older |= *first.get_or_insert(end) != end;
+                    Ok((archive.fetch(&plan, progress)?, plan))
+                });
+            let error = match read {
+                Ok(_) if is_older && !wanted.takes_older => break,
+                Ok((snapshot, plan)) => {
+                    let effect = if is_older {
+                        "this point is older than the one that was asked for"
+                    } else {
+                        "an earlier base was used"
+                    };
+                    let told = losses.iter().map(|loss| format!("{effect}: {loss}"));
+                    return Ok((plan, snapshot, told.collect()));
+                }
+                Err(error) => error,
+            };
+            let place = |object: &Listed| match &error {
+                Error::Hole { last, .. } => Moment::end_of(object.name) == *last,
+                other => other.object() == Some(&archive.path(object.name)),
+            };
+            let (at, count) = (history.iter().position(place), history.len());
+            match (at, error.is_unreadable()) {
+                (Some(at), true) if history[at].name.is_base() => {
+                    history.remove(at);
+                    is_older |= first.is_none();
+                }
+                (Some(at), is_unreadable) if wanted.takes_older => {
+                    history.truncate(at + usize::from(!is_unreadable));
+                    is_older = true;
+                }
+                _ => {}
+            }
+            losses.push(error);
+            if history.len() == count {
+                break;
+            }
+        }
+        Err(losses.swap_remove(0))
+    }
+
+    /// Whether a group had a point at this time. A failure is left to its restore.
+    pub fn began_by(&self, group: u32, time: Time) -> Result<bool, Error> {
+        let history = self.archive.pieces(group)?;
+        let plan = self.archive.plan(group, &history, Point::At(time));
+        Ok(!history.is_empty() && !matches!(plan, Err(Error::TooOld { .. })))
+    }
+}

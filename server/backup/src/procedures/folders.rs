@@ -1,0 +1,69 @@
+//! The choice among the clusters that share a bucket.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use multiraft_server_client::text::groups;
+
+use crate::Error;
+use crate::archive::Archive;
+use crate::bucket::Bucket;
+use crate::tenants::{Tenants, is_backed_up, is_live};
+use crate::time::Time;
+
+/// The cluster that is meant without `--directory`.
+#[derive(Clone, Copy)]
+pub enum Fallback {
+    TheOnlyOne,
+    /// This one if the bucket has it.
+    Prefer(u64),
+    OtherThan(u64),
+}
+
+pub(super) fn choose(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, String> {
+    let mut ids = bucket.directories().map_err(|error| error.to_string())?;
+    match fallback {
+        Fallback::Prefer(own) if ids.contains(&own) => return Ok(own),
+        Fallback::OtherThan(own) if ids == [own] => {
+            return Err("the bucket has only this cluster's own backup: `multiraft group restore` restores one of its tenants".to_owned());
+        }
+        Fallback::OtherThan(own) => ids.retain(|id| *id != own),
+        Fallback::Prefer(_) | Fallback::TheOnlyOne => {}
+    }
+    let line = |&directory: &u64| {
+        let bucket = Arc::clone(bucket);
+        let text = describe(Archive { bucket, directory }).unwrap_or_else(|it| it.to_string());
+        format!("\n  {directory}: {text}")
+    };
+    match ids[..] {
+        [] => {
+            Err("the bucket has no backup: compare --backup-url with that of the nodes".to_owned())
+        }
+        [only] => Ok(only),
+        _ => Err(format!(
+            "the bucket has several clusters: choose one with --directory{}",
+            ids.iter().map(line).collect::<String>()
+        )),
+    }
+}
+
+/// The newest write, the number of tenants, and their origin.
+fn describe(archive: Archive) -> Result<String, Error> {
+    let tenants = Tenants::read(archive)?;
+    let is_served = |group: &&_| is_live(group) && is_backed_up(group);
+    let live: Vec<_> = tenants.groups().filter(is_served).collect();
+    let mut newest = Time::default();
+    for group in live.iter().map(|group| group.group_id) {
+        let written = match tenants.heartbeats.claims.get(&group) {
+            Some(claim) => Some(Time(claim.written_millis)),
+            None => tenants.archive.pieces(group)?.pop().map(|it| it.name.time),
+        };
+        newest = newest.max(written.unwrap_or_default());
+    }
+    let mut parts = vec![groups(live.len())];
+    parts.extend((newest != Time::default()).then(|| format!("last written at {newest}")));
+    let origins: BTreeSet<u64> = live.iter().map(|it| it.tenant_directory_id).collect();
+    let origins = origins.into_iter().filter(|origin| *origin != 0);
+    parts.extend(origins.map(|origin| format!("restored with tenants of {origin}")));
+    Ok(parts.join(", "))
+}

@@ -1,0 +1,112 @@
+//! `backup verify`: the records, and then each group by the plan that a restore would take.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt, stream};
+use multiraft_proto::cluster::GroupRecord;
+use multiraft_server_client::{Error, GroupRef};
+
+use super::source::{Source, TOGETHER};
+use crate::Error::{Missing, NoBase, Stale};
+use crate::restore::{Extent, Verdict};
+use crate::tenants::{is_backed_up, is_live};
+use crate::time::Time;
+
+pub struct Request {
+    /// Empty: all groups.
+    pub groups: Vec<GroupRef>,
+    pub extent: Extent,
+    pub max_age: Option<Duration>,
+}
+
+pub struct Verification<'a> {
+    source: &'a Source,
+    request: Request,
+    /// Ages count from here, because the heartbeats are read only once.
+    pub began: Time,
+    pub wanted: Vec<GroupRecord>,
+}
+
+impl<'a> Verification<'a> {
+    pub async fn prepare(source: &'a Source, request: Request) -> Result<Self, Error> {
+        let (began, mut wanted) = (Time::now(), Vec::new());
+        let stored = source.work(|tenants| tenants.archive.groups()).await?;
+        let is_wanted = |group: &&GroupRecord| {
+            (is_live(group) && is_backed_up(group))
+                || (request.extent == Extent::All && stored.binary_search(&group.group_id).is_ok())
+        };
+        if request.groups.is_empty() {
+            source.warn_of_unrecorded(&stored);
+            wanted.extend(source.tenants.groups().filter(is_wanted).cloned());
+        }
+        for group in &request.groups {
+            let lineage = source.lineage(group)?;
+            let (newest, earlier) = lineage.split_last().expect("a lineage has a group");
+            wanted.extend(earlier.iter().filter(is_wanted).chain([newest]).cloned());
+        }
+        Ok(Self {
+            source,
+            request,
+            began,
+            wanted,
+        })
+    }
+
+    fn check_age(&self, verdict: &mut Verdict) {
+        let oldest = self.request.max_age.map(|age| self.began.minus(age));
+        let stale = verdict.complete.filter(|time| Some(*time) < oldest);
+        verdict
+            .errors
+            .extend(stale.map(|complete| Stale { complete }));
+    }
+
+    pub async fn records(&self) -> Result<Verdict, Error> {
+        let Self {
+            source, request, ..
+        } = self;
+        let mut copies = &source.tenants.copies[..];
+        if request.extent == Extent::Newest || !request.groups.is_empty() {
+            copies = &copies[copies.len().saturating_sub(crate::archive::RECORDS_COPIES)..];
+        }
+        let mut reads = stream::iter(copies.to_vec())
+            .map(|copy| source.work(move |tenants| Ok(tenants.archive.read_through(&copy))))
+            .buffered(TOGETHER);
+        let mut verdict = Verdict::default();
+        while let Some(read) = reads.next().await {
+            match read? {
+                // Retention has taken it since the listing, and nothing builds on a copy.
+                Err(Missing { .. }) => {}
+                read => verdict.note(read),
+            }
+        }
+        match source.tenants.complete_until() {
+            Ok(time) => verdict.complete = Some(time),
+            Err(error) => verdict.errors.push(error),
+        }
+        self.check_age(&mut verdict);
+        Ok(verdict)
+    }
+
+    /// Yields the wanted groups in order.
+    pub fn groups(&self) -> impl Stream<Item = Result<(&GroupRecord, Verdict), Error>> {
+        let check = async |group: &GroupRecord| {
+            let (id, read) = (group.group_id, Arc::clone(&self.source.read));
+            let extent = self.request.extent;
+            let checking = self.source.work(move |tenants| {
+                (tenants.archive).verify(id, extent, &tenants.heartbeats, &read)
+            });
+            let mut verdict = checking.await?;
+            if is_live(group) {
+                self.check_age(&mut verdict);
+            } else if verdict.is_empty && self.request.groups.is_empty() {
+                // A group can be deleted before its first base, and retention erases it later.
+                verdict.errors.retain(|it| !matches!(it, NoBase { .. }));
+            }
+            Ok(verdict)
+        };
+        stream::iter(&self.wanted)
+            .map(move |group| async move { Ok((group, check(group).await?)) })
+            .buffered(TOGETHER)
+    }
+}

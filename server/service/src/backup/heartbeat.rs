@@ -1,0 +1,73 @@
+//! This node's heartbeats in the bucket.
+
+use std::sync::Arc;
+
+use multiraft_engine::types::GroupId;
+use multiraft_server_backup::heartbeat::{Claim, Heartbeat, IDLE_INTERVALS};
+use multiraft_server_backup::name::HeartbeatName;
+use multiraft_server_backup::time::{Time, millis};
+use multiraft_server_cluster::internal::is_backed_up;
+use multiraft_server_cluster::is_directory;
+
+use super::{Job, Shipper, sleep_until_turn};
+
+/// The last heartbeat that has arrived.
+#[derive(Default)]
+pub(super) struct Sent {
+    slot: bool,
+    time: Time,
+    ends: Vec<(u32, (u64, i64, u64))>,
+}
+
+impl Shipper {
+    pub(super) fn claim(&self, claim: Claim) {
+        let mut claims = self.claims.lock();
+        let known = claims.entry(claim.group).or_insert(claim);
+        *known = claim.max(*known);
+    }
+
+    pub(super) async fn keep_beating(self: Arc<Self>) {
+        let interval = self.settings.interval;
+        loop {
+            sleep_until_turn(interval, interval / 2).await;
+            let idle = interval / 2 * (2 * IDLE_INTERVALS - 1);
+            self.beat(Time::now().minus(idle)).await;
+        }
+    }
+
+    /// Uploads a heartbeat, unless one after `since` has the same ends.
+    pub(super) async fn beat(self: &Arc<Self>, since: Time) {
+        if self.records.newest.borrow().is_none() {
+            return;
+        }
+        let mut sent = Arc::clone(&self.sent).lock_owned().await;
+        self.claim_records();
+        let is_kept = |group: u32| {
+            let catalog = self.node.gate.backend().catalog();
+            is_directory(group) || catalog.group(group).is_some_and(is_backed_up)
+        };
+        self.claims.lock().retain(|group, _| is_kept(*group));
+        let claims: Vec<Claim> = self.claims.lock().values().copied().collect();
+        let next = Sent {
+            slot: !sent.slot,
+            time: Time::now(),
+            ends: claims.iter().map(|it| (it.group, it.end())).collect(),
+        };
+        if sent.time > since && sent.ends == next.ends {
+            return;
+        }
+        let heartbeat = Heartbeat {
+            millis: next.time.0,
+            interval_millis: millis(self.settings.interval),
+            keep_millis: millis(self.settings.keep.0),
+            claims,
+        };
+        let (node, slot) = (self.node.about.node.get(), next.slot);
+        let put = self.work(move |_, archive| {
+            archive.put_heartbeat(HeartbeatName { node, slot }, &heartbeat)?;
+            *sent = next;
+            Ok(())
+        });
+        self.note_upkeep(GroupId(0), Job::Heartbeat, put.await.err().as_ref());
+    }
+}
