@@ -64,80 +64,43 @@ pub const KINDS: [&str; 14] = [
 
 /// Takes an event apart.
 pub fn describe(event: &Event) -> EventText {
-    let (kind, tone, fields) = match &event.event {
+    let (tone, fields) = match &event.event {
         Some(kind) => describe_kind(kind),
-        None => ("Unknown", Tone::Quiet, Vec::new()),
+        None => (Tone::Quiet, Vec::new()),
     };
     EventText {
         time: time_text(event.timestamp),
-        kind,
+        kind: event.event.as_ref().and_then(name_of).unwrap_or("Unknown"),
         tone,
         fields,
     }
 }
 
-type KindText = (&'static str, Tone, Vec<(&'static str, String)>);
+/// The entry of [`KINDS`] that is spelled like the variant.
+fn name_of(kind: &Kind) -> Option<&'static str> {
+    let text = format!("{kind:?}");
+    let (variant, _) = text.split_once('(')?;
+    KINDS
+        .into_iter()
+        .find(|name| name.eq_ignore_ascii_case(variant))
+}
 
-fn describe_kind(kind: &Kind) -> KindText {
+fn describe_kind(kind: &Kind) -> (Tone, Vec<(&'static str, String)>) {
     match kind {
-        Kind::MemberReady(e) => ("MemberReady", Tone::Good, of_node(e.group_id, e.node_id)),
-        Kind::LeaderUpdated(e) => (
-            "LeaderUpdated",
-            Tone::Notice,
-            leader_fields(e.group_id, e.term, e.leader),
-        ),
-        Kind::MembershipChanged(e) => (
-            "MembershipChanged",
-            Tone::Notice,
-            of_node(e.group_id, e.node_id),
-        ),
-        Kind::SendSnapshotStarted(e) => (
-            "SendSnapshotStarted",
-            Tone::Quiet,
-            with(e.group_id, e.index, "to", e.to),
-        ),
-        Kind::SendSnapshotCompleted(e) => (
-            "SendSnapshotCompleted",
-            Tone::Good,
-            with(e.group_id, e.index, "to", e.to),
-        ),
-        Kind::SendSnapshotAborted(e) => (
-            "SendSnapshotAborted",
-            Tone::Bad,
-            with(e.group_id, e.index, "to", e.to),
-        ),
-        Kind::SnapshotReceived(e) => (
-            "SnapshotReceived",
-            Tone::Good,
-            with(e.group_id, e.index, "from", e.from),
-        ),
-        Kind::SnapshotRecovered(e) => (
-            "SnapshotRecovered",
-            Tone::Good,
-            at_index(e.group_id, e.index),
-        ),
-        Kind::SnapshotCreated(e) => (
-            "SnapshotCreated",
-            Tone::Quiet,
-            at_index(e.group_id, e.index),
-        ),
-        Kind::SnapshotCompacted(e) => (
-            "SnapshotCompacted",
-            Tone::Quiet,
-            at_index(e.group_id, e.index),
-        ),
-        Kind::LogCompacted(e) => ("LogCompacted", Tone::Quiet, at_index(e.group_id, e.index)),
-        Kind::LogdbCompacted(e) => ("LogDBCompacted", Tone::Quiet, at_index(e.group_id, e.index)),
-        Kind::ConnectionEstablished(e) => (
-            "ConnectionEstablished",
-            Tone::Good,
-            connection_fields(e.info.as_ref()),
-        ),
-        Kind::ConnectionFailed(e) => (
-            "ConnectionFailed",
-            Tone::Bad,
-            connection_fields(e.info.as_ref()),
-        ),
+        Kind::MemberReady(e) => (Tone::Good, of_node(e.group_id, e.node_id)),
+        Kind::LeaderUpdated(e) => (Tone::Notice, leader_fields(e.group_id, e.term, e.leader)),
+        Kind::MembershipChanged(e) => (Tone::Notice, of_node(e.group_id, e.node_id)),
+        Kind::SendSnapshotStarted(e) => (Tone::Quiet, with(e.group_id, e.index, "to", e.to)),
+        Kind::SendSnapshotCompleted(e) => (Tone::Good, with(e.group_id, e.index, "to", e.to)),
+        Kind::SendSnapshotAborted(e) => (Tone::Bad, with(e.group_id, e.index, "to", e.to)),
+        Kind::SnapshotReceived(e) => (Tone::Good, with(e.group_id, e.index, "from", e.from)),
+        Kind::SnapshotRecovered(e) => (Tone::Good, at_index(e.group_id, e.index)),
+        Kind::SnapshotCreated(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
+        Kind::SnapshotCompacted(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
+        Kind::LogCompacted(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
+        Kind::LogdbCompacted(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
+        Kind::ConnectionEstablished(e) => (Tone::Good, connection_fields(e.info.as_ref())),
+        Kind::ConnectionFailed(e) => (Tone::Bad, connection_fields(e.info.as_ref())),
     }
 }
 

@@ -187,17 +187,9 @@ fn number_or_none(number: u64) -> String {
 /// An unknown role, of a newer node, as its number.
 pub(super) fn role_text(group: &GroupStatus) -> String {
     match Role::try_from(group.role) {
-        Ok(Role::Unknown) => "unknown",
-        Ok(Role::Leader) => "leader",
-        Ok(Role::Follower) => "follower",
-        Ok(Role::Candidate) => "candidate",
-        Ok(Role::PreCandidate) => "pre-candidate",
-        Ok(Role::Learner) => "learner",
-        Ok(Role::Witness) => "witness",
-        Ok(Role::Joining) => "joining",
-        Err(_) => return group.role.to_string(),
+        Ok(role) => role.as_str_name().to_ascii_lowercase().replace('_', "-"),
+        Err(_) => group.role.to_string(),
     }
-    .to_owned()
 }
 
 /// Live bytes of the node's log, its size, and the group that keeps the oldest segment from being given
