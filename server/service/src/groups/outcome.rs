@@ -19,12 +19,13 @@ pub trait Answer: prost::Message + Sized {
     fn header(&mut self) -> &mut Option<ResponseHeader>;
 }
 
+/// Implements [`Answer`] for each type, with the response that it comes from and its value.
 macro_rules! answers {
-    ($($kind:ident: $answer:ty,)*) => {$(
+    ($($answer:ty: $response:pat => $value:expr,)*) => {$(
         impl Answer for $answer {
             fn take(response: Response) -> Result<Self, Box<Response>> {
                 match response {
-                    Response::$kind(answer) => Ok(answer),
+                    $response => Ok($value),
                     other => Err(Box::new(other)),
                 }
             }
@@ -37,32 +38,21 @@ macro_rules! answers {
 }
 
 answers! {
-    Put: PutResponse,
-    DeleteRange: DeleteRangeResponse,
-    Txn: TxnResponse,
-    Compact: CompactionResponse,
-    LeaseGrant: LeaseGrantResponse,
-    LeaseRevoke: LeaseRevokeResponse,
-    LeaseRenew: LeaseKeepAliveResponse,
-    Alarm: AlarmResponse,
+    PutResponse: Response::Put(answer) => answer,
+    DeleteRangeResponse: Response::DeleteRange(answer) => answer,
+    TxnResponse: Response::Txn(answer) => answer,
+    CompactionResponse: Response::Compact(answer) => answer,
+    LeaseGrantResponse: Response::LeaseGrant(answer) => answer,
+    LeaseRevokeResponse: Response::LeaseRevoke(answer) => answer,
+    LeaseKeepAliveResponse: Response::LeaseRenew(answer) => answer,
+    AlarmResponse: Response::Alarm(answer) => answer,
 }
 
 /// Of changes of users and roles nothing is told but when they were.
 macro_rules! auth_answers {
-    ($($answer:ty,)*) => {$(
-        impl Answer for $answer {
-            fn take(response: Response) -> Result<Self, Box<Response>> {
-                match response {
-                    Response::Auth(header) => Ok(Self { header: Some(header) }),
-                    other => Err(Box::new(other)),
-                }
-            }
-
-            fn header(&mut self) -> &mut Option<ResponseHeader> {
-                &mut self.header
-            }
-        }
-    )*};
+    ($($answer:ty,)*) => {
+        answers! { $($answer: Response::Auth(header) => Self { header: Some(header) },)* }
+    };
 }
 
 auth_answers! {
