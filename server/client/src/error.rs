@@ -108,4 +108,7 @@ pub enum Warning {
     #[doc(hidden)]
     #[error("{0}")]
     Import(String),
+    #[doc(hidden)]
+    #[error("warning: {0}")]
+    Export(&'static str),
 }

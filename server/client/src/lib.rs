@@ -14,6 +14,8 @@ pub mod cluster;
 mod dial;
 mod error;
 pub mod event;
+#[doc(hidden)]
+pub mod export;
 mod failover;
 mod group_ref;
 pub mod groups;

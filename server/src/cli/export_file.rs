@@ -19,7 +19,7 @@ fn directory(path: &Path) -> &Path {
 
 /// A file under another name until it is whole: nobody else's, so that two copies to one place do not mix. It has all that
 /// the group has, passwords' hashes too, so nobody else may read it. Where it does not become whole it goes.
-fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
+pub(super) fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
     let mut prefix = path.file_name().map(OsString::from).unwrap_or_default();
     prefix.push(".");
     let partial = tempfile::Builder::new()

@@ -17,6 +17,7 @@ use multiraft_proto::admin::{
 };
 use multiraft_proto::etcdserverpb::SnapshotResponse;
 use multiraft_proto::node::GroupConfig;
+use multiraft_server_client::export::UNCONFIRMED;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -26,10 +27,7 @@ use crate::operations::lifecycle::{BootstrapMode, Refusals};
 use crate::operations::{OnRefusal, Operations};
 
 /// In the metadata of an export: the replica has the alarm CORRUPT. An operator may need its data all the same.
-pub const CORRUPT_EXPORT: &str = "multiraft-corrupt";
-/// In the metadata of an export's request: the caller accepts a state that no quorum has confirmed. In the response: it gets one.
-#[doc(hidden)]
-pub const UNCONFIRMED_EXPORT: &str = "multiraft-unconfirmed";
+pub const CORRUPT_EXPORT: &str = multiraft_server_client::export::CORRUPT;
 
 /// The service on a running node.
 pub struct AdminService(pub(crate) Arc<Operations>);
@@ -150,10 +148,10 @@ impl Admin for AdminService {
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<Self::ExportStream> {
         let group = convert::group_id(request.get_ref().group_id)?;
-        let may_be_stale = request.metadata().contains_key(UNCONFIRMED_EXPORT);
+        let may_be_stale = request.metadata().contains_key(UNCONFIRMED);
         let export = self.0.export(group, may_be_stale).await?;
         let mut response = Response::new(export.parts);
-        let stale = (!export.is_confirmed).then_some(UNCONFIRMED_EXPORT);
+        let stale = (!export.is_confirmed).then_some(UNCONFIRMED);
         let corrupt = export.is_corrupt.then_some(CORRUPT_EXPORT);
         for mark in stale.into_iter().chain(corrupt) {
             response.metadata_mut().insert(mark, 1_u32.into());

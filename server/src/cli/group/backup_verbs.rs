@@ -10,26 +10,21 @@ use clap::Args;
 use indicatif::HumanBytes;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::check::MAX_REQUEST_BYTES;
-use multiraft_proto::admin::{Backup, ExportRequest, ImportOptions, ImportResponse};
+use multiraft_proto::admin::{Backup, ImportOptions, ImportResponse};
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
 use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::export::{self, ExportError};
 use multiraft_server_client::groups::{add, name_group, new_id};
 use multiraft_server_client::import::follow::{Follower, Leases, Target};
 use multiraft_server_client::import::{Importer, Source};
-use multiraft_server_client::{Client, Error, Failover, GroupRef, Options};
-use multiraft_server_service::api::admin::{CORRUPT_EXPORT, UNCONFIRMED_EXPORT};
-use tokio::io::{AsyncWriteExt, BufWriter};
-use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Status};
+use multiraft_server_client::{Client, Error, GroupRef, Options};
+use tonic::Code;
 
-use crate::cli::export_file::Destination;
+use crate::cli::export_file::{Destination, partial_file};
 use crate::cli::output::{print_answer, print_note};
 use crate::cli::{ExportArgs, Failure, ImportArgs, escape, print_line};
 use crate::stop::StopSignals;
-
-/// A snapshot ends with its SHA-256.
-const HASH_BYTES: usize = 32;
 
 pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
     let backup = export_file(&args).await?;
@@ -42,90 +37,16 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
     print_answer("export", args.connection.json, &backup, &text)
 }
 
-/// Writes the file from the first endpoint that delivers a whole snapshot.
+/// Writes the file, which gets its name only when it is whole.
 pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
-    Destination::of(args).check_absent()?;
-    let mut failover = Failover::new(&args.connection.options());
-    loop {
-        let (client, group_id) = failover.connect_to_replica(&args.group).await?;
-        match export_from(&client, group_id, args).await {
-            Ok(backup) => return Ok(backup),
-            Err(ExportError::Call(error)) => failover.skip(error)?,
-            Err(ExportError::Local(failure)) => return Err(failure),
-        }
+    let destination = Destination::of(args);
+    destination.check_absent()?;
+    let create = || partial_file(&args.file);
+    match export::export(&args.group, &args.connection.options(), create).await {
+        Ok((backup, partial)) => destination.finish(partial).await.map(|()| backup),
+        Err(ExportError::Call(error)) => Err(error.into()),
+        Err(ExportError::File(source)) => Err(Failure::file(&args.file, source)),
     }
-}
-
-/// Another endpoint can make up for a failed call, but not for a failure on this host.
-#[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-enum ExportError {
-    Call(#[from] Error),
-    Local(#[from] Failure),
-}
-
-async fn export_from(
-    client: &Client,
-    group_id: u32,
-    args: &ExportArgs,
-) -> Result<Backup, ExportError> {
-    let at_target = |source| Failure::file(&args.file, source);
-    let mut admin = client.admin();
-    let mut request = Request::new(ExportRequest { group_id });
-    request
-        .metadata_mut()
-        .insert(UNCONFIRMED_EXPORT, MetadataValue::from_static("1"));
-    let mut doubts = vec![
-        (
-            CORRUPT_EXPORT,
-            "this replica has the alarm CORRUPT, and its data may be wrong",
-        ),
-        (
-            UNCONFIRMED_EXPORT,
-            "this replica has no leader, and may lack acknowledged writes",
-        ),
-    ];
-    let export = async {
-        let response = admin.export(request).await?;
-        doubts.retain(|(mark, _)| response.metadata().contains_key(*mark));
-        Ok(response)
-    };
-    let mut parts = client.answer("export", export).await?;
-    for (_, what) in doubts {
-        if args.connection.endpoint.len() > 1 {
-            let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
-            return Err(client.failure("export", Status::unavailable(advice)).into());
-        }
-        eprintln!("warning: {what}");
-    }
-    let (file, partial) = Destination::of(args).begin()?;
-    let mut file = BufWriter::new(file);
-    // The node reads the whole group before it sends the first part, and that may take minutes.
-    let first = parts.message().await;
-    let mut next = first.map_err(|status| client.failure("export", status))?;
-    let mut backup = Backup::default();
-    while let Some(part) = next {
-        let written = file.write_all(&part.blob).await;
-        written.map_err(at_target)?;
-        backup.revision = part.header.map_or(0, |header| header.revision);
-        if part.remaining_bytes == 0 && part.blob.len() == HASH_BYTES {
-            backup.sha256 = part.blob.to_vec();
-        } else {
-            backup.bytes += part.blob.len() as u64;
-        }
-        next = client.next("export", &mut parts).await?;
-    }
-    if backup.sha256.is_empty() {
-        let status = Status::unavailable("the node ended the copy too early: try again");
-        return Err(client.failure("export", status).into());
-    }
-    let durable = async {
-        file.flush().await?;
-        file.get_ref().sync_all().await
-    };
-    durable.await.map_err(at_target)?;
-    Destination::of(args).finish(partial).await?;
-    Ok(backup)
 }
 
 /// The flags of `group import` that [`ImportArgs`] cannot gain without breaking its users.

@@ -1,0 +1,112 @@
+//! The copy of a group into a file, as a snapshot of an etcd. This module is no part of the public API.
+
+use std::io;
+
+use multiraft_proto::admin::{Backup, ExportRequest};
+use multiraft_proto::etcdserverpb::SnapshotResponse;
+use tokio::fs::File;
+use tokio::io::{AsyncWriteExt, BufWriter};
+use tonic::{Request, Status, Streaming};
+
+use crate::{Client, Error, Failover, GroupRef, Options, Warning};
+
+/// In the metadata of a response: the replica has the alarm CORRUPT.
+pub const CORRUPT: &str = "multiraft-corrupt";
+/// In the metadata of a request: the caller accepts a state that no quorum has confirmed. In the response: it gets one.
+pub const UNCONFIRMED: &str = "multiraft-unconfirmed";
+/// A snapshot ends with its SHA-256.
+const HASH_BYTES: usize = 32;
+
+/// Another endpoint can make up for a failed call, but not for a failure on this host.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub enum ExportError {
+    Call(#[from] Error),
+    File(#[from] io::Error),
+}
+
+/// Writes a durable file from the first endpoint that delivers a whole snapshot.
+///
+/// `create` returns a new file and its guard for each attempt. The guard of a failed attempt is dropped.
+pub async fn export<G>(
+    group: &GroupRef,
+    options: &Options,
+    create: impl Fn() -> io::Result<(File, G)>,
+) -> Result<(Backup, G), ExportError> {
+    let mut failover = Failover::new(options);
+    loop {
+        let (client, group_id) = failover.connect_to_replica(group).await?;
+        let attempt = async {
+            let parts = open(&client, group_id, options).await?;
+            let (file, guard) = create()?;
+            Ok((copy(&client, parts, file).await?, guard))
+        };
+        match attempt.await {
+            Err(ExportError::Call(error)) => failover.skip(error)?,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Accepts a doubtful replica only if its node is the only endpoint.
+async fn open(
+    client: &Client,
+    group_id: u32,
+    options: &Options,
+) -> Result<Streaming<SnapshotResponse>, Error> {
+    let mut request = Request::new(ExportRequest { group_id });
+    request.metadata_mut().insert(UNCONFIRMED, 1.into());
+    let mut doubts = vec![
+        (
+            CORRUPT,
+            "this replica has the alarm CORRUPT, and its data may be wrong",
+        ),
+        (
+            UNCONFIRMED,
+            "this replica has no leader, and may lack acknowledged writes",
+        ),
+    ];
+    let export = async {
+        let response = client.admin().export(request).await?;
+        doubts.retain(|(mark, _)| response.metadata().contains_key(*mark));
+        Ok(response)
+    };
+    let parts = client.answer("export", export).await?;
+    for (_, what) in doubts {
+        if options.endpoints.len() > 1 {
+            let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
+            return Err(client.failure("export", Status::unavailable(advice)));
+        }
+        options.warn(Warning::Export(what));
+    }
+    Ok(parts)
+}
+
+async fn copy(
+    client: &Client,
+    mut parts: Streaming<SnapshotResponse>,
+    file: File,
+) -> Result<Backup, ExportError> {
+    let mut file = BufWriter::new(file);
+    // The node reads the whole group before it sends the first part, and that may take minutes.
+    let first = parts.message().await;
+    let mut next = first.map_err(|status| client.failure("export", status))?;
+    let mut backup = Backup::default();
+    while let Some(part) = next {
+        file.write_all(&part.blob).await?;
+        backup.revision = part.header.map_or(0, |header| header.revision);
+        if part.remaining_bytes == 0 && part.blob.len() == HASH_BYTES {
+            backup.sha256 = part.blob.to_vec();
+        } else {
+            backup.bytes += part.blob.len() as u64;
+        }
+        next = client.next("export", &mut parts).await?;
+    }
+    if backup.sha256.is_empty() {
+        let status = Status::unavailable("the node ended the copy too early: try again");
+        return Err(client.failure("export", status).into());
+    }
+    file.flush().await?;
+    file.get_ref().sync_all().await?;
+    Ok(backup)
+}
