@@ -46,6 +46,11 @@ pub enum Error {
 }
 
 impl Error {
+    pub(crate) fn no_endpoint() -> Self {
+        let message = "--endpoint is empty".to_owned();
+        Self::Usage { message }
+    }
+
     /// The code of the node's response, if there was one.
     pub fn code(&self) -> Option<Code> {
         match self {

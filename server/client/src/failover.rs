@@ -42,9 +42,7 @@ impl Failover {
                 Err(failure) => self.record(failure),
             }
         }
-        let last = self.failures.pop().unwrap_or(Error::Usage {
-            message: "--endpoint is empty".to_owned(),
-        });
+        let last = self.failures.pop().unwrap_or_else(Error::no_endpoint);
         for failure in self.failures.drain(..) {
             self.options.warn(Warning::Skipped(failure));
         }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Warning;
+use crate::{Error, Warning};
 
 /// How to reach nodes. The default has no endpoints and no credentials, and drops warnings.
 #[derive(Clone, Default)]
@@ -31,6 +31,10 @@ impl Options {
             on_warning: None,
             ..self.clone()
         }
+    }
+
+    pub(crate) fn first_endpoint(&self) -> Result<&String, Error> {
+        self.endpoints.first().ok_or_else(Error::no_endpoint)
     }
 
     pub(crate) fn warn(&self, warning: Warning) {

@@ -2,10 +2,12 @@
 
 pub mod follow;
 mod importer;
+mod new_group;
 mod source;
 pub mod takeover;
 
 pub use importer::{Importer, Parts, data_part};
+pub use new_group::NewGroup;
 pub use source::Source;
 
 fn refused(message: String) -> crate::Error {

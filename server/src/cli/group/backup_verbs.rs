@@ -3,23 +3,15 @@
 mod input;
 
 use std::fmt::Write as _;
-use std::io::{self, Write as _};
 use std::sync::Arc;
 
 use clap::Args;
 use indicatif::HumanBytes;
-use multiraft_engine::types::GroupId;
 use multiraft_kv::check::MAX_REQUEST_BYTES;
 use multiraft_proto::admin::{Backup, ImportOptions, ImportResponse};
-use multiraft_proto::node::MemberConfig;
-use multiraft_proto::node::member_config::Role;
-use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::export::{self, ExportError};
-use multiraft_server_client::groups::{add, name_group, new_id};
 use multiraft_server_client::import::follow::{Follower, Leases, Target};
-use multiraft_server_client::import::{Importer, Source};
-use multiraft_server_client::{Client, Error, GroupRef, Options};
-use tonic::Code;
+use multiraft_server_client::import::{Importer, NewGroup, Source};
 
 use crate::cli::export_file::{Destination, partial_file};
 use crate::cli::output::{print_answer, print_note};
@@ -92,7 +84,7 @@ pub(in crate::cli) async fn import(
     bump: BumpArgs,
     announce: Announce,
 ) -> Result<(), Failure> {
-    let imported = Box::pin(import_and_follow(args, bump.amount()?, announce)).await; // it is large
+    let imported = import_and_follow(args, bump.amount()?, announce).await;
     imported.map_err(Failure::loud)
 }
 
@@ -111,76 +103,30 @@ async fn import_and_follow(
     bump_revision: u64,
     announce: Announce,
 ) -> Result<(), Failure> {
-    let [first, others @ ..] = args.connection.endpoint.as_slice() else {
-        return Err(Failure::usage("--endpoint is empty"));
-    };
-    let client = Client::connect(first, &args.connection.options())
-        .await?
-        .for_work();
+    let new = NewGroup::connect(args.group.clone(), args.connection.options()).await?;
     let source = args.source.source()?;
-    let group_id = new_id(&client, &args.group, &args.connection.options()).await?;
-    let options = ImportOptions {
-        name: match &args.group {
-            GroupRef::Name(name) => name.clone(),
-            GroupRef::Id(_) => String::new(),
-        },
-        bump_revision,
-        ..ImportOptions::default()
+    let fill = async |importer: Importer, group_id, mut options: ImportOptions| {
+        options.bump_revision = bump_revision;
+        upload(&importer, group_id, options, &args, &source).await
     };
-    let importer = Importer::at(client.clone()).await?;
-    let response = upload(&importer, group_id, options, &args, &source).await?;
-    let revision = response.backup.as_ref().map_or(0, |backup| backup.revision);
-    // From here on the leases of the group would end by themselves.
-    let target = Target {
-        group: GroupRef::Id(GroupId(group_id)),
-        options: args.connection.options(),
-        user: args.source.from_user.clone(),
-    };
-    let leases = args.follow.then(|| Leases::keep(target.clone()));
-    if let GroupRef::Name(name) = &args.group {
-        let named = name_group(&client, group_id, "", name).await;
-        if named.is_err() {
-            writeln!(
-                io::stderr(),
-                "group {group_id} has the state, perhaps without its name: `multiraft group rename {group_id} {name}` gives \
-                 it the name, another import would make a second group"
-            )?;
-        }
-        named?;
-    }
     let from = match &args.file {
         Some(path) => input::name(path).display().to_string(),
         None => args.source.from.join(","),
     };
-    let text = format!(
-        "group {} runs at {first} with the state of {from}",
-        args.group
-    );
-    // The nodes join, and the group follows, also when nobody reads this.
-    let told = announce(&args, &text, &response);
-    let mut missing = others.to_vec();
-    let joining = join_all(&args, &client, group_id, &mut missing);
-    match leases {
-        None => joining.await,
-        Some(leases) => {
-            // The etcd does not wait with forgetting its history until all nodes have the group.
-            let following = follow(&args, target, source, leases, revision);
-            let joining = async {
-                joining.await;
-                std::future::pending::<()>().await;
-            };
-            tokio::select! {
-                followed = following => followed?,
-                () = joining => {}
-            }
+    let (group, first) = (&args.group, new.client.endpoint());
+    let text = format!("group {group} runs at {first} with the state of {from}");
+    let on_started = |response: &ImportResponse| announce(&args, &text, response);
+    // The nodes join, and the group follows, also when nobody reads the output.
+    let on_joined = |node_id| {
+        if !args.connection.json {
+            print_line(&format!("node {node_id} is in group {group}")).ok();
         }
-    }
-    // The next command finds the group through any node.
-    if let Ok(Some(directory)) = Directory::find("import", &args.connection.options()).await {
-        directory.wait_until_listed(&args.group).await;
-    }
-    check_members(&args.group, first, others, &missing)?;
-    told
+    };
+    let user = args.source.from_user.clone();
+    let following =
+        async |target, leases, from| follow(&args, target, source.clone(), leases, from).await;
+    let following = args.follow.then_some((user, following));
+    Box::pin(new.run(fill, on_started, on_joined, following)).await // it is large
 }
 
 /// Follows the etcd until a signal comes. A second signal gives up.
@@ -256,61 +202,6 @@ fn warn_of_oversized(response: &ImportResponse) {
         keys.join(", ")
     );
     print_note(&text);
-}
-
-/// Has the nodes at the endpoints in `missing` join a group of which `member` is one. Takes those out that have done so.
-async fn join_all(args: &ImportArgs, member: &Client, group_id: u32, missing: &mut Vec<String>) {
-    for endpoint in missing.clone() {
-        match join_at_last(member, group_id, &endpoint, &args.connection.options()).await {
-            Ok(new) => {
-                missing.retain(|missing| *missing != endpoint);
-                if !args.connection.json {
-                    let text = format!("node {} is in group {}", new.node_id, args.group);
-                    print_line(&text).ok(); // the others join also when nobody reads this
-                }
-            }
-            Err(error) => Failure::from(error).report(),
-        }
-    }
-}
-
-/// However long it takes to send the group there.
-async fn join_at_last(
-    member: &Client,
-    group_id: u32,
-    endpoint: &str,
-    options: &Options,
-) -> Result<MemberConfig, Error> {
-    loop {
-        match add(member, group_id, endpoint, None, Role::Member, options).await {
-            // The node goes on catching up, and asks to be called again.
-            Err(error) if error.code() == Some(Code::DeadlineExceeded) => {}
-            joined => return joined,
-        }
-    }
-}
-
-/// Says it if a group has fewer nodes than it was to have, or a single one.
-fn check_members(
-    group: &GroupRef,
-    first: &str,
-    others: &[String],
-    missing: &[String],
-) -> Result<(), Failure> {
-    let add = format!("`multiraft group add {group} --new HOST:PORT --endpoint {first}`");
-    if !missing.is_empty() {
-        let missing = missing.join(", ");
-        return Err(Failure::Refused {
-            what: "import",
-            message: format!("group {group} runs, but not at {missing} yet: {add} adds a node"),
-        });
-    }
-    if others.is_empty() {
-        let text =
-            format!("group {group} is on one node alone, and lost with it: {add} adds another one");
-        print_note(&text);
-    }
-    Ok(())
 }
 
 pub(in crate::cli) fn hex(bytes: &[u8]) -> String {

@@ -1,0 +1,143 @@
+//! The import of a new group: it starts at the first endpoint, gets its name, and the other endpoints join it.
+
+use multiraft_proto::admin::{ImportOptions, ImportResponse};
+use multiraft_proto::node::member_config::Role;
+use tonic::Code;
+
+use super::follow::{Leases, Target};
+use super::{Importer, refused};
+use crate::cluster::Directory;
+use crate::groups::{add, name_group, new_id};
+use crate::{Client, Error, GroupRef, Options, Warning};
+
+/// A name and a password, if the etcd needs them.
+type User = Option<(String, String)>;
+
+/// A group that is to be imported.
+pub struct NewGroup {
+    /// The first endpoint.
+    pub client: Client,
+    group: GroupRef,
+    options: Options,
+}
+
+impl NewGroup {
+    pub async fn connect(group: GroupRef, options: Options) -> Result<Self, Error> {
+        let first = options.first_endpoint()?;
+        let client = Client::connect(first, &options).await?.for_work();
+        Ok(Self {
+            client,
+            group,
+            options,
+        })
+    }
+
+    /// Takes all steps. `fill` uploads the snapshot. The nodes join also if `on_started` fails.
+    ///
+    /// `follow` has the etcd's user, and the procedure that follows the etcd from a revision.
+    pub async fn run<E: From<Error>, F: Future<Output = Result<ImportResponse, E>>>(
+        &self,
+        fill: impl FnOnce(Importer, u32, ImportOptions) -> F,
+        on_started: impl FnOnce(&ImportResponse) -> Result<(), E>,
+        on_joined: impl FnMut(u32),
+        follow: Option<(User, impl AsyncFnOnce(Target, Leases, i64) -> Result<(), E>)>,
+    ) -> Result<(), E> {
+        let group_id = new_id(&self.client, &self.group, &self.options).await?;
+        let mut options = ImportOptions::default();
+        if let GroupRef::Name(name) = &self.group {
+            options.name.clone_from(name);
+        }
+        let response = fill(Importer::at(self.client.clone()).await?, group_id, options).await?;
+        let revision = response.backup.as_ref().map_or(0, |backup| backup.revision);
+        let following = follow.map(|(user, follow)| {
+            let (group, options) = (group_id.into(), self.options.clone());
+            let target = Target {
+                group,
+                options,
+                user,
+            };
+            // From here on the leases of the group would end by themselves.
+            let leases = Leases::keep(target.clone());
+            follow(target, leases, revision)
+        });
+        if let GroupRef::Name(name) = &self.group
+            && let Err(error) = name_group(&self.client, group_id, "", name).await
+        {
+            self.options.warn(Warning::Import(format!(
+                "group {group_id} has the state, perhaps without its name: `multiraft group rename {group_id} {name}` gives \
+                 it the name, another import would make a second group"
+            )));
+            return Err(error.into());
+        }
+        let told = on_started(&response);
+        self.spread(group_id, on_joined, following).await.and(told)
+    }
+
+    /// Has the other endpoints join. With `following`, the joins run beside it and end with it.
+    async fn spread<E: From<Error>>(
+        &self,
+        group_id: u32,
+        mut on_joined: impl FnMut(u32),
+        following: Option<impl Future<Output = Result<(), E>>>,
+    ) -> Result<(), E> {
+        let others = &self.options.endpoints[1..];
+        let mut missing = others.to_vec();
+        let is_following = following.is_some();
+        let joining = async {
+            for endpoint in others {
+                match self.join(group_id, endpoint).await {
+                    Ok(node_id) => {
+                        missing.retain(|missing| missing != endpoint);
+                        on_joined(node_id);
+                    }
+                    Err(error) => self.options.warn(Warning::Failed(error)),
+                }
+            }
+            if is_following {
+                std::future::pending::<()>().await;
+            }
+        };
+        match following {
+            None => joining.await,
+            // The etcd does not wait with forgetting its history until all nodes have the group.
+            Some(following) => tokio::select! {
+                followed = following => followed?,
+                () = joining => {}
+            },
+        }
+        // The next command finds the group through any node.
+        if let Ok(Some(directory)) = Directory::find("import", &self.options).await {
+            directory.wait_until_listed(&self.group).await;
+        }
+        Ok(self.check_members(&missing)?)
+    }
+
+    /// Returns the node's id, however long it takes to send the group there.
+    async fn join(&self, group_id: u32, endpoint: &str) -> Result<u32, Error> {
+        let (client, options) = (&self.client, &self.options);
+        loop {
+            match add(client, group_id, endpoint, None, Role::Member, options).await {
+                // The node goes on catching up, and asks to be called again.
+                Err(error) if error.code() == Some(Code::DeadlineExceeded) => {}
+                joined => return Ok(joined?.node_id),
+            }
+        }
+    }
+
+    /// Fails if the group has fewer nodes than it was to have. A single node causes a warning.
+    fn check_members(&self, missing: &[String]) -> Result<(), Error> {
+        let (group, first) = (&self.group, self.client.endpoint());
+        let add = format!("`multiraft group add {group} --new HOST:PORT --endpoint {first}`");
+        if !missing.is_empty() {
+            let missing = missing.join(", ");
+            let text = format!("group {group} runs, but not at {missing} yet: {add} adds a node");
+            return Err(refused(text));
+        }
+        if self.options.endpoints.len() == 1 {
+            self.options.warn(Warning::Import(format!(
+                "group {group} is on one node alone, and lost with it: {add} adds another one"
+            )));
+        }
+        Ok(())
+    }
+}
