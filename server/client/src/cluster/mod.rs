@@ -2,12 +2,15 @@
 //!
 //! Each call and each procedure can be repeated after a failure.
 
+mod census;
 mod directory;
 mod enrol;
 mod recover;
 mod routes;
 mod wait;
 
+#[doc(hidden)]
+pub use census::all_statuses;
 pub use directory::Directory;
 pub(crate) use enrol::enrol_together;
 pub use enrol::{adopt_for_join, init};

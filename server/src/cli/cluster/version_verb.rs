@@ -3,68 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::admin::StatusResponse;
-use multiraft_server_client::Client;
-use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::groups::Invitation;
+use multiraft_server_client::cluster::all_statuses;
 use serde_json::json;
 
 use crate::cli::status_table::table;
 use crate::cli::{ConnectionArgs, Failure, escape, print_line};
 
-/// Asks all nodes of the directory, or without one the endpoints and their peers. The exit code is 1 if one does not answer.
+/// The exit code is 1 if a node does not answer.
 pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
-    let mut open: Vec<_> = args
-        .endpoint
-        .iter()
-        .map(|endpoint| (0, endpoint.clone()))
-        .collect();
-    let (mut nodes, mut silent) = (BTreeMap::new(), BTreeSet::new());
-    if let Some(directory) = Directory::if_any("cluster version", &args.options()).await {
-        open.clear();
-        silent.extend(directory.peers().iter().map(|peer| peer.node_id));
-        nodes.extend(
-            directory
-                .statuses(&[])
-                .await?
-                .into_iter()
-                .map(|node| (node.node_id, node)),
-        );
-    }
-    while !open.is_empty() {
-        let (id, endpoint) = open.remove(0);
-        if nodes.contains_key(&id) {
-            continue;
-        }
-        match async {
-            Client::connect_named(&endpoint, &args.options())
-                .await?
-                .status(&[])
-                .await
-        }
-        .await
-        {
-            Ok(node) if nodes.contains_key(&node.node_id) => {}
-            Ok(node) => {
-                silent.extend(node.peers.iter().map(|peer| peer.node_id));
-                let reached = node
-                    .peers
-                    .iter()
-                    .filter(|peer| !peer.api_address.is_empty());
-                open.extend(reached.map(|peer| (peer.node_id, peer.api_address.clone())));
-                nodes.insert(node.node_id, node);
-            }
-            Err(failure) if nodes.is_empty() && open.is_empty() => return Err(failure.into()),
-            Err(failure) => Failure::from(failure).report(),
-        }
-    }
-    let is_unstarted = |id| {
-        Invitation::of(id).is_some()
-            && nodes
-                .values()
-                .flat_map(|node| &node.peers)
-                .all(|peer| peer.node_id != id || peer.api_address.is_empty())
-    };
-    silent.retain(|id| !nodes.contains_key(id) && !is_unstarted(*id));
+    let (nodes, silent) = all_statuses("cluster version", &args.options()).await?;
     show(&nodes, args)?;
     if silent.is_empty() {
         return Ok(());

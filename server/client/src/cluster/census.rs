@@ -1,0 +1,55 @@
+//! The status of every node of a cluster, with or without a directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft_proto::admin::StatusResponse;
+
+use super::Directory;
+use crate::groups::Invitation;
+use crate::{Client, Error, Options, Warning};
+
+/// Asks all nodes of the directory, or without one the endpoints and their peers. Also returns the ids of the silent nodes.
+pub async fn all_statuses(
+    what: &'static str,
+    options: &Options,
+) -> Result<(BTreeMap<u32, StatusResponse>, BTreeSet<u32>), Error> {
+    let (mut nodes, mut silent, mut open) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    if let Some(directory) = Directory::if_any(what, options).await {
+        silent.extend(directory.peers().iter().map(|peer| peer.node_id));
+        let statuses = directory.statuses(&[]).await?;
+        nodes.extend(statuses.into_iter().map(|node| (node.node_id, node)));
+    } else {
+        open.extend(options.endpoints.iter().map(|given| (0, given.clone())));
+    }
+    while !open.is_empty() {
+        let (id, endpoint) = open.remove(0);
+        if nodes.contains_key(&id) {
+            continue;
+        }
+        let ask = async {
+            let client = Client::connect_named(&endpoint, options).await?;
+            client.status(&[]).await
+        };
+        match ask.await {
+            Ok(node) if nodes.contains_key(&node.node_id) => {}
+            Ok(node) => {
+                for peer in &node.peers {
+                    silent.insert(peer.node_id);
+                    if !peer.api_address.is_empty() {
+                        open.push((peer.node_id, peer.api_address.clone()));
+                    }
+                }
+                nodes.insert(node.node_id, node);
+            }
+            Err(failure) if nodes.is_empty() && open.is_empty() => return Err(failure),
+            Err(failure) => options.warn(Warning::Failed(failure)),
+        }
+    }
+    let is_unstarted = |id| {
+        let mut peers = nodes.values().flat_map(|node| &node.peers);
+        Invitation::of(id).is_some()
+            && peers.all(|peer| peer.node_id != id || peer.api_address.is_empty())
+    };
+    silent.retain(|id| !nodes.contains_key(id) && !is_unstarted(*id));
+    Ok((nodes, silent))
+}
