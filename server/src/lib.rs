@@ -10,6 +10,7 @@ pub mod cli;
 mod compat;
 pub mod dev;
 mod drop_in;
+mod key_client;
 mod log_files;
 pub mod log_repair;
 pub mod log_tool;

@@ -18,7 +18,6 @@ use multiraft_server_service::config::DEFAULT_GROUP;
 
 use super::group::backup_verbs::{self, BumpArgs, hex};
 use super::group::{member_verbs, recover_verb, upkeep_verbs};
-use super::kv::key_client::may_name_group;
 use super::kv::kv_verbs;
 use super::node::node_args::Decommission;
 use super::node::node_verbs;
@@ -30,6 +29,7 @@ use super::{
     JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs, ReplicaArgs,
     RoleName, SourceArgs, TransferArgs, escape, json_line, print_line, printable, status_verbs,
 };
+use crate::key_client::may_name_group;
 
 /// The aliases. [`with_aliases`](super::tree::with_aliases) hides them.
 #[derive(Debug, Subcommand)]

@@ -1,6 +1,5 @@
 //! `multiraft kv`.
 
-pub(super) mod key_client;
 pub(super) mod kv_args;
 pub(super) mod kv_verbs;
 mod txn_verb;

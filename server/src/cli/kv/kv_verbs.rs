@@ -14,12 +14,12 @@ use multiraft_proto::mvccpb::KeyValue;
 use multiraft_proto::mvccpb::event::EventType;
 use tokio_stream::StreamExt;
 
-use super::key_client::{KeyClient, revision_request};
 use crate::cli::output::{print_answer, print_value};
 use crate::cli::{
     DelArgs, Failure, GetArgs, KeyArgs, KeyCompactArgs, KeyWatchArgs, PutArgs, escape, json_line,
     print_line,
 };
+use crate::key_client::{KeyClient, revision_request};
 
 /// The longest value read from standard input: more than any node takes, so that the node says what its
 /// limit is.
@@ -85,7 +85,7 @@ pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
         Some(value) => bytes_of(value),
         None => read_value()?,
     };
-    let mut keys = KeyClient::connect(&args.keys).await?;
+    let mut keys = connect(&args.keys).await?;
     let request = PutRequest {
         key,
         value,
@@ -147,12 +147,12 @@ pub(in crate::cli) async fn read(
     keys: &KeyArgs,
     request: RangeRequest,
 ) -> Result<RangeResponse, Failure> {
-    Ok(KeyClient::connect(keys).await?.read(what, request).await?)
+    Ok(connect(keys).await?.read(what, request).await?)
 }
 
 pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
     let (key, range_end) = del_range(bytes_of(args.key), args.end.map(bytes_of), args.prefix);
-    let mut keys = KeyClient::connect(&args.keys).await?;
+    let mut keys = connect(&args.keys).await?;
     let request = DeleteRangeRequest {
         key,
         range_end,
@@ -199,7 +199,7 @@ fn print_lines(lines: impl Iterator<Item = String>) -> Result<(), Failure> {
 /// Prints changes until the node ends the stream, or the history that is asked for is gone.
 pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     let (key, range_end) = range_of(args.key, args.end, args.prefix);
-    let mut keys = KeyClient::connect(&args.keys).await?;
+    let mut keys = connect(&args.keys).await?;
     let create = WatchCreateRequest {
         key,
         range_end,
@@ -248,7 +248,7 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
 
 /// Forgets history; without a revision, all that is no longer so.
 pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
-    let mut keys = KeyClient::connect(&args.keys).await?;
+    let mut keys = connect(&args.keys).await?;
     let revision = if let Some(revision) = args.revision {
         revision
     } else {
@@ -262,6 +262,10 @@ pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
     let answer = keys.write("compact", request, KvClient::compact).await?;
     let text = format!("the history begins with revision {revision}");
     print_answer("compact", args.keys.connection.json, &answer, &text)
+}
+
+pub(super) async fn connect(keys: &KeyArgs) -> Result<KeyClient<'_>, Failure> {
+    Ok(KeyClient::connect(&keys.group, keys.user.as_ref(), &keys.connection.options()).await?)
 }
 
 #[cfg(test)]

@@ -9,8 +9,7 @@ use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
 };
 
-use super::key_client::KeyClient;
-use super::kv_verbs::key_and_value;
+use super::kv_verbs::{connect, key_and_value};
 use crate::cli::output::{json_line, print_line};
 use crate::cli::{Failure, TxnArgs};
 
@@ -92,7 +91,7 @@ pub(super) fn parse_request(text: &str) -> Result<RequestOp, String> {
 }
 
 pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
-    let mut keys = KeyClient::connect(&args.keys).await?;
+    let mut keys = connect(&args.keys).await?;
     let request = TxnRequest {
         compare: args.compares,
         success: args.success,

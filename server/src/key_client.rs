@@ -11,17 +11,15 @@ use bytes::Bytes;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use multiraft_server_client::{Channel, Client, Error, Failover, GroupRef};
+use multiraft_server_client::{Channel, Client, Error, Failover, GroupRef, Options};
 use multiraft_server_service::config::{DEFAULT_GROUP, GROUP_DOMAIN};
 use multiraft_server_service::error::{BackendError, ELSEWHERE};
 use multiraft_server_service::groups::route::Routes;
 use tonic::transport::Uri;
 use tonic::{Code, Request, Response, Status};
 
-use crate::cli::KeyArgs;
-
 /// A connection to one group, through one endpoint at a time.
-pub(super) struct KeyClient<'a> {
+pub(crate) struct KeyClient<'a> {
     /// The current endpoint.
     pub client: Client,
     failover: Failover,
@@ -31,16 +29,20 @@ pub(super) struct KeyClient<'a> {
 
 impl<'a> KeyClient<'a> {
     /// Connects and authenticates.
-    pub async fn connect(args: &'a KeyArgs) -> Result<Self, Error> {
-        if args.group.is_unspecified() {
-            check_one_group(&args.connection.endpoint)?;
+    pub async fn connect(
+        group: &GroupRef,
+        user: Option<&'a (String, String)>,
+        options: &Options,
+    ) -> Result<Self, Error> {
+        if group.is_unspecified() {
+            check_one_group(&options.endpoints)?;
         }
-        let mut failover = Failover::new(&args.connection.options());
+        let mut failover = Failover::new(options);
         let mut keys = Self {
             client: failover.connect().await?,
             failover,
-            group: args.group.clone(),
-            user: args.user.as_ref(),
+            group: group.clone(),
+            user,
         };
         if let Err(failure) = keys.log_in().await {
             keys.fail_over(failure).await?;
@@ -151,7 +153,7 @@ impl<'a> KeyClient<'a> {
 }
 
 /// The cheapest linearizable read. Its response header has the group's revision.
-pub(super) fn revision_request() -> RangeRequest {
+pub(crate) fn revision_request() -> RangeRequest {
     RangeRequest {
         key: Bytes::from_static(b"\0"),
         count_only: true,
@@ -196,7 +198,7 @@ fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
 }
 
 /// Whether an endpoint has a host name that can be below a group domain.
-pub(in crate::cli) fn may_name_group(endpoint: &str) -> bool {
+pub(crate) fn may_name_group(endpoint: &str) -> bool {
     host(endpoint).is_some_and(|host| {
         host.contains('.') && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
     })
