@@ -8,6 +8,7 @@
 //! Two authorities, so that nobody who signs for clients can let a node in. Each certificate has its key beside it. No key or
 //! certificate is ever written over, and only its owner can read it.
 
+pub(crate) mod credentials;
 pub(crate) mod ignore;
 mod revoke;
 pub(crate) mod tenant;

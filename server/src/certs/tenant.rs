@@ -62,7 +62,7 @@ impl OwnAuthority {
 /// The cluster's authority for clients.
 pub(crate) struct ClusterAuthority {
     authority: Authority,
-    dir: PathBuf,
+    pub dir: PathBuf,
 }
 
 impl ClusterAuthority {

@@ -1,9 +1,4 @@
 //! `group credentials`: the client certificates of a group's tenant.
-//!
-//! ```text
-//! check the authority ─▶ sign ─▶ stage the files ─▶ raise the generation ─▶ publish the files ─▶ revoke older generations
-//! ```
-//! In this order no failure leaves a tenant without a valid certificate: the former ones end only after the new one is delivered.
 
 mod destination;
 mod formats;
@@ -11,27 +6,20 @@ mod formats;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint, value_parser};
-use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::policy::Retention;
-use multiraft_proto::cluster::{GroupRecord, Policy, TenantAuthority, UpdateGroupRequest};
-use multiraft_proto::etcdserverpb::RangeRequest;
-use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::{Client, Error, GroupRef};
+use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
 use serde_json::json;
 
 use self::destination::{Existing, Staged};
 use self::formats::{Bundle, Format};
-use crate::certs::AUTHORITY_DAYS;
-use crate::certs::tenant::{ClusterAuthority, KeyAndCertificate, OwnAuthority};
+use crate::certs::credentials::{Request, Signed, Signer};
+use crate::certs::tenant::ClusterAuthority;
 use crate::cli::output::{print_line, print_note};
 use crate::cli::parsers::{Address, parse_address, parse_dns_label, parse_file_name};
 use crate::cli::record_text::{group_title, print_warnings};
 use crate::cli::{ConnectionArgs, Failure};
-
-const WHAT: &str = "credentials";
-/// The validity of a certificate from the cluster's authority.
-const DAYS: u16 = 365;
 
 /// The arguments of `multiraft group credentials`.
 #[derive(Debug, Args)]
@@ -114,13 +102,6 @@ pub(crate) struct CredentialsArgs {
     connection: ConnectionArgs,
 }
 
-/// What signs a tenant's certificate.
-enum Signer {
-    Cluster(Box<ClusterAuthority>),
-    /// A new authority of the tenant. The file has the CA of the nodes.
-    Own(PathBuf),
-}
-
 impl CredentialsArgs {
     fn has_own_authority(&self) -> bool {
         self.own_authority || self.format == Some(Format::Kamaji)
@@ -180,52 +161,31 @@ impl CredentialsArgs {
 
 pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
     let urls = args.urls()?;
-    let signer = args.signer()?;
-    let directory = Directory::connect(WHAT, &args.connection.options()).await?;
-    let (group, cluster_id) = directory.group(&args.group).await?;
-    if matches!(group.state(), State::Deleted | State::Purged) {
-        return Err(refused(format!("{} is deleted", group_title(&group))));
-    }
-    let policy = group.policy.unwrap_or_default();
-    let generation = policy
-        .credential_generation
-        .saturating_add((args.rotate || args.has_own_authority()).into());
+    let request = Request {
+        group: args.group.clone(),
+        options: args.connection.options(),
+        is_rotating: args.rotate,
+        revokes_older: args.revoke_older,
+        common_name: args.common_name.clone(),
+        days: args.days,
+        on_warnings: print_warnings,
+    };
     let (mut files, mut text) = (Vec::new(), Vec::new());
-    if let Some(signer) = signer {
-        match &signer {
-            Signer::Cluster(authority) => authority.check_cluster(cluster_id)?,
-            Signer::Own(_) => warn_of_settings(&group, &args),
-        }
-        let (staged, own_key) =
-            prepare(signer, &directory, &group, (generation, urls), &args).await?;
-        if let Some(public_key) = own_key {
-            if args.revoke_older {
-                // The group may have no room for another authority.
-                let present = policy.credential_generation;
-                raise(&directory, &group, present, present).await?;
-            }
-            record_authority(
-                &directory,
-                &group,
-                TenantAuthority {
-                    generation,
-                    public_key,
-                },
-            )
-            .await?;
-        } else if args.rotate {
-            raise(&directory, &group, generation, 0).await?;
-        }
+    let publish = |staged: Staged, group: &GroupRecord, generation| {
+        let (title, usage) = (group_title(group), staged.usage());
         text.push(format!(
-            "{}: credentials of generation {generation}{}",
-            group_title(&group),
-            staged.usage()
+            "{title}: credentials of generation {generation}{usage}"
         ));
         files = staged.publish().map_err(Failure::loud)?;
-    }
-    let mut oldest = policy.oldest_credential_generation;
+        Ok(())
+    };
+    let stage = |group: &GroupRecord, signed| stage(group, signed, urls, &args);
+    let (group, generation) = request.run(args.signer()?, stage, publish).await?;
+    let mut oldest = group
+        .policy
+        .unwrap_or_default()
+        .oldest_credential_generation;
     if args.revoke_older {
-        raise(&directory, &group, generation, generation).await?;
         oldest = generation;
         text.push(match generation {
             0 => format!(
@@ -270,45 +230,16 @@ fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
     }
 }
 
-/// All that can fail before the cluster is changed. Also returns the public key of a new authority.
-async fn prepare(
-    signer: Signer,
-    directory: &Directory,
+/// Renders the credentials for their destination.
+fn stage(
     group: &GroupRecord,
-    (generation, urls): (u32, Vec<String>),
+    signed: Signed,
+    urls: Vec<String>,
     args: &CredentialsArgs,
-) -> Result<(Staged, Option<Vec<u8>>), Failure> {
-    let common_name = args
-        .common_name
-        .clone()
-        .unwrap_or(format!("tenant-{}", group.tenant_id));
-    let cluster = directory.survey.cluster.unwrap_or_default();
-    let tenant = multiraft_server_backup::tenants::tenant_of(group, cluster.directory_id);
-    let (client, ca, own) = match signer {
-        Signer::Own(ca) => {
-            let own = OwnAuthority::generate(tenant, generation)?;
-            (
-                own.sign(&common_name, args.days.unwrap_or(AUTHORITY_DAYS))?,
-                ca,
-                Some(own),
-            )
-        }
-        Signer::Cluster(authority) => {
-            let sign = |generation| {
-                authority.sign(&common_name, tenant, generation, args.days.unwrap_or(DAYS))
-            };
-            let present = group.policy.unwrap_or_default().credential_generation;
-            check_trusted(&sign(present)?, directory.client().endpoint(), args).await?;
-            // The tenant verifies the nodes as this command has done.
-            let ca = args
-                .connection
-                .cacert
-                .clone()
-                .unwrap_or_else(|| authority.certificate_file());
-            (sign(generation)?, ca, None)
-        }
-    };
-    let own_key = own.as_ref().map(OwnAuthority::public_key);
+) -> Result<Staged, Failure> {
+    if args.has_own_authority() {
+        warn_of_settings(group, args);
+    }
     let name = Some(group.name.clone())
         .filter(|name| !name.is_empty())
         .unwrap_or(format!("g{}", group.group_id));
@@ -317,18 +248,14 @@ async fn prepare(
         .clone()
         .unwrap_or_else(|| Path::new("credentials").join(&name));
     let bundle = Bundle {
-        ca: destination::read_certificates(&ca)?,
-        client,
-        authority: own.map(|own| own.files),
+        ca: destination::read_certificates(&signed.ca)?,
+        client: signed.client,
+        authority: signed.own.map(|own| own.files),
         urls,
         name: args.cluster_name.clone().unwrap_or(name),
         namespace: args.namespace.clone(),
     };
-    Ok((stage(&bundle, &out, args)?, own_key))
-}
-
-fn stage(bundle: &Bundle, out: &Path, args: &CredentialsArgs) -> Result<Staged, Failure> {
-    let rendered = args.format.unwrap_or_default().render(bundle, out);
+    let rendered = args.format.unwrap_or_default().render(&bundle, &out);
     if args.is_to_stdout() {
         return Ok(if args.connection.json {
             Staged::json(&rendered)
@@ -341,99 +268,5 @@ fn stage(bundle: &Bundle, out: &Path, args: &CredentialsArgs) -> Result<Staged, 
     } else {
         Existing::Refuse
     };
-    Staged::files(rendered, out, existing)
-}
-
-/// Two clusters often have the same id, so only a connection shows that the nodes trust the authority.
-async fn check_trusted(
-    client: &KeyAndCertificate,
-    endpoint: &str,
-    args: &CredentialsArgs,
-) -> Result<(), Failure> {
-    if args.connection.cacert.is_none() && !endpoint.starts_with("https://") {
-        print_note(
-            "warning: the endpoint has no TLS; the credentials work only at nodes with --cert-file and --trusted-ca-file",
-        );
-        return Ok(());
-    }
-    let (certificate, key) = (
-        destination::scratch(&client.certificate)?,
-        destination::scratch(&client.key)?,
-    );
-    let mut options = args.connection.options();
-    (options.identity, options.token) =
-        (Some((certificate.to_path_buf(), key.to_path_buf())), None);
-    let tried = async {
-        let tenant = Client::connect(endpoint, &options).await?;
-        let range = RangeRequest {
-            key: vec![0].into(),
-            serializable: true,
-            count_only: true,
-            ..RangeRequest::default()
-        };
-        tenant
-            .answer(WHAT, tenant.kv().range(tenant.request(range)))
-            .await
-    };
-    match tried.await {
-        // Any response of the node comes after a handshake that has succeeded.
-        Err(Error::Status { status, .. }) if std::error::Error::source(&status).is_none() => Ok(()),
-        Err(failure) => Err(refused(format!(
-            "a certificate from {} was not accepted, and nothing was changed: is it the authority of the nodes' --trusted-ca-file? \
-             ({failure})",
-            args.dir.display()
-        ))),
-        Ok(_) => Ok(()),
-    }
-}
-
-async fn record_authority(
-    directory: &Directory,
-    group: &GroupRecord,
-    authority: TenantAuthority,
-) -> Result<(), Failure> {
-    let request = UpdateGroupRequest {
-        group: group.group_id.to_string(),
-        authority: Some(authority.clone()),
-        ..UpdateGroupRequest::default()
-    };
-    let changed = directory.update_group(request).await?;
-    // An older node ignores the field, and reports success.
-    if !changed
-        .groups
-        .iter()
-        .any(|group| group.authorities.contains(&authority))
-    {
-        return Err(refused(
-            "the cluster has not recorded the tenant's authority: upgrade all its nodes".to_owned(),
-        ));
-    }
-    print_warnings(&changed.warnings);
-    Ok(())
-}
-
-async fn raise(
-    directory: &Directory,
-    group: &GroupRecord,
-    newest: u32,
-    oldest: u32,
-) -> Result<(), Failure> {
-    let request = UpdateGroupRequest {
-        group: group.group_id.to_string(),
-        policy: Some(Policy {
-            credential_generation: newest,
-            oldest_credential_generation: oldest,
-            ..Policy::default()
-        }),
-        ..UpdateGroupRequest::default()
-    };
-    print_warnings(&directory.update_group(request).await?.warnings);
-    Ok(())
-}
-
-fn refused(message: String) -> Failure {
-    Failure::Refused {
-        what: WHAT,
-        message,
-    }
+    Staged::files(rendered, &out, existing)
 }

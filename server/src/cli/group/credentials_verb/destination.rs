@@ -1,15 +1,15 @@
 //! The delivery of credentials in two steps. Only renaming or printing is left for the second one.
 
 use std::fs::{DirBuilder, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use tempfile::{NamedTempFile, TempPath};
+use tempfile::TempPath;
 
 use super::formats::{Rendered, yaml};
-use super::refused;
+use crate::certs::credentials::{private_file, refused};
 use crate::certs::ignore::{SECRETS_FILE, ignore_if_secret};
 use crate::cli::{Failure, print_line};
 
@@ -78,7 +78,7 @@ impl Staged {
             let parent = path.parent().unwrap_or(dir);
             let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
             let staged = made
-                .and_then(|()| stage(parent, &text))
+                .and_then(|()| private_file(parent, &text))
                 .map_err(at(parent))?;
             lines.push(format!("  {}", path.display()));
             files.push((staged, path));
@@ -119,20 +119,6 @@ impl Staged {
             .map(|path| path.display().to_string())
             .collect())
     }
-}
-
-/// A temporary file has the mode 0600.
-fn stage(dir: &Path, text: &str) -> io::Result<TempPath> {
-    let mut file = NamedTempFile::new_in(dir)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
-    Ok(file.into_temp_path())
-}
-
-/// A file that is deleted with its path.
-pub(super) fn scratch(text: &str) -> Result<TempPath, Failure> {
-    let dir = std::env::temp_dir();
-    stage(&dir, text).map_err(at(&dir))
 }
 
 /// The certificates of a PEM file. A key in the same file must not reach the tenant.

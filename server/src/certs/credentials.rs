@@ -1,0 +1,230 @@
+//! The procedure that issues and revokes the credentials of a tenant. It parses no command line and prints nothing.
+//!
+//! ```text
+//! check the authority ─▶ sign ─▶ stage the files ─▶ raise the generation ─▶ publish the files ─▶ revoke older generations
+//! ```
+//! In this order no failure leaves a tenant without a valid certificate: the former ones end only after the new one is delivered.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::{GroupRecord, Policy, TenantAuthority, UpdateGroupRequest};
+use multiraft_proto::etcdserverpb::RangeRequest;
+use multiraft_server_backup::tenants::tenant_of;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::group_title;
+use multiraft_server_client::{Client, Error, GroupRef, Options};
+use tempfile::{NamedTempFile, TempPath};
+
+use super::AUTHORITY_DAYS;
+use super::tenant::{ClusterAuthority, KeyAndCertificate, OwnAuthority};
+use crate::cli::Failure;
+
+const WHAT: &str = "credentials";
+/// The validity of a certificate from the cluster's authority.
+const DAYS: u16 = 365;
+
+/// What signs a tenant's certificate.
+pub(crate) enum Signer {
+    Cluster(Box<ClusterAuthority>),
+    /// A new authority of the tenant. The file has the CA of the nodes.
+    Own(PathBuf),
+}
+
+/// A change of a tenant's credentials.
+pub(crate) struct Request {
+    pub group: GroupRef,
+    pub options: Options,
+    pub is_rotating: bool,
+    pub revokes_older: bool,
+    pub common_name: Option<String>,
+    pub days: Option<u16>,
+    pub on_warnings: fn(&[String]),
+}
+
+/// A tenant's certificate, the file with the CA of the nodes, and the new authority if there is one.
+pub(crate) struct Signed {
+    pub client: KeyAndCertificate,
+    pub ca: PathBuf,
+    pub own: Option<OwnAuthority>,
+}
+
+impl Request {
+    /// Returns the group's former record and the newest generation. Without a signer, no certificate is issued.
+    ///
+    /// `stage` does the part of the delivery that is likely to fail. It runs before the cluster is changed.
+    pub async fn run<S>(
+        &self,
+        signer: Option<Signer>,
+        stage: impl FnOnce(&GroupRecord, Signed) -> Result<S, Failure>,
+        publish: impl FnOnce(S, &GroupRecord, u32) -> Result<(), Failure>,
+    ) -> Result<(GroupRecord, u32), Failure> {
+        let directory = Directory::connect(WHAT, &self.options).await?;
+        let (group, cluster_id) = directory.group(&self.group).await?;
+        if matches!(group.state(), State::Deleted | State::Purged) {
+            return Err(refused(format!("{} is deleted", group_title(&group))));
+        }
+        let present = group.policy.unwrap_or_default().credential_generation;
+        let is_next = self.is_rotating || matches!(signer, Some(Signer::Own(_)));
+        let generation = present.saturating_add(is_next.into());
+        if let Some(signer) = signer {
+            if let Signer::Cluster(authority) = &signer {
+                authority.check_cluster(cluster_id)?;
+            }
+            let issued = self.sign(signer, &directory, &group, generation).await?;
+            let own_key = issued.own.as_ref().map(OwnAuthority::public_key);
+            let staged = stage(&group, issued)?;
+            if let Some(public_key) = own_key {
+                if self.revokes_older {
+                    // The group may have no room for another authority.
+                    self.raise(&directory, &group, present, present).await?;
+                }
+                let authority = TenantAuthority {
+                    generation,
+                    public_key,
+                };
+                self.record_authority(&directory, &group, authority).await?;
+            } else if self.is_rotating {
+                self.raise(&directory, &group, generation, 0).await?;
+            }
+            publish(staged, &group, generation)?;
+        }
+        if self.revokes_older {
+            self.raise(&directory, &group, generation, generation)
+                .await?;
+        }
+        Ok((group, generation))
+    }
+
+    async fn sign(
+        &self,
+        signer: Signer,
+        directory: &Directory,
+        group: &GroupRecord,
+        generation: u32,
+    ) -> Result<Signed, Failure> {
+        let default_name = format!("tenant-{}", group.tenant_id);
+        let name = self.common_name.as_ref().unwrap_or(&default_name);
+        let cluster = directory.survey.cluster.unwrap_or_default();
+        let tenant = tenant_of(group, cluster.directory_id);
+        let (client, ca, own) = match signer {
+            Signer::Own(ca) => {
+                let own = OwnAuthority::generate(tenant, generation)?;
+                let client = own.sign(name, self.days.unwrap_or(AUTHORITY_DAYS))?;
+                (client, ca, Some(own))
+            }
+            Signer::Cluster(authority) => {
+                let days = self.days.unwrap_or(DAYS);
+                let sign = |generation| authority.sign(name, tenant, generation, days);
+                let probe = sign(group.policy.unwrap_or_default().credential_generation)?;
+                let endpoint = directory.client().endpoint();
+                self.check_trusted(&probe, endpoint, &authority.dir).await?;
+                // The tenant verifies the nodes as this client has done.
+                let ca = self.options.cacert.clone();
+                let ca = ca.unwrap_or_else(|| authority.certificate_file());
+                (sign(generation)?, ca, None)
+            }
+        };
+        Ok(Signed { client, ca, own })
+    }
+
+    /// Two clusters often have the same id, so only a connection shows that the nodes trust the authority in `dir`.
+    async fn check_trusted(
+        &self,
+        client: &KeyAndCertificate,
+        endpoint: &str,
+        dir: &Path,
+    ) -> Result<(), Failure> {
+        if self.options.cacert.is_none() && !endpoint.starts_with("https://") {
+            let text = "the endpoint has no TLS; the credentials work only at nodes with --cert-file and --trusted-ca-file";
+            (self.on_warnings)(&[text.to_owned()]);
+            return Ok(());
+        }
+        let temp = std::env::temp_dir();
+        let scratch = |text| private_file(&temp, text).map_err(|error| Failure::file(&temp, error));
+        let (certificate, key) = (scratch(&client.certificate)?, scratch(&client.key)?);
+        let mut options = self.options.clone();
+        options.identity = Some((certificate.to_path_buf(), key.to_path_buf()));
+        options.token = None;
+        let tried = async {
+            let tenant = Client::connect(endpoint, &options).await?;
+            let range = tenant.request(RangeRequest {
+                key: vec![0].into(),
+                serializable: true,
+                count_only: true,
+                ..RangeRequest::default()
+            });
+            tenant.answer(WHAT, tenant.kv().range(range)).await
+        };
+        match tried.await {
+            // Any response of the node comes after a handshake that has succeeded.
+            Err(Error::Status { status, .. }) if std::error::Error::source(&status).is_none() => {
+                Ok(())
+            }
+            Err(failure) => Err(refused(format!(
+                "a certificate from {} was not accepted, and nothing was changed: is it the authority of the nodes' --trusted-ca-file? \
+                 ({failure})",
+                dir.display()
+            ))),
+            Ok(_) => Ok(()),
+        }
+    }
+
+    async fn record_authority(
+        &self,
+        directory: &Directory,
+        group: &GroupRecord,
+        authority: TenantAuthority,
+    ) -> Result<(), Failure> {
+        let request = UpdateGroupRequest {
+            group: group.group_id.to_string(),
+            authority: Some(authority.clone()),
+            ..UpdateGroupRequest::default()
+        };
+        let changed = directory.update_group(request).await?;
+        // An older node ignores the field, and reports success.
+        let mut recorded = changed.groups.iter().flat_map(|group| &group.authorities);
+        if !recorded.any(|recorded| *recorded == authority) {
+            let text = "the cluster has not recorded the tenant's authority: upgrade all its nodes";
+            return Err(refused(text.to_owned()));
+        }
+        (self.on_warnings)(&changed.warnings);
+        Ok(())
+    }
+
+    async fn raise(
+        &self,
+        directory: &Directory,
+        group: &GroupRecord,
+        newest: u32,
+        oldest: u32,
+    ) -> Result<(), Failure> {
+        let request = UpdateGroupRequest {
+            group: group.group_id.to_string(),
+            policy: Some(Policy {
+                credential_generation: newest,
+                oldest_credential_generation: oldest,
+                ..Policy::default()
+            }),
+            ..UpdateGroupRequest::default()
+        };
+        (self.on_warnings)(&directory.update_group(request).await?.warnings);
+        Ok(())
+    }
+}
+
+/// A durable file with the mode 0600, which is deleted with its path.
+pub(crate) fn private_file(dir: &Path, text: &str) -> io::Result<TempPath> {
+    let mut file = NamedTempFile::new_in(dir)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    Ok(file.into_temp_path())
+}
+
+pub(crate) fn refused(message: String) -> Failure {
+    Failure::Refused {
+        what: WHAT,
+        message,
+    }
+}
