@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, Policy, TenantAuthority, UpdateGroupRequest};
-use multiraft_proto::etcdserverpb::RangeRequest;
 use multiraft_server_backup::tenants::tenant_of;
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::group_title;
@@ -20,6 +19,7 @@ use tempfile::{NamedTempFile, TempPath};
 use super::AUTHORITY_DAYS;
 use super::tenant::{ClusterAuthority, KeyAndCertificate, OwnAuthority};
 use crate::cli::Failure;
+use crate::key_client::revision_request;
 
 const WHAT: &str = "credentials";
 /// The validity of a certificate from the cluster's authority.
@@ -149,12 +149,8 @@ impl Request {
         options.token = None;
         let tried = async {
             let tenant = Client::connect(endpoint, &options).await?;
-            let range = tenant.request(RangeRequest {
-                key: vec![0].into(),
-                serializable: true,
-                count_only: true,
-                ..RangeRequest::default()
-            });
+            let mut range = tenant.request(revision_request());
+            range.get_mut().serializable = true;
             tenant.answer(WHAT, tenant.kv().range(range)).await
         };
         match tried.await {

@@ -17,9 +17,7 @@ pub struct Logging {
 impl Logging {
     /// Takes the level of these arguments.
     pub fn set_level(&self, args: &LoggingArgs) -> Result<(), Failure> {
-        let filter = args
-            .filter(self.audit)
-            .map_err(|message| Failure::Usage { message })?;
+        let filter = args.filter(self.audit).map_err(Failure::usage)?;
         self.filter
             .reload(filter)
             .map_err(|error| Failure::node("--log-level", error))
@@ -32,10 +30,7 @@ impl Logging {
 /// # Errors
 /// A level that does not exist.
 pub fn start_logging(args: &LoggingArgs, audit: LevelFilter) -> Result<Logging, Failure> {
-    let (layer, filter) = reload::Layer::new(
-        args.filter(audit)
-            .map_err(|message| Failure::Usage { message })?,
-    );
+    let (layer, filter) = reload::Layer::new(args.filter(audit).map_err(Failure::usage)?);
     let subscriber = Registry::default().with(layer);
     let lines = fmt::layer()
         // A message that cannot be written is lost. Were that told on standard error too: 1. the disk is full that

@@ -15,16 +15,12 @@ use crate::{Client, Error, Options, Warning};
 /// The endpoints fill in the request's `host` and add to its `raft_addresses`.
 pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptResponse, Error> {
     let what = "cluster init";
-    let [first, others @ ..] = options.endpoints.as_slice() else {
-        return Err(Error::Usage {
-            message: "--endpoint is empty".to_owned(),
-        });
-    };
+    let first = options.first_endpoint()?;
     let founder = Client::connect(first, options).await?;
     let founder_id = founder.status(&[]).await?.node_id;
     request.host = host_of(first);
     let mut directories = Vec::new();
-    for endpoint in others {
+    for endpoint in &options.endpoints[1..] {
         let other = Client::connect(endpoint, options).await?;
         let status = other.status(&[]).await?;
         if status.node_id != founder_id {

@@ -64,10 +64,7 @@ fn read_value() -> Result<Bytes, Failure> {
     }
     let mut value = Vec::new();
     let read = input.take(INPUT_BYTES + 1).read_to_end(&mut value);
-    read.map_err(|source| Failure::File {
-        path: "standard input".into(),
-        source,
-    })?;
+    read.map_err(|source| Failure::file("standard input".as_ref(), source))?;
     if value.len() as u64 > INPUT_BYTES {
         return Err(Failure::usage("put: the value is longer than 64 MiB"));
     }
