@@ -134,7 +134,7 @@ impl Archive {
         })
     }
 
-    pub(crate) fn put_message(&self, name: impl Name, message: &impl Message) -> Result<(), Error> {
+    pub fn put_message(&self, name: impl Name, message: &impl Message) -> Result<(), Error> {
         let bytes = message.encode_to_vec();
         self.put(name, &Header::default(), 0, &|out| out.write_all(&bytes))
             .map(drop)

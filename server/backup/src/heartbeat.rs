@@ -66,14 +66,9 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub fn add(&mut self, mut heartbeat: Heartbeat) {
-        for claim in std::mem::take(&mut heartbeat.claims) {
-            let known = self.claims.entry(claim.group).or_insert(claim);
-            *known = claim.max(*known);
-        }
-        if self.last() < Some(Time(heartbeat.millis)) {
-            self.newest = Some(heartbeat);
-        }
+    pub fn note(&mut self, claim: Claim) {
+        let known = self.claims.entry(claim.group).or_insert(claim);
+        *known = claim.max(*known);
     }
 
     /// The cluster's last sign of life.
@@ -113,17 +108,16 @@ impl Archive {
     pub fn heartbeats(&self) -> Result<Heartbeats, Error> {
         let mut all = Heartbeats::default();
         for object in self.list::<HeartbeatName>(HEARTBEATS, None)? {
-            match self.message(&object) {
-                Ok(heartbeat) => all.add(heartbeat),
+            let mut heartbeat: Heartbeat = match self.message(&object) {
                 // The node may be overwriting it, and its other slot is whole.
-                Err(error) if error.is_unreadable() => {}
-                Err(error) => return Err(error),
+                Err(error) if error.is_unreadable() => continue,
+                read => read?,
+            };
+            heartbeat.claims.drain(..).for_each(|claim| all.note(claim));
+            if all.last() < Some(Time(heartbeat.millis)) {
+                all.newest = Some(heartbeat);
             }
         }
         Ok(all)
-    }
-
-    pub fn put_heartbeat(&self, name: HeartbeatName, heartbeat: &Heartbeat) -> Result<(), Error> {
-        self.put_message(name, heartbeat)
     }
 }

@@ -20,40 +20,25 @@
 //! All calls outside `procedures` block, and belong on threads that may do so.
 
 #![forbid(unsafe_code)]
+#![doc(hidden)]
 
-#[doc(hidden)]
 pub mod archive;
-#[doc(hidden)]
 pub mod bucket;
 mod error;
-#[doc(hidden)]
 pub mod heartbeat;
-#[doc(hidden)]
 pub mod keys;
-#[doc(hidden)]
 pub mod marks;
-#[doc(hidden)]
 pub mod name;
-#[doc(hidden)]
 pub mod object;
-#[doc(hidden)]
 pub mod plan;
-#[doc(hidden)]
 pub mod point;
-#[doc(hidden)]
 pub mod procedures;
-#[doc(hidden)]
 pub mod restore;
-#[doc(hidden)]
 pub mod retention;
-#[doc(hidden)]
 pub mod ship;
-#[doc(hidden)]
 pub mod tenants;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod time;
 
-#[doc(hidden)]
 pub use error::Error;

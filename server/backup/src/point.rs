@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 
 use crate::Error;
-use crate::name::Listed;
+use crate::name::{Listed, Timeline};
 use crate::plan::{Moment, Plan, Point};
 use crate::restore::Snapshot;
 use crate::tenants::Tenants;
@@ -33,13 +33,8 @@ pub struct Choice {
 
 impl Choice {
     pub fn text(&self) -> String {
-        let Plan {
-            timeline, moment, ..
-        } = self.plan;
-        format!(
-            "{moment} of group {}, timeline {}",
-            timeline.group, timeline.number
-        )
+        let (moment, Timeline { group, number }) = (self.plan.moment, self.plan.timeline);
+        format!("{moment} of group {group}, timeline {number}")
     }
 }
 

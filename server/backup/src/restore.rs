@@ -50,8 +50,6 @@ pub struct Verdict {
     pub newest: Option<Moment>,
     /// The time up to which the bucket has all changes.
     pub complete: Option<Time>,
-    /// The group has no object at all.
-    pub is_empty: bool,
     pub key_ids: BTreeSet<u64>,
     pub errors: Vec<Error>,
 }
@@ -175,10 +173,7 @@ impl Archive {
         heartbeats: &Heartbeats,
         progress: &AtomicU64,
     ) -> Verdict {
-        let mut verdict = Verdict {
-            is_empty: objects.is_empty(),
-            ..Verdict::default()
-        };
+        let mut verdict = Verdict::default();
         match (self.plan(group, objects, Point::Newest), extent) {
             (Ok(plan), Extent::Newest) => self.verify_plan(&plan, &mut verdict, progress),
             (planned, _) => verdict.errors.extend(planned.err()),

@@ -83,12 +83,12 @@ impl Tenants {
     }
 
     /// All groups of a tenant, the newest last.
-    pub fn of(&self, tenant: (u64, u32)) -> Option<&[GroupRecord]> {
-        self.by_tenant.get(&tenant).map(Vec::as_slice)
+    pub fn of(&self, tenant: (u64, u32)) -> &[GroupRecord] {
+        self.by_tenant.get(&tenant).map_or(&[], Vec::as_slice)
     }
 
-    pub fn has_objects(&self, lineage: &[GroupRecord]) -> Result<bool, Error> {
-        let stored = self.archive.groups()?;
+    pub fn has_objects(&self, tenant: (u64, u32)) -> Result<bool, Error> {
+        let (stored, lineage) = (self.archive.groups()?, self.of(tenant));
         Ok(lineage.iter().any(|it| stored.contains(&it.group_id)))
     }
 
@@ -115,8 +115,10 @@ impl Tenants {
 
     /// All groups that the tenant of this one has had, the newest last.
     pub fn lineage<'a>(&'a self, group: &'a GroupRecord) -> &'a [GroupRecord] {
-        let known = self.of(tenant_of(group, self.archive.directory));
-        known.unwrap_or(std::slice::from_ref(group))
+        match self.of(tenant_of(group, self.archive.directory)) {
+            [] => std::slice::from_ref(group),
+            known => known,
+        }
     }
 
     /// The groups in the copy at this place, or in the nearest one that can be read.

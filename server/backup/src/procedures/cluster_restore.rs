@@ -8,7 +8,6 @@ use multiraft_server_client::import::Importer;
 use multiraft_server_client::import::takeover::{Takeover, Target, usable_nodes};
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, Options};
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::former_ids;
@@ -48,8 +47,6 @@ pub struct Restore {
     /// The cluster's directory id, and its groups before the restore.
     own: u64,
     present: Vec<GroupRecord>,
-    /// The importer of each failed attempt.
-    failures: Mutex<Vec<u32>>,
     /// Held while a group has a scratch file.
     transfers: Semaphore,
 }
@@ -80,7 +77,6 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
         wanted,
         own,
         present,
-        failures: Mutex::default(),
         transfers: Semaphore::new(TOGETHER),
     })
 }
@@ -102,9 +98,9 @@ impl Restore {
             Some(_) => return Ok(Outcome::Exists),
             None => {}
         }
-        let lineage = source.tenants.lineage(group).to_vec();
+        let lineage = source.tenants.lineage(group);
         if lineage.iter().all(|it| it.state() == State::Purged)
-            && !source.work(move |it| it.has_objects(&lineage)).await?
+            && !source.work(move |it| it.has_objects(tenant)).await?
         {
             return Ok(Outcome::Erased);
         }
@@ -112,17 +108,15 @@ impl Restore {
             target: Target::Absent(self.record(group).await?),
             is_forced: false,
         };
-        let mut attempts = 1..ATTEMPTS;
-        loop {
+        for turn in turn..turn + ATTEMPTS - 1 {
             match self.attempt(group, &takeover, turn).await? {
-                Err((node, failure)) if attempts.next().is_some() => {
-                    self.failures.lock().push(node);
-                    let title = group_title(group);
-                    source.warn(&format!("{title} is tried again: {failure}"));
+                Err(cause) => {
+                    source.warn(&format!("{} is tried again: {cause}", group_title(group)))
                 }
-                outcome => return outcome.map_err(|(_, failure)| failure),
+                outcome => return outcome,
             }
         }
+        self.attempt(group, &takeover, turn + ATTEMPTS - 1).await?
     }
 
     /// The newest settings and revocations, with the name and the port of the chosen time.
@@ -152,13 +146,13 @@ impl Restore {
         Ok(wanted)
     }
 
-    /// The inner error has the importer. Another node may succeed.
+    /// The usable nodes take turns. After the inner error, another one may succeed.
     async fn attempt(
         &self,
         group: &GroupRecord,
         takeover: &Takeover,
         turn: usize,
-    ) -> Result<Result<Outcome, (u32, Error)>, Error> {
+    ) -> Result<Result<Outcome, Error>, Error> {
         let (source, permit) = (&self.source, self.transfers.acquire().await);
         let point = (self.request.at.map_or(Point::Newest, Point::At), None);
         let lineage = source.tenants.lineage(group);
@@ -170,7 +164,8 @@ impl Restore {
         }
         let gap = revision_gap(source, &directory, &choice);
         let options = takeover.options(&directory, gap, choice.highest).await?;
-        let node = self.importer(usable_nodes(&directory), turn);
+        let nodes = usable_nodes(&directory);
+        let node = nodes[turn % nodes.len()];
         let running = async {
             let importer = &Importer::at(directory.client().via(node)).await?;
             let fill = |id| async move {
@@ -179,19 +174,9 @@ impl Restore {
             };
             takeover.run(&mut directory, node, fill, |_| {}).await
         };
-        let restored = running.await.map(|mut changed| {
+        Ok(running.await.map(|mut changed| {
             changed.warnings.iter().for_each(|text| source.warn(text));
             Outcome::Restored(choice, changed.groups.pop().unwrap_or_default().into())
-        });
-        Ok(restored.map_err(|failure| (node, failure)))
-    }
-
-    /// The nodes with the fewest failures take turns.
-    fn importer(&self, mut nodes: Vec<u32>, turn: usize) -> u32 {
-        let failures = self.failures.lock();
-        let count = |node: &u32| failures.iter().filter(|failed| *failed == node).count();
-        let fewest = nodes.iter().map(count).min();
-        nodes.retain(|node| Some(count(node)) == fewest);
-        nodes[turn % nodes.len()]
+        }))
     }
 }

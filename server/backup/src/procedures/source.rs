@@ -101,13 +101,10 @@ impl Source {
     ) -> Result<(Choice, Snapshot), Error> {
         let (what, is_named) = ("backup export", matches!(group, GroupRef::Name(_)));
         let source = Self::open_with(what, location, Fallback::TheOnlyOne, is_named).await?;
-        let unrecorded;
+        let mut unrecorded = [GroupRecord::default()];
         let lineage = match (source.lineage(group), group) {
             (Err(_), GroupRef::Id(id)) => {
-                unrecorded = [GroupRecord {
-                    group_id: id.0,
-                    ..GroupRecord::default()
-                }];
+                unrecorded[0].group_id = id.0;
                 &unrecorded[..]
             }
             (lineage, _) => lineage?,

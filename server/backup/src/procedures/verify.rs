@@ -9,6 +9,7 @@ use multiraft_server_client::{Error, GroupRef};
 
 use super::source::{Source, TOGETHER};
 use crate::Error::{Missing, NoBase, Stale};
+use crate::archive::RECORDS_COPIES;
 use crate::restore::{Extent, Verdict};
 use crate::tenants::{is_backed_up, is_live};
 use crate::time::Time;
@@ -62,12 +63,10 @@ impl<'a> Verification<'a> {
     }
 
     pub async fn records(&self) -> Result<Verdict, Error> {
-        let Self {
-            source, request, ..
-        } = self;
+        let (source, request) = (self.source, &self.request);
         let mut copies = &source.tenants.copies[..];
         if request.extent == Extent::Newest || !request.groups.is_empty() {
-            copies = &copies[copies.len().saturating_sub(crate::archive::RECORDS_COPIES)..];
+            copies = &copies[copies.len().saturating_sub(RECORDS_COPIES)..];
         }
         let mut reads = stream::iter(copies.to_vec())
             .map(|copy| source.work(move |tenants| Ok(tenants.archive.read_through(&copy))))
@@ -99,7 +98,7 @@ impl<'a> Verification<'a> {
             let mut verdict = checking.await?;
             if is_live(group) {
                 self.check_age(&mut verdict);
-            } else if verdict.is_empty && self.request.groups.is_empty() {
+            } else if self.request.groups.is_empty() {
                 // A group can be deleted before its first base, and retention erases it later.
                 verdict.errors.retain(|it| !matches!(it, NoBase { .. }));
             }

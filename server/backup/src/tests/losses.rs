@@ -42,7 +42,7 @@ impl Bench {
             node: 1,
             slot: true,
         };
-        self.archive.put_heartbeat(name, &heartbeat).unwrap();
+        self.archive.put_message(name, &heartbeat).unwrap();
     }
 
     /// The revision and the warnings.

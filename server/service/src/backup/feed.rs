@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use super::{Job, Occasion, SECOND, Shipper, sleep_until_turn};
+use super::Occasion::{self, Interval};
+use super::{SECOND, Shipper, sleep_until_turn};
 
 /// The base of a larger group is a large transfer.
 const LARGE_BYTES: u64 = 8 << 20;
@@ -137,7 +138,7 @@ impl Feed {
     async fn ship_slices(self: &Arc<Self>, shipper: &Arc<Shipper>) {
         let interval = shipper.settings.interval;
         loop {
-            match self.ship(shipper, Streams::Slice).await {
+            match self.ship(shipper, Streams::Slice, Interval).await {
                 Ok(Outcome::Early) => sleep(interval.min(SECOND)).await,
                 Ok(_) | Err(_) => sleep_until_turn(interval, self.lead(interval)).await,
             }
@@ -152,7 +153,7 @@ impl Feed {
                 continue;
             }
             let rest;
-            (failures, rest) = match self.ship(shipper, Streams::Both).await {
+            (failures, rest) = match self.ship(shipper, Streams::Both, Interval).await {
                 Ok(Outcome::Rebased(_, taken)) => (0, BASE_REST * taken),
                 Ok(_) => continue,
                 Err(_) => (failures + 1, shipper.backoff(failures + 1)),
@@ -186,7 +187,7 @@ impl Feed {
         if occasion == Occasion::Stop {
             drop(self.ship_now(&shipper, occasion).await);
         } else {
-            drop(self.ship(&shipper, Streams::Slice).await);
+            drop(self.ship(&shipper, Streams::Slice, occasion).await);
         }
     }
 
@@ -204,7 +205,7 @@ impl Feed {
             Streams::Slice
         };
         loop {
-            match self.ship_for(shipper, streams, occasion).await? {
+            match self.ship(shipper, streams, occasion).await? {
                 Outcome::Early => return Ok(None),
                 Outcome::AwaitsBase => streams = Streams::Both,
                 Outcome::Shipped(revision) | Outcome::Rebased(revision, _) => {
@@ -214,16 +215,8 @@ impl Feed {
         }
     }
 
-    async fn ship(
-        self: &Arc<Self>,
-        shipper: &Arc<Shipper>,
-        streams: Streams,
-    ) -> Result<Outcome, Error> {
-        self.ship_for(shipper, streams, Occasion::Interval).await
-    }
-
     /// Waits for its permits before it takes a cut, so a group that waits holds no memory.
-    async fn ship_for(
+    async fn ship(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
         streams: Streams,
@@ -250,7 +243,8 @@ impl Feed {
             && self.marks.lock().behind_since().is_none();
         match progress.position.filter(|_| is_current) {
             Some(position) if is_idle => {
-                shipper.claim(position.claim(self.timeline(), now));
+                let claim = position.claim(self.timeline(), now);
+                shipper.known.lock().note(claim);
                 return Ok(Outcome::Shipped(position.revision));
             }
             Some(_) => {}
@@ -413,13 +407,14 @@ impl Feed {
     ) -> Result<Outcome, Error> {
         let (began, put) = (Instant::now(), archive.put_base(shipment));
         self.needs_base.store(put.is_err(), SeqCst);
-        shipper.note_upkeep(self.group, Job::Base, put.as_ref().err());
+        shipper.note_upkeep(self.group, "the base", put.as_ref().err());
         put.map(|()| Outcome::Rebased(shipment.cut.end().0, began.elapsed()))
     }
 
     /// The bucket can restore the end of this shipment.
     fn on_shipped(&self, shipper: &Shipper, position: Position, shipment: &Shipment) {
-        shipper.claim(position.claim(shipment.timeline, shipment.time));
+        let claim = position.claim(shipment.timeline, shipment.time);
+        shipper.known.lock().note(claim);
         self.marks
             .lock()
             .on_shipped(shipment.time, position.revision);

@@ -9,7 +9,7 @@ use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::is_directory;
 
-use super::{Job, Shipper, sleep_until_turn};
+use super::{Shipper, sleep_until_turn};
 
 /// The last heartbeat that has arrived.
 #[derive(Default)]
@@ -20,12 +20,6 @@ pub(super) struct Sent {
 }
 
 impl Shipper {
-    pub(super) fn claim(&self, claim: Claim) {
-        let mut claims = self.claims.lock();
-        let known = claims.entry(claim.group).or_insert(claim);
-        *known = claim.max(*known);
-    }
-
     pub(super) async fn keep_beating(self: Arc<Self>) {
         let interval = self.settings.interval;
         loop {
@@ -46,8 +40,8 @@ impl Shipper {
             let catalog = self.node.gate.backend().catalog();
             is_directory(group) || catalog.group(group).is_some_and(is_backed_up)
         };
-        self.claims.lock().retain(|group, _| is_kept(*group));
-        let claims: Vec<Claim> = self.claims.lock().values().copied().collect();
+        self.known.lock().claims.retain(|group, _| is_kept(*group));
+        let claims: Vec<Claim> = self.known.lock().claims.values().copied().collect();
         let next = Sent {
             slot: !sent.slot,
             time: Time::now(),
@@ -64,10 +58,10 @@ impl Shipper {
         };
         let (node, slot) = (self.node.about.node.get(), next.slot);
         let put = self.work(move |_, archive| {
-            archive.put_heartbeat(HeartbeatName { node, slot }, &heartbeat)?;
+            archive.put_message(HeartbeatName { node, slot }, &heartbeat)?;
             *sent = next;
             Ok(())
         });
-        self.note_upkeep(GroupId(0), Job::Heartbeat, put.await.err().as_ref());
+        self.note_upkeep(GroupId(0), "the heartbeat", put.await.err().as_ref());
     }
 }

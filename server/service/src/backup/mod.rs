@@ -18,7 +18,7 @@ use multiraft_proto::console::BackupStatus;
 use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::Archive;
 use multiraft_server_backup::bucket::{Bucket, Closer, Retries};
-use multiraft_server_backup::heartbeat::{Claim, GRACE};
+use multiraft_server_backup::heartbeat::{GRACE, Heartbeats};
 use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::{is_directory, members};
@@ -63,14 +63,6 @@ enum Occasion {
     Stop,
 }
 
-/// Work whose failure causes no lag.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Job {
-    Base,
-    Deletion,
-    Heartbeat,
-}
-
 /// See the module's documentation.
 pub(crate) struct Shipper {
     node: NodeParts,
@@ -78,10 +70,11 @@ pub(crate) struct Shipper {
     bucket: Arc<Bucket>,
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
     records: RecordsFeed,
-    claims: Mutex<BTreeMap<u32, Claim>>,
+    /// The claims of its next heartbeat.
+    known: Mutex<Heartbeats>,
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
     /// The jobs whose last attempt has failed. Those of the node itself have group 0.
-    upkeep: Mutex<BTreeMap<(GroupId, Job), String>>,
+    upkeep: Mutex<BTreeMap<(GroupId, &'static str), String>>,
     /// Asks for a look at the leaderships before the next second.
     look: Notify,
     uploads: Arc<Semaphore>,
@@ -138,7 +131,7 @@ impl Shipper {
             bucket,
             feeds: Mutex::default(),
             records: RecordsFeed::new(),
-            claims: Mutex::default(),
+            known: Mutex::default(),
             sent: Arc::default(),
             upkeep: Mutex::default(),
             look: Notify::new(),
@@ -212,16 +205,14 @@ impl Shipper {
             let error = thin().await.err();
             let may_pass = error.as_ref().is_some_and(|it| !it.is_unreadable());
             failures = if may_pass { failures + 1 } else { 0 };
-            self.note_upkeep(group, Job::Deletion, error.as_ref());
+            self.note_upkeep(group, "the deletion of old objects", error.as_ref());
         }
     }
 
-    fn note_upkeep(&self, group: GroupId, job: Job, error: Option<&Error>) {
-        let what = match (job, group.0) {
-            (Job::Base, _) => format!("the base of group {group}"),
-            (Job::Deletion, 0) => "the deletion of old records".to_owned(),
-            (Job::Deletion, _) => format!("the deletion of old objects of group {group}"),
-            (Job::Heartbeat, _) => "the heartbeat".to_owned(),
+    fn note_upkeep(&self, group: GroupId, job: &'static str, error: Option<&Error>) {
+        let what = match group.0 {
+            0 => job.to_owned(),
+            _ => format!("{job} of group {group}"),
         };
         let mut upkeep = self.upkeep.lock();
         match error {

@@ -39,8 +39,8 @@ use tenant::{Kind, QUOTA_BYTES, Tenant};
 
 const BUCKET: &str = "--backup-url s3://backups/all --backup-key-file backup.key";
 /// Copies of the first tenant take some seconds, in which its leases must not age.
-const NODE_FLAGS: &str = "--backup-interval 500ms --snapshot-rate 256KiB --segment-size 1MiB";
-const BALLAST: usize = 8;
+const NODE_FLAGS: &str = "--backup-interval 500ms --snapshot-rate 280KiB --segment-size 1MiB";
+const BALLAST: usize = 14;
 const OUTAGE: Duration = Duration::from_secs(5);
 /// The tenants that live until the loss.
 const TENANTS: [(&str, Kind); 5] = [
