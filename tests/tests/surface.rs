@@ -34,7 +34,11 @@ fn is_public(visibility: &Visibility, attributes: &[Attribute]) -> bool {
 fn parse(file: &Path) -> Vec<Item> {
     let text =
         fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-    syn::parse_file(&text).unwrap().items
+    let mut file = syn::parse_file(&text).unwrap();
+    if !is_shown(&file.attrs) {
+        file.items.clear();
+    }
+    file.items
 }
 
 fn declared(item: &Item) -> Option<&Ident> {

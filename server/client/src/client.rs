@@ -363,9 +363,8 @@ impl Client {
                 GroupRef::Name(name) => request.names.push(name.clone()),
             }
         }
-        let mut admin = self.admin();
         let request = self.request(request);
-        self.answer("status", admin.status(request)).await
+        self.answer("status", self.admin().status(request)).await
     }
 
     /// Removes a member from a group.

@@ -115,9 +115,8 @@ fn others(status: &StatusResponse, group_id: u32) -> Vec<u32> {
 }
 
 async fn leave(what: &'static str, client: &Client, group_id: u32) -> Result<(), Error> {
-    let mut node = client.node();
     let request = client.request(LeaveRequest { group_id });
-    match client.answer(what, node.leave(request)).await {
+    match client.answer(what, client.node().leave(request)).await {
         Ok(_) => Ok(()),
         // It was the last: nobody is there who could say more.
         Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
@@ -186,7 +185,6 @@ async fn go_on_alone(client: &Client, group_id: u32) -> Result<(), Error> {
     let Some(replica) = replica(&status, group_id) else {
         return Ok(());
     };
-    let mut admin = client.admin();
     let request = client.request(RecoverQuorumRequest {
         group_id,
         survivors: vec![status.node_id],
@@ -195,7 +193,7 @@ async fn go_on_alone(client: &Client, group_id: u32) -> Result<(), Error> {
         membership_index: replica.membership_index,
     });
     client
-        .answer("create", admin.recover_quorum(request))
+        .answer("create", client.admin().recover_quorum(request))
         .await?;
     Ok(())
 }

@@ -66,11 +66,12 @@ impl NewMember {
     pub async fn join(&self, group_id: u32, mut members: Vec<MemberConfig>) -> Result<(), Error> {
         members.retain(|member| member.node_id != self.member.node_id);
         members.push(self.member.clone());
-        let mut node = self.client.node();
         let request = self.client.request(JoinRequest {
             group: Some(GroupConfig { group_id, members }),
         });
-        self.client.answer("add", node.join(request)).await?;
+        self.client
+            .answer("add", self.client.node().join(request))
+            .await?;
         Ok(())
     }
 }

@@ -106,13 +106,14 @@ pub async fn name_group(
     replaces: &str,
     name: &str,
 ) -> Result<(), Error> {
-    let mut admin = client.admin();
     let request = client.request(NameGroupRequest {
         group_id,
         name: name.to_owned(),
         replaces: replaces.to_owned(),
     });
-    client.answer("rename", admin.name_group(request)).await?;
+    client
+        .answer("rename", client.admin().name_group(request))
+        .await?;
     Ok(())
 }
 

@@ -60,7 +60,6 @@ impl Recovery {
             )));
         }
         let (_, replica) = &plan.survivors[plan.best];
-        let mut admin = client.admin();
         let request = client.request(RecoverQuorumRequest {
             group_id: plan.group,
             survivors: plan.survivors.iter().map(|(node, _)| *node).collect(),
@@ -69,7 +68,7 @@ impl Recovery {
             membership_index: replica.membership_index,
         });
         client
-            .answer("recover-quorum", admin.recover_quorum(request))
+            .answer("recover-quorum", client.admin().recover_quorum(request))
             .await
     }
 }

@@ -12,13 +12,12 @@ use crate::cli::{AddArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
 pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
-    let mut admin = client.admin();
     let request = client.request(PromoteMemberRequest {
         group_id,
         node_id: args.node,
     });
     let answer = client
-        .answer("promote", admin.promote_member(request))
+        .answer("promote", client.admin().promote_member(request))
         .await?;
     let text = members_are(&args.group, &answer.members);
     print_answer("promote", args.connection.json, &answer, &text)
@@ -27,13 +26,12 @@ pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
 pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
-    let mut admin = client.admin();
     let request = client.request(DemoteMemberRequest {
         group_id,
         node_id: args.node,
     });
     let answer = client
-        .answer("demote", admin.demote_member(request))
+        .answer("demote", client.admin().demote_member(request))
         .await?;
     let text = members_are(&args.group, &answer.members);
     print_answer("demote", args.connection.json, &answer, &text)
@@ -64,14 +62,13 @@ pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
 pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let client = args.node.connect("join").await?;
     adopt_for_join(&client, &args.members, &args.node.connection.options()).await?;
-    let mut node = client.node();
     let request = client.request(JoinRequest {
         group: Some(GroupConfig {
             group_id: args.group,
             members: args.members,
         }),
     });
-    let answer = client.answer("join", node.join(request)).await?;
+    let answer = client.answer("join", client.node().join(request)).await?;
     let text = format!("joined group {}", args.group);
     print_answer("join", args.node.connection.json, &answer, &text)
 }
@@ -82,9 +79,8 @@ pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     if !args.delete_group {
         groups::check_not_last(&client, group_id).await?;
     }
-    let mut node = client.node();
     let request = client.request(LeaveRequest { group_id });
-    let answer = client.answer("leave", node.leave(request)).await?;
+    let answer = client.answer("leave", client.node().leave(request)).await?;
     let text = format!("left group {}", args.group);
     print_answer("leave", args.node.connection.json, &answer, &text)
 }

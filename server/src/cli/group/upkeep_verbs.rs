@@ -43,10 +43,9 @@ async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32)
 
 pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
     let (client, group_id) = replica("snapshot", &args).await?;
-    let mut admin = client.admin();
     let request = client.request(MakeSnapshotRequest { group_id });
     let answer = client
-        .answer("snapshot", admin.make_snapshot(request))
+        .answer("snapshot", client.admin().make_snapshot(request))
         .await?;
     let text = format!(
         "the snapshot of group {} covers entry {}",
@@ -57,10 +56,9 @@ pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
 
 pub(in crate::cli) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
     let (client, group_id) = replica("compact-log", &args).await?;
-    let mut admin = client.admin();
     let request = client.request(CompactLogRequest { group_id });
     let answer = client
-        .answer("compact-log", admin.compact_log(request))
+        .answer("compact-log", client.admin().compact_log(request))
         .await?;
     let text = format!(
         "the log of group {} begins with entry {}",

@@ -93,9 +93,8 @@ pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
     for group in &mut args.groups {
         *group = client.group_id(group).await?.into();
     }
-    let mut node = client.node();
     let mut events = client
-        .answer("watch", node.watch(Request::new(WatchRequest {})))
+        .answer("watch", client.node().watch(Request::new(WatchRequest {})))
         .await?;
     while let Some(event) = events
         .message()
