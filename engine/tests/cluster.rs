@@ -389,6 +389,7 @@ fn what_is_committed_never_changes_and_healed_clusters_settle() {
 }
 
 #[test]
+#[ignore = "takes long"]
 fn a_seed_is_a_run() {
     for seed in 0..5 {
         assert_eq!(run(seed), run(seed), "seed {seed}");

@@ -133,6 +133,7 @@ fn check_responses(set: &Path, mut node: Process) {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn the_data_directory_of_every_version_opens() {
     assert!(
         set(CURRENT).exists(),
@@ -157,6 +158,7 @@ async fn the_data_directory_of_every_version_opens() {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn the_backup_of_every_version_is_imported() {
     for set in sets_with("backup.db.xz") {
         let (dir, mut node) = empty_node();

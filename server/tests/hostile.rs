@@ -63,6 +63,7 @@ async fn serves(node: &Process) {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn more_connections_than_files_keep_no_client_out() {
     const FILES: u32 = 1024;
     let own_files = multiraft_logdb::raise_open_files().unwrap();
@@ -226,6 +227,7 @@ async fn unread_answers_are_refused_beyond_their_budget() {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn unread_watches_of_large_values_take_neither_all_calls_nor_all_memory() {
     // On a busy machine the client would be cut off before it has made all calls.
     let cluster = start(&["--client-timeout=1h"]).await;

@@ -11,7 +11,7 @@ use multiraft_proto::admin::group_status::Role;
 
 const GROUPS: u32 = 3;
 /// What each client waits between two writes: the data stays small enough to be read whole again and again.
-const PAUSE: Duration = Duration::from_millis(10);
+const PAUSE: Duration = Duration::from_millis(40);
 
 #[expect(clippy::too_many_lines, reason = "one story, told in its order")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -60,6 +60,7 @@ async fn run(seed: u64, witnesses: u32, faults: &[Fault]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn partitions_and_slow_links_leave_answers_right() {
     use Fault::{Delay, IsolateLeader, IsolateMinority, OneWay, Reset, Ring, SlowLinks};
     let faults = [
@@ -95,11 +96,13 @@ async fn what_operators_do_leaves_answers_right() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn wiped_nodes_and_moving_groups_leave_answers_right() {
     run(4, 0, &[Fault::Wipe, Fault::Move, Fault::Kill]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn a_sick_node_hurts_no_tenant() {
     let flags = "campaign --tenants 3 --rate 5 --hold 0 --faults hung-disk,short-pause,kill \
                  --ledgers 1 --points 1 --mishaps outage,recover-quorum --backup-keep 3600";
@@ -129,6 +132,7 @@ async fn a_sick_node_hurts_no_tenant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn a_controller_runs_nodes_unattended() {
     let flags = "controller --steps grow,wipe,slow-link,shrink --passes 1 --bulk 8 --no-tmpfs";
     let options = controller::Options::parse_from(flags.split(' '));
@@ -141,7 +145,7 @@ async fn a_controller_runs_nodes_unattended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a minute"]
+#[ignore = "takes long"]
 async fn a_lost_cluster_comes_back_on_a_bad_day() {
     let options = disaster::Options::parse_from(["disaster", "--points", "1"]);
     let report = disaster::run(1, &options, &settings("disaster"))

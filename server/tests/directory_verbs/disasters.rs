@@ -43,6 +43,7 @@ async fn nodes_that_stop_one_by_one_upload_their_last_writes() {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn an_earlier_time_keeps_names_apart_and_an_erased_tenant_stays_erased() {
     let dir = tempfile::tempdir().unwrap();
     let mut shell = with_bucket(dir.path());

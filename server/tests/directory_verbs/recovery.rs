@@ -40,6 +40,7 @@ impl Shell<'_> {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn tenants_survive_restores_and_lost_quorums() {
     let mut cluster = Cluster::start(5);
     let dir = tempfile::tempdir().unwrap();

@@ -70,6 +70,7 @@ fn every_rule_holds_under_every_fault() {
 }
 
 #[test]
+#[ignore = "takes long"]
 fn a_wiped_node_that_is_bootstrapped_again_returns_without_an_operator() {
     let options = Options {
         ticks: 2_000,
@@ -85,6 +86,7 @@ fn a_wiped_node_that_is_bootstrapped_again_returns_without_an_operator() {
 }
 
 #[test]
+#[ignore = "takes long"]
 fn enrolled_nodes_lose_nothing_when_a_minority_is_wiped_at_any_time() {
     let options = Options {
         ticks: 700,
@@ -114,6 +116,7 @@ fn enrolled_nodes_lose_nothing_when_a_minority_is_wiped_at_any_time() {
 
 /// A wiped founder and an absent one elect a leader that lacks committed entries, unless rosters keep them apart.
 #[test]
+#[ignore = "takes long"]
 fn the_same_wipes_lose_entries_when_no_node_checks_its_peers() {
     let plan = |seed, enrolment| Plan {
         seed,

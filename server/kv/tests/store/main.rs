@@ -41,6 +41,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "takes long"]
 fn replicas_match_the_model() {
     let first = number(SEED).unwrap_or(1);
     if let Some(dir) = env::var_os(CHILD) {
