@@ -304,7 +304,7 @@ impl Disaster {
         faults: &[BucketFault],
         rng: &mut SmallRng,
     ) -> Result<(Vec<Way>, Option<Instant>), Problem> {
-        let (site, mut writers) = (&self.found("lost", 3).await?, JoinSet::new());
+        let (site, mut writers) = (&self.found("lost", 5).await?, JoinSet::new());
         if faults.contains(&BucketFault::Bases) {
             self.check_bases(site).await?;
         }
