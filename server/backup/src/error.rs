@@ -24,7 +24,8 @@ pub enum Error {
     #[error("the bucket is closed")]
     Closed,
     #[error(
-        "the bucket has no records of directory {directory}: all nodes and commands need the same --backup-url"
+        "the bucket has no records of directory {directory}: all nodes and commands need the same --backup-url. \
+         `multiraft backup export ID` needs no records, and the folder `groups` has the ids"
     )]
     NoRecords { directory: u64 },
     #[error("the object {object} is missing")]
@@ -38,9 +39,10 @@ pub enum Error {
     #[error("the object {object} is damaged, or needs a newer program: its format is {version}")]
     Format { object: String, version: u32 },
     #[error(
-        "{cause}; without records, `multiraft backup export ID` still reads the groups {groups:?}"
+        "group {group} has replaced the tenant's data, and its base is missing. The replaced data ends at {last}, which \
+         `multiraft group restore --revision` can bring back"
     )]
-    OnlyGroups { cause: Box<Self>, groups: Vec<u32> },
+    Replaced { group: u32, last: Moment },
     #[error(
         "the newest records are lost, so the tenants, names and revocations are those of {time}"
     )]

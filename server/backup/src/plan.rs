@@ -175,10 +175,8 @@ pub fn plan(
         .filter(|last| last.timeline.group != group)
         && (point == Point::Newest || matches!(point, Point::At(time) if time > last.time))
     {
-        return Err(Error::Hole {
-            group,
-            last: Moment::end_of(last),
-        });
+        let last = Moment::end_of(last);
+        return Err(Error::Replaced { group, last });
     }
     let (mut below, mut above) = (None::<Moment>, None);
     for line in lines(history).rev() {

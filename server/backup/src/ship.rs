@@ -5,7 +5,7 @@ use multiraft_kv::backup::slice::Cut;
 use crate::Error;
 use crate::archive::Archive;
 use crate::heartbeat::Claim;
-use crate::name::{Kind, Listed, Piece, Timeline};
+use crate::name::{Kind, Listed, Piece, Timeline, group_folder};
 use crate::object::{Header, Mark};
 use crate::plan::chain;
 use crate::retention::Keep;
@@ -182,6 +182,15 @@ impl Archive {
             })?,
         );
         position.settings_sum = header.settings_sum;
+        Ok(())
+    }
+
+    /// Erases a group that has no object from before this shipment.
+    pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
+        let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
+        if objects.iter().all(|it| it.name.time >= shipment.time) {
+            self.erase(shipment.timeline.group)?;
+        }
         Ok(())
     }
 

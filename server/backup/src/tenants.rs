@@ -14,6 +14,10 @@ use crate::heartbeat::Heartbeats;
 use crate::name::{Listed, RecordsName};
 use crate::time::Time;
 
+pub fn is_served(group: &GroupRecord) -> bool {
+    is_live(group) && is_backed_up(group)
+}
+
 pub struct Tenants {
     pub archive: Archive,
     pub heartbeats: Heartbeats,
@@ -87,6 +91,36 @@ impl Tenants {
         self.by_tenant.get(&tenant).map_or(&[], Vec::as_slice)
     }
 
+    /// The other clusters of the bucket. A folder that this key file cannot read belongs to someone else.
+    pub fn others(&self) -> Result<Vec<Self>, Error> {
+        let (own, mut found) = (&self.archive, Vec::new());
+        for directory in own.bucket.directories()? {
+            let bucket = own.bucket.clone();
+            match (directory != own.directory).then(|| Self::read(Archive { bucket, directory })) {
+                Some(Err(error)) if error.lacks_records() => {}
+                other => found.extend(other.transpose()?),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether this cluster went on after another one had stopped. A drill has not outlived its source.
+    pub fn has_outlived(&self, other: &Self) -> bool {
+        let last = other.heartbeats.last().unwrap_or_default();
+        let has_stopped = other.heartbeats.is_overdue(last, Time::now());
+        let copy = if has_stopped {
+            self.copies.last()
+        } else {
+            self.copies.first()
+        };
+        copy.is_some_and(|copy| copy.name.time > last)
+    }
+
+    pub fn is_purged(&self, tenant: (u64, u32)) -> bool {
+        let lineage = self.of(tenant);
+        !lineage.is_empty() && lineage.iter().all(|it| it.state() == State::Purged)
+    }
+
     pub fn has_objects(&self, tenant: (u64, u32)) -> Result<bool, Error> {
         let (stored, lineage) = (self.archive.groups()?, self.of(tenant));
         Ok(lineage.iter().any(|it| stored.contains(&it.group_id)))
@@ -140,7 +174,6 @@ impl Tenants {
         };
         let mut groups = self.groups_in(at)?;
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
-        let is_served = |group: &GroupRecord| is_live(group) && is_backed_up(group);
         let is_known = |group: &&GroupRecord| is_backed_up(group) || !is_live(group);
         let known: BTreeSet<_> = groups.iter().filter(is_known).map(tenant).collect();
         groups.retain(is_served);

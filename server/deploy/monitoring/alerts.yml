@@ -175,11 +175,11 @@ groups:
           summary: "{{ $value }} nodes are dead. Start them, or retire them."
           runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftHealingBlocked
-        expr: max by (job) (multiraft_cluster_blocked_groups{reason="heal"}) > 0
+        expr: max by (job) (multiraft_cluster_blocked_groups{reason=~"heal|resize"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} groups have lost a voter and cannot replace it."
+          summary: "{{ $value }} groups cannot get the voters that they should have."
           runbook: docs/operations/recovery.md#the-planner-is-blocked
       - alert: MultiraftMassFailure
         expr: max by (job) (multiraft_cluster_guarded_cells) > 0

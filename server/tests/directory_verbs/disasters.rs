@@ -67,7 +67,7 @@ async fn an_earlier_time_keeps_names_apart_and_an_erased_tenant_stays_erased() {
     shell.done("backup now");
     drop(nodes);
 
-    let _nodes = shell.found("new", 1, &[]).await;
+    let nodes = shell.found("new", 1, &[]).await;
     let restore = format!("cluster restore --at {time}");
     shell.says(&restore, 0, &format!("is named restored-{id}"));
     assert_eq!(shell.done("kv get --group young key"), "value");
@@ -85,6 +85,13 @@ async fn an_earlier_time_keeps_names_apart_and_an_erased_tenant_stays_erased() {
         &format!("--directory {old}` erases"),
     );
     shell.says(&restore, 0, "was purged, and is left out");
+    drop(nodes);
+    let _nodes = shell.found("third", 1, &[]).await;
+    shell.says(
+        &format!("cluster restore --directory {old}"),
+        0,
+        "was purged, and is left out",
+    );
     shell.done(&forget(&old));
     shell.says(
         &format!("backup export leaver leaver.db --directory {old}"),
@@ -96,9 +103,47 @@ async fn an_earlier_time_keeps_names_apart_and_an_erased_tenant_stays_erased() {
     shell.says(
         &format!("backup list --directory {old}"),
         1,
-        &format!("{id}"),
+        "needs no records",
     );
     shell.done(&format!("backup export {id} reused.db --directory {old}"));
+}
+
+#[tokio::test]
+async fn a_name_that_is_used_again_gets_new_revisions() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut shell = with_bucket(dir.path());
+    let _nodes = shell.found("node", 1, &[]).await;
+    shell.done("group create orders");
+    shell.done("kv put --group orders key value");
+    shell.done("backup now");
+    let mut last = 2;
+    for _ in 0..2 {
+        shell.done("group delete orders --confirm orders --now");
+        let clone = shell.json("group restore 1000000000 --revision 1 --as orders");
+        let revision = clone["newRevision"].as_u64().unwrap();
+        assert!(std::mem::replace(&mut last, revision) < revision, "{clone}");
+    }
+}
+
+#[tokio::test]
+async fn a_leader_without_its_peers_confirms_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut shell = with_bucket(dir.path());
+    let mut nodes = shell.found("node", 3, &[]).await;
+    shell.done("group create orders");
+    shell.done("group transfer orders --to 1");
+    shell.done("backup now");
+    nodes[0].freeze();
+    nodes[1..].iter_mut().for_each(Process::kill);
+    let frozen = Time::now();
+    // A stop makes a last round and a last heartbeat.
+    nodes[0].signal("-CONT");
+    assert_eq!(nodes[0].stop(), Some(0));
+    let complete = shell.json("backup verify orders")["completeUntil"].clone();
+    assert!(
+        complete.as_str().unwrap().parse::<Time>().unwrap() <= frozen,
+        "{complete}"
+    );
 }
 
 #[tokio::test]

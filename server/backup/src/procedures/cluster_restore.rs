@@ -1,12 +1,14 @@
 //! `cluster restore`: all tenants of a bucket, into a new cluster.
 
+use std::sync::Arc;
+
 use futures_util::{Stream, StreamExt, stream};
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::import::Importer;
 use multiraft_server_client::import::takeover::{Takeover, Target, usable_nodes};
-use multiraft_server_client::text::group_title;
+use multiraft_server_client::text::{group_title, groups};
 use multiraft_server_client::{Error, Options};
 use tokio::sync::Semaphore;
 
@@ -15,7 +17,7 @@ use super::group_restore::{all_groups, directory_id, identity, revision_gap, sen
 use super::source::{Fallback, Location, Source, TOGETHER};
 use crate::plan::Point;
 use crate::point::Choice;
-use crate::tenants::{is_live, tenant_of};
+use crate::tenants::{Tenants, is_live, is_served, tenant_of};
 use crate::time::Time;
 
 pub const WHAT: &str = "cluster restore";
@@ -47,6 +49,8 @@ pub struct Restore {
     /// The cluster's directory id, and its groups before the restore.
     own: u64,
     present: Vec<GroupRecord>,
+    /// The source, and the clusters that have outlived it.
+    heirs: Vec<Arc<Tenants>>,
     /// Held while a group has a scratch file.
     transfers: Semaphore,
 }
@@ -66,6 +70,13 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
             ))
         })?;
     source.warn_of_unrecorded(&source.work(|tenants| tenants.archive.groups()).await?);
+    let mut heirs = vec![Arc::clone(&source.tenants)];
+    for other in source.work(Tenants::others).await? {
+        warn_of_left_behind(&source, &other);
+        if other.has_outlived(&source.tenants) {
+            heirs.push(other.into());
+        }
+    }
     let present = all_groups(&directory).await?;
     former_ids::warn_of_taken(&source, &directory, &present);
     if !request.dry_run {
@@ -77,8 +88,22 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
         wanted,
         own,
         present,
+        heirs,
         transfers: Semaphore::new(TOGETHER),
     })
+}
+
+/// The source may have been restored from another cluster, but only in part.
+fn warn_of_left_behind(source: &Source, other: &Tenants) {
+    let (own, id) = (&source.tenants, other.archive.directory);
+    let is_left = |it: &&GroupRecord| is_served(it) && own.of(tenant_of(it, id)).is_empty();
+    let left = other.groups().filter(is_left).count();
+    if left > 0 && own.groups().any(|it| it.tenant_directory_id == id) {
+        let left = groups(left);
+        source.warn(&format!(
+            "the source lacks {left} of its origin: `--directory {id}` restores them"
+        ));
+    }
 }
 
 impl Restore {
@@ -98,23 +123,22 @@ impl Restore {
             Some(_) => return Ok(Outcome::Exists),
             None => {}
         }
-        let lineage = source.tenants.lineage(group);
-        if lineage.iter().all(|it| it.state() == State::Purged)
-            && !source.work(move |it| it.has_objects(tenant)).await?
-        {
-            return Ok(Outcome::Erased);
+        for other in self.heirs.iter().filter(|it| it.is_purged(tenant)) {
+            let other = Arc::clone(other);
+            if !source.work(move |_| other.has_objects(tenant)).await? {
+                return Ok(Outcome::Erased);
+            }
         }
         let takeover = Takeover {
             target: Target::Absent(self.record(group).await?),
             is_forced: false,
         };
         for turn in turn..turn + ATTEMPTS - 1 {
-            match self.attempt(group, &takeover, turn).await? {
-                Err(cause) => {
-                    source.warn(&format!("{} is tried again: {cause}", group_title(group)))
-                }
+            let cause = match self.attempt(group, &takeover, turn).await? {
+                Err(cause) => cause,
                 outcome => return outcome,
-            }
+            };
+            source.warn(&format!("{} is tried again: {cause}", group_title(group)));
         }
         self.attempt(group, &takeover, turn + ATTEMPTS - 1).await?
     }

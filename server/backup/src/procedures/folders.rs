@@ -8,7 +8,7 @@ use multiraft_server_client::text::groups;
 use crate::Error;
 use crate::archive::Archive;
 use crate::bucket::Bucket;
-use crate::tenants::{Tenants, is_backed_up, is_live};
+use crate::tenants::{Tenants, is_served};
 use crate::time::Time;
 
 /// The cluster that is meant without `--directory`.
@@ -50,8 +50,7 @@ pub(super) fn choose(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, St
 /// The newest write, the number of tenants, and their origin.
 fn describe(archive: Archive) -> Result<String, Error> {
     let tenants = Tenants::read(archive)?;
-    let is_served = |group: &&_| is_live(group) && is_backed_up(group);
-    let live: Vec<_> = tenants.groups().filter(is_served).collect();
+    let live: Vec<_> = tenants.groups().filter(|it| is_served(it)).collect();
     let mut newest = Time::default();
     for group in live.iter().map(|group| group.group_id) {
         let written = match tenants.heartbeats.claims.get(&group) {

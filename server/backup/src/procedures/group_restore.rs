@@ -5,7 +5,6 @@
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
-use multiraft_proto::admin::ImportOptions;
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, ListGroupsRequest, Policy};
 use multiraft_server_client::cluster::Directory;
@@ -136,21 +135,19 @@ pub async fn restore(
         )?;
     }
     former_ids::warn_of_taken(&source, &directory, &present);
-    let options = if let Some(name) = request.clone.clone() {
-        ImportOptions {
-            name,
-            ..ImportOptions::default()
-        }
-    } else {
-        let former = present
-            .iter()
-            .filter(|group| tenant_of(group, own) == tenant);
-        let known = former
-            .map(|group| group.first_revision)
-            .fold(choice.highest, i64::max);
-        let gap = revision_gap(&source, &directory, &choice);
-        takeover.options(&directory, gap, known).await?
+    // A clone keeps its revision, unless its name has had revisions before.
+    let is_former = |group: &&GroupRecord| match &request.clone {
+        Some(name) => group.name == *name,
+        None => tenant_of(group, own) == tenant,
     };
+    let former = present.iter().chain(lineage).filter(is_former);
+    let known = former.map(|group| group.first_revision).max();
+    let gap = revision_gap(&source, &directory, &choice);
+    let highest = choice.highest.max(known.unwrap_or(0));
+    let mut options = takeover.options(&directory, gap, highest).await?;
+    if request.clone.is_some() && known.is_none() {
+        (options.bump_revision, options.least_revision) = (0, 0);
+    }
     if request.dry_run {
         return Ok((choice, None));
     }

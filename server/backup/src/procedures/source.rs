@@ -12,7 +12,6 @@ use multiraft_server_client::{Error, GroupRef};
 
 use super::folders;
 pub use super::folders::Fallback;
-use crate::Error::{Damaged, NoRecords, OnlyGroups};
 use crate::archive::Archive;
 use crate::bucket::{Access, Bucket, Closer, Retries};
 use crate::plan::Point;
@@ -69,21 +68,6 @@ pub async fn with_progress<T>(
     }
 }
 
-/// Without records, a group can still be exported by its id.
-fn read_tenants(archive: &Archive, needs_records: bool) -> Result<Tenants, crate::Error> {
-    match Tenants::read(archive.clone()) {
-        Err(cause) if cause.lacks_records() && !needs_records => Tenants::unknown(archive.clone()),
-        Err(cause @ (Damaged { .. } | NoRecords { .. })) => Err(match archive.groups()? {
-            groups if groups.is_empty() => cause,
-            groups => OnlyGroups {
-                cause: cause.into(),
-                groups,
-            },
-        }),
-        read => read,
-    }
-}
-
 impl Source {
     pub async fn open(
         what: &'static str,
@@ -123,8 +107,12 @@ impl Source {
             blocking(what, move || Bucket::open(&access, Retries::Command)).await?;
         let tenants = blocking(what, move || {
             let directory = chosen.map_or_else(|| folders::choose(&bucket, fallback), Ok)?;
-            read_tenants(&Archive { bucket, directory }, needs_records)
-                .map_err(|error| error.to_string())
+            let archive = Archive { bucket, directory };
+            let read = match Tenants::read(archive.clone()) {
+                Err(cause) if cause.lacks_records() && !needs_records => Tenants::unknown(archive),
+                read => read,
+            };
+            read.map_err(|error| error.to_string())
         });
         let tenants = with_progress(note, || "waiting for the bucket".to_owned(), tenants).await?;
         if let Err(error) = tenants.complete_until() {

@@ -11,7 +11,7 @@ use super::source::{Source, TOGETHER};
 use crate::Error::{Missing, NoBase, Stale};
 use crate::archive::RECORDS_COPIES;
 use crate::restore::{Extent, Verdict};
-use crate::tenants::{is_backed_up, is_live};
+use crate::tenants::{is_live, is_served};
 use crate::time::Time;
 
 pub struct Request {
@@ -34,7 +34,7 @@ impl<'a> Verification<'a> {
         let (began, mut wanted) = (Time::now(), Vec::new());
         let stored = source.work(|tenants| tenants.archive.groups()).await?;
         let is_wanted = |group: &&GroupRecord| {
-            (is_live(group) && is_backed_up(group))
+            is_served(group)
                 || (request.extent == Extent::All && stored.binary_search(&group.group_id).is_ok())
         };
         if request.groups.is_empty() {

@@ -142,6 +142,18 @@ fn slices_wait_for_their_base_and_show_its_loss_only_afterwards() {
 }
 
 #[test]
+fn a_late_upload_is_retracted_only_from_an_erased_group() {
+    let mut bench = shipped();
+    let (_, late) = bench.cut();
+    for left in [7, 0] {
+        bench.archive.put_base(&late).unwrap();
+        bench.archive.retract(&late).unwrap();
+        assert_eq!(bench.objects().len(), left);
+        bench.archive.erase(GROUP.0).unwrap();
+    }
+}
+
+#[test]
 fn one_lost_copy_of_the_records_loses_nothing_and_two_are_reported() {
     let bench = shipped();
     for revision in [1, 2] {

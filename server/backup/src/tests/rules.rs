@@ -365,7 +365,10 @@ fn a_replaced_group_does_not_stand_in_for_a_successor_without_a_base() {
     let bench = begun();
     let plan = |point| bench.archive.plan(COPY.0, &bench.objects(), point);
     for point in [Point::Newest, Point::At(Time::now())] {
-        assert!(matches!(plan(point), Err(Error::Hole { .. })), "{point}");
+        assert!(
+            matches!(plan(point), Err(Error::Replaced { .. })),
+            "{point}"
+        );
     }
     assert!(plan(Point::Revision(2)).is_ok());
 }

@@ -243,8 +243,7 @@ impl Feed {
             && self.marks.lock().behind_since().is_none();
         match progress.position.filter(|_| is_current) {
             Some(position) if is_idle => {
-                let claim = position.claim(self.timeline(), now);
-                shipper.known.lock().note(claim);
+                shipper.claim(position.claim(self.timeline(), now));
                 return Ok(Outcome::Shipped(position.revision));
             }
             Some(_) => {}
@@ -313,6 +312,7 @@ impl Feed {
             return self.begin_chain(shipper, archive, progress, &shipment);
         };
         archive.put_slice(&mut position, &shipment)?;
+        shipper.retract_if_purged(archive, &shipment)?;
         let is_due = occasion == Occasion::RequestForBase
             || self.needs_base.load(SeqCst)
             || position.is_base_due(shipper.settings.keep, Time::now());
@@ -406,6 +406,7 @@ impl Feed {
         shipment: &Shipment,
     ) -> Result<Outcome, Error> {
         let (began, put) = (Instant::now(), archive.put_base(shipment));
+        shipper.retract_if_purged(archive, shipment)?;
         self.needs_base.store(put.is_err(), SeqCst);
         shipper.note_upkeep(self.group, "the base", put.as_ref().err());
         put.map(|()| Outcome::Rebased(shipment.cut.end().0, began.elapsed()))
@@ -413,8 +414,7 @@ impl Feed {
 
     /// The bucket can restore the end of this shipment.
     fn on_shipped(&self, shipper: &Shipper, position: Position, shipment: &Shipment) {
-        let claim = position.claim(shipment.timeline, shipment.time);
-        shipper.known.lock().note(claim);
+        shipper.claim(position.claim(shipment.timeline, shipment.time));
         self.marks
             .lock()
             .on_shipped(shipment.time, position.revision);

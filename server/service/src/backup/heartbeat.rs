@@ -1,6 +1,7 @@
 //! This node's heartbeats in the bucket.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
 use multiraft_server_backup::heartbeat::{Claim, Heartbeat, IDLE_INTERVALS};
@@ -10,6 +11,7 @@ use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::is_directory;
 
 use super::{Shipper, sleep_until_turn};
+use crate::groups::records;
 
 /// The last heartbeat that has arrived.
 #[derive(Default)]
@@ -20,6 +22,16 @@ pub(super) struct Sent {
 }
 
 impl Shipper {
+    /// A claim reaches no further than this node's last contact with the directory's leader.
+    ///
+    /// Otherwise: 1. a leader is frozen or cut off; 2. its successor takes writes; 3. it confirms that the group was idle.
+    pub(super) fn claim(&self, mut claim: Claim) {
+        let contact = self.node.gate.backend().records().contact();
+        let silence = contact.map_or(Duration::MAX, |it| records::now().saturating_sub(it.at));
+        claim.complete_millis = claim.complete_millis.min(Time::now().minus(silence).0);
+        self.known.lock().note(claim);
+    }
+
     pub(super) async fn keep_beating(self: Arc<Self>) {
         let interval = self.settings.interval;
         loop {

@@ -19,6 +19,7 @@ use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::Archive;
 use multiraft_server_backup::bucket::{Bucket, Closer, Retries};
 use multiraft_server_backup::heartbeat::{GRACE, Heartbeats};
+use multiraft_server_backup::ship::Shipment;
 use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::{is_directory, members};
@@ -282,6 +283,15 @@ impl Shipper {
         done.await.unwrap_or(Err(Error::Closed))
     }
 
+    /// An upload that ends after its group's purge would undo `backup forget`.
+    fn retract_if_purged(&self, archive: &Archive, shipment: &Shipment) -> Result<(), Error> {
+        let (backend, group) = (self.node.gate.backend(), shipment.timeline.group);
+        if backend.catalog().group(group).is_none_or(is_backed_up) {
+            return Ok(());
+        }
+        archive.retract(shipment)
+    }
+
     fn note_failure(&self, error: &Error) {
         self.failures.inc();
         let mut logged = self.logged.lock();
@@ -298,7 +308,7 @@ impl Shipper {
         } else {
             Occasion::Request
         };
-        let opened = &self.open().await;
+        let (began, opened) = (Time::now(), &self.open().await);
         let outcomes = request.group_ids.into_iter().map(|group_id| async move {
             let group = GroupId(group_id);
             if self.node.events.leader(group) != Some(self.node.about.node) {
@@ -331,6 +341,10 @@ impl Shipper {
                     return None;
                 }
             };
+            // The read index has shown that no other leader had taken a write.
+            if let (Ok(_), Some(claim)) = (&shipped, self.known.lock().claims.get_mut(&group_id)) {
+                claim.complete_millis = claim.complete_millis.max(began.0);
+            }
             let (revision, error) =
                 shipped.map_or_else(|error| (0, error), |revision| (revision, String::new()));
             Some(BackedUp {

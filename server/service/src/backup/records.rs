@@ -126,7 +126,7 @@ impl Shipper {
         let newest = self.records.newest().filter(is_current);
         if let Some(RecordsName { position, time }) = newest.filter(|_| self.leads_directory()) {
             let (generation, revision) = position.0;
-            self.known.lock().note(Claim {
+            self.claim(Claim {
                 group: directory_group(generation),
                 timeline: generation.into(),
                 revision: 0,

@@ -29,7 +29,8 @@ pub(crate) struct RestoreArgs {
     point: PointArgs,
     /// Restore into a new tenant with this name.
     ///
-    /// The clone has the revision and the limits of its source, but not its labels, port or certificates.
+    /// The clone has the revision and the limits of its source, but not its labels, port or certificates. A name that has
+    /// had a group before gets higher revisions.
     #[arg(long = "as", value_name = "NAME", value_parser = parse_name)]
     clone: Option<String>,
     /// Replace the tenant's data, or bring back a deleted tenant.
