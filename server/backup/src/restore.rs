@@ -79,10 +79,8 @@ impl Archive {
 
     /// Fetches and checks all objects of a plan. `progress` counts the bytes of their streams.
     pub fn fetch(&self, plan: &Plan, progress: &AtomicU64) -> Result<Snapshot, Error> {
-        let mut join = Join::new(
-            plan.moment.revision,
-            Some(tempfile::tempfile().map_err(Error::Scratch)?),
-        );
+        let scratch = tempfile::tempfile().map_err(Error::Scratch)?;
+        let mut join = Join::new(plan.moment.revision, Some(scratch));
         let (moment, users_changed_by) =
             self.join(plan, &mut join, &mut Verdict::default(), progress)?;
         Ok(Snapshot {
@@ -105,32 +103,22 @@ impl Archive {
         let mut downloads = plan.chain.iter().map(|object| self.download(object));
         for (at, object) in plan.chain.iter().enumerate() {
             ahead.extend(downloads.by_ref().take(OBJECTS_AHEAD - ahead.len()));
-            let ending = plan.ending(at);
-            self.read(
-                ahead.pop_front().expect("each object has a download"),
-                |opened| {
-                    verdict.note(Ok(opened.key_id));
-                    let reached = opened
-                        .header
-                        .marks
-                        .iter()
-                        .filter(|mark| mark.revision >= moment.revision);
-                    moment.time.0 = reached
-                        .map(|mark| mark.millis)
-                        .fold(moment.time.0, u64::min);
-                    let digest = opened.header.digest;
-                    if join.add(&mut Counting(opened, progress), digest, ending)?
-                        != object.name.end()
-                    {
-                        return Err(invalid("its content does not end where its name says"));
-                    }
-                    if at + 1 == plan.chain.len() {
-                        join.check()
-                    } else {
-                        Ok(())
-                    }
-                },
-            )?;
+            let download = ahead.pop_front().expect("each object has a download");
+            self.read(download, |opened| {
+                verdict.note(Ok(opened.key_id));
+                let (marks, digest) = (opened.header.marks.iter(), opened.header.digest);
+                for mark in marks.filter(|mark| mark.revision >= plan.moment.revision) {
+                    moment.time = moment.time.min(Time(mark.millis));
+                }
+                let end = join.add(&mut Counting(opened, progress), digest, plan.ending(at))?;
+                if end != object.name.end() {
+                    return Err(invalid("its content does not end where its name says"));
+                }
+                if at + 1 == plan.chain.len() {
+                    join.check()?;
+                }
+                Ok(())
+            })?;
             match join.users() {
                 Users::Unchanged => {}
                 Users::Changed => users_since = object.name.time.0,

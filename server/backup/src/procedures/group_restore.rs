@@ -45,14 +45,9 @@ pub(super) fn directory_id(directory: &Directory) -> u64 {
 
 /// The groups of the cluster in any state.
 pub(super) async fn all_groups(directory: &Directory) -> Result<Vec<GroupRecord>, Error> {
-    Ok(directory
-        .list(ListGroupsRequest {
-            groups: Vec::new(),
-            with_deleted: true,
-            with_purged: true,
-        })
-        .await?
-        .groups)
+    let mut request = ListGroupsRequest::default();
+    (request.with_deleted, request.with_purged) = (true, true);
+    Ok(directory.list(request).await?.groups)
 }
 
 /// The distance of a restored tenant's first revision from its last known one.
@@ -69,11 +64,8 @@ pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choi
 /// `backup now` for these groups. Returns their highest revision.
 async fn upload(directory: &Directory, groups: &[GroupRecord], note: Note) -> Result<i64, String> {
     let uploads = Uploads::new(directory, false);
-    let running = with_progress(
-        note,
-        || "waiting for the last writes to reach the bucket".to_owned(),
-        uploads.run(groups),
-    );
+    let line = || "waiting for the last writes to reach the bucket".to_owned();
+    let running = with_progress(note, line, uploads.run(groups));
     let records = tokio::time::timeout(UPLOAD_PATIENCE, running).await;
     let highest = groups.iter().try_fold(0, |highest: i64, group| {
         uploads.outcome(group).map(|revision| highest.max(revision))
@@ -126,13 +118,7 @@ pub async fn restore(
     let fetching = source.fetch(lineage, request.point, false);
     let (choice, snapshot) = source.reading(fetching).await?;
     if source.directory() == own {
-        check_uploaded(
-            &request,
-            &source,
-            &takeover.target,
-            uploaded,
-            choice.highest,
-        )?;
+        check_uploaded(&request, &source, &takeover, uploaded, choice.highest)?;
     }
     former_ids::warn_of_taken(&source, &directory, &present);
     // A clone keeps its revision, unless its name has had revisions before.
@@ -160,12 +146,8 @@ pub async fn restore(
     }
     let fill = |id| importer.import(id, options, |to| send(snapshot, to));
     let running = takeover.run(&mut directory, importer.node(), fill, |_| {});
-    let mut changed = with_progress(
-        note,
-        || "copying the group to its nodes".to_owned(),
-        running,
-    )
-    .await?;
+    let doing = || "copying the group to its nodes".to_owned();
+    let mut changed = with_progress(note, doing, running).await?;
     let new = changed.groups.pop().unwrap_or_default();
     // The old group's last writes make the restore undoable, and the new group's base ends the old one's time.
     if request.clone.is_none() {
@@ -186,7 +168,7 @@ pub async fn restore(
 fn check_uploaded(
     request: &Request,
     source: &Source,
-    target: &Target,
+    takeover: &Takeover,
     uploaded: Result<i64, String>,
     stored: i64,
 ) -> Result<(), Error> {
@@ -201,7 +183,7 @@ fn check_uploaded(
         "the bucket may lack the last writes of group {} ({cause})",
         request.group
     );
-    if matches!(target, Target::Live(_)) && !request.force {
+    if matches!(takeover.target, Target::Live(_)) && !request.force {
         return Err(source.refusal(format!("{doubt}: add --force to give them up")));
     }
     source.warn(&doubt);

@@ -31,6 +31,7 @@ pub struct Location {
     pub access: Access,
     /// The directory id of the cluster.
     pub directory: Option<u64>,
+    pub needs_records: bool,
     pub note: Note,
 }
 
@@ -69,22 +70,14 @@ pub async fn with_progress<T>(
 }
 
 impl Source {
-    pub async fn open(
-        what: &'static str,
-        location: Location,
-        fallback: Fallback,
-    ) -> Result<Self, Error> {
-        Self::open_with(what, location, fallback, true).await
-    }
-
     /// Reads a point of a tenant for a file. The id of a group needs no record.
     pub async fn export(
-        location: Location,
+        mut location: Location,
         group: &GroupRef,
         point: (Point, Option<u64>),
     ) -> Result<(Choice, Snapshot), Error> {
-        let (what, is_named) = ("backup export", matches!(group, GroupRef::Name(_)));
-        let source = Self::open_with(what, location, Fallback::TheOnlyOne, is_named).await?;
+        location.needs_records = matches!(group, GroupRef::Name(_));
+        let source = Self::open("backup export", location, Fallback::TheOnlyOne).await?;
         let mut unrecorded = [GroupRecord::default()];
         let lineage = match (source.lineage(group), group) {
             (Err(_), GroupRef::Id(id)) => {
@@ -96,11 +89,10 @@ impl Source {
         source.reading(source.fetch(lineage, point, false)).await
     }
 
-    async fn open_with(
+    pub async fn open(
         what: &'static str,
         location: Location,
         fallback: Fallback,
-        needs_records: bool,
     ) -> Result<Self, Error> {
         let (access, chosen, note) = (location.access, location.directory, location.note);
         let (bucket, closer) =
@@ -109,7 +101,9 @@ impl Source {
             let directory = chosen.map_or_else(|| folders::choose(&bucket, fallback), Ok)?;
             let archive = Archive { bucket, directory };
             let read = match Tenants::read(archive.clone()) {
-                Err(cause) if cause.lacks_records() && !needs_records => Tenants::unknown(archive),
+                Err(cause) if cause.lacks_records() && !location.needs_records => {
+                    Tenants::unknown(archive)
+                }
                 read => read,
             };
             read.map_err(|error| error.to_string())

@@ -88,13 +88,9 @@ pub(crate) struct Shipper {
 
 /// The node's bucket, if it has one. No request is made, so an outage does not keep a node from starting.
 pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Closer)>, String> {
-    settings
-        .backup
-        .as_ref()
-        .map(|backup| {
-            Bucket::open(&backup.access, Retries::Node).map_err(|error| error.to_string())
-        })
-        .transpose()
+    let open = |it: &BackupSettings| Bucket::open(&it.access, Retries::Node);
+    let opened = settings.backup.as_ref().map(open).transpose();
+    opened.map_err(|error| error.to_string())
 }
 
 /// The shipper's task. A drop ends all uploads at once.
@@ -151,11 +147,8 @@ impl Shipper {
         tasks.spawn(Arc::clone(&self).ship_records());
         tasks.spawn(Arc::clone(&self).thin_records());
         loop {
-            while tasks
-                .try_join_next()
-                .or(farewells.try_join_next())
-                .is_some()
-            {}
+            while tasks.try_join_next().is_some() {}
+            while farewells.try_join_next().is_some() {}
             self.follow_leadership(&mut tasks, &mut farewells);
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
             for (group, (feed, _)) in &*self.feeds.lock() {
@@ -175,7 +168,9 @@ impl Shipper {
     }
 
     async fn finish(self: &Arc<Self>, mut farewells: JoinSet<()>) {
-        if self.own_position().is_none() || self.sync_records(Occasion::Stop).await.is_err() {
+        let is_synced =
+            self.own_position().is_some() && self.sync_records(Occasion::Stop).await.is_ok();
+        if !is_synced && self.records.newest.borrow().is_none() {
             return;
         }
         for (feed, _) in self.feeds.lock().values() {
@@ -262,21 +257,10 @@ impl Shipper {
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &Archive) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let directory = self
-            .node
-            .gate
-            .backend()
-            .catalog()
-            .cluster()
-            .expect("the node is enrolled")
-            .directory_id;
-        let (this, archive) = (
-            Arc::clone(self),
-            Archive {
-                bucket: Arc::clone(&self.bucket),
-                directory,
-            },
-        );
+        let cluster = self.node.gate.backend().records().cluster();
+        let directory = cluster.expect("the node is enrolled").directory_id;
+        let (this, bucket) = (Arc::clone(self), Arc::clone(&self.bucket));
+        let archive = Archive { bucket, directory };
         let done = tokio::task::spawn_blocking(move || {
             work(&this, &archive).inspect_err(|error| this.note_failure(error))
         });
@@ -314,28 +298,19 @@ impl Shipper {
             if self.node.events.leader(group) != Some(self.node.about.node) {
                 return None;
             }
-            self.node
-                .host
-                .read_index_within(group, 2 * SECOND)
-                .await
-                .ok()?;
-            let feed = self
-                .feeds
-                .lock()
-                .get(&group)
-                .map(|(feed, _)| Arc::clone(feed));
+            let confirmed = self.node.host.read_index_within(group, 2 * SECOND);
+            confirmed.await.ok()?;
+            let feed = self.feeds.lock().get(&group).map(|it| Arc::clone(&it.0));
+            let text = |error: Error| error.to_string();
             let shipped = match (opened, feed) {
                 (Err(error), _) => Err(error.to_string()),
-                _ if is_directory(group_id) => self
-                    .sync_records(occasion)
-                    .await
-                    .map(|()| 0)
-                    .map_err(|error| error.to_string()),
-                (Ok(()), Some(feed)) => feed
-                    .ship_now(self, occasion)
-                    .await
-                    .transpose()?
-                    .map_err(|error| error.to_string()),
+                _ if is_directory(group_id) => {
+                    self.sync_records(occasion).await.map(|()| 0).map_err(text)
+                }
+                (Ok(()), Some(feed)) => {
+                    let shipped = feed.ship_now(self, occasion).await;
+                    shipped.transpose()?.map_err(text)
+                }
                 (Ok(()), None) => {
                     self.look.notify_one();
                     return None;
@@ -366,12 +341,7 @@ impl Shipper {
     }
 
     pub fn status(&self) -> BackupStatus {
-        let mut all: Vec<_> = self
-            .feeds
-            .lock()
-            .values()
-            .map(|(feed, _)| feed.trouble())
-            .collect();
+        let mut all = Vec::from_iter(self.feeds.lock().values().map(|it| it.0.trouble()));
         all.push(self.records.trouble());
         let lag = all.iter().map(|(lag, _)| *lag).max().unwrap_or_default();
         let failing = all
@@ -391,25 +361,18 @@ impl Shipper {
 /// Adds the series of the backup. A node without a bucket has them too.
 pub(crate) fn register(shipper: Option<&Shipper>, registry: &mut Registry) {
     let status = shipper.map(Shipper::status).unwrap_or_default();
-    registry.register(
-        "enabled",
-        "1 if the node has a bucket",
-        ConstGauge::new(i64::from(shipper.is_some())),
-    );
+    let mut flag = |name: &str, help: &str, is_set: bool| {
+        registry.register(name, help, ConstGauge::new(i64::from(is_set)));
+    };
+    flag("enabled", "1 if the node has a bucket", shipper.is_some());
+    let help = "1 if the lag is more than the interval explains";
+    flag("late", help, status.is_late);
+    let help = "1 if the last attempt at a base, a deletion or a heartbeat has failed";
+    flag("upkeep_failing", help, !status.upkeep_error.is_empty());
     registry.register(
         "lag_seconds",
         "The age of the oldest write that is not in the bucket, among the groups that this node leads",
         ConstGauge::new(Duration::from_millis(status.lag_millis).as_secs_f64()),
-    );
-    registry.register(
-        "late",
-        "1 if that age is more than the interval explains",
-        ConstGauge::new(i64::from(status.is_late)),
-    );
-    registry.register(
-        "upkeep_failing",
-        "1 if the last attempt at a base, a deletion or a heartbeat has failed",
-        ConstGauge::new(i64::from(!status.upkeep_error.is_empty())),
     );
     let mut count = |name: &str, help: &str, value: fn(&Shipper) -> u64| {
         registry.register(name, help, ConstCounter::new(shipper.map_or(0, value)));

@@ -41,6 +41,7 @@ impl BucketArgs {
         Ok(Location {
             access,
             directory: self.directory,
+            needs_records: true,
             note: print_note,
         })
     }

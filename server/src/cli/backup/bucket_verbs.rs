@@ -160,12 +160,8 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
             .and_then(|()| file.sync_all());
         written.map_err(|error| format!("{name}: {error}"))
     });
-    with_progress(
-        print_note,
-        || format!("writing {}", args.file.display()),
-        writing,
-    )
-    .await?;
+    let line = || format!("writing {}", args.file.display());
+    with_progress(print_note, line, writing).await?;
     destination.finish(partial).await?;
     print_either(
         args.json,
@@ -186,19 +182,12 @@ pub(crate) struct ForgetArgs {
     bucket: BucketArgs,
 }
 
-pub(super) async fn forget(
-    ForgetArgs {
-        group,
-        confirm,
-        bucket,
-    }: ForgetArgs,
-) -> Result<(), Failure> {
-    if confirm.as_ref() != Some(&group) {
-        return Err(Failure::Usage {
-            message: format!(
-                "this erases all backups of group {group}: say so with --confirm {group}"
-            ),
-        });
+pub(super) async fn forget(args: ForgetArgs) -> Result<(), Failure> {
+    let (group, bucket) = (args.group, args.bucket);
+    if args.confirm.as_ref() != Some(&group) {
+        return Err(Failure::usage(format!(
+            "this erases all backups of group {group}: say so with --confirm {group}"
+        )));
     }
     let source = Source::open("backup forget", bucket.location()?, Fallback::TheOnlyOne).await?;
     let count = forget::forget(&source, &group).await?;
