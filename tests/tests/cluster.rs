@@ -154,8 +154,8 @@ async fn a_lost_cluster_comes_back_on_a_bad_day() {
     assert!(report.problems.is_empty(), "{}", report.problems.join("\n"));
     for kind in [
         "loss",
-        "outage",
         "bases",
+        "gaps",
         "open ways",
         "refused ways",
         "lease clocks",

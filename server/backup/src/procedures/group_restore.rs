@@ -91,7 +91,10 @@ pub async fn restore(
         .filter(|group| group.state() != State::Purged)
         .max_by_key(|group| (is_live(group), group.purge_at_millis))
         .cloned();
-    let uploaded = upload(&directory, named.as_slice(), note).await;
+    let uploaded = match location.directory {
+        Some(other) if other != own => Ok(0),
+        Some(_) | None => upload(&directory, named.as_slice(), note).await,
+    };
     let source = Source::open(WHAT, location, Fallback::Prefer(own)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());

@@ -11,7 +11,7 @@ use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::is_directory;
 
 use super::{Shipper, sleep_until_turn};
-use crate::groups::records;
+use crate::groups::{Backend, records};
 
 /// The last heartbeat that has arrived.
 #[derive(Default)]

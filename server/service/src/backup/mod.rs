@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::feed::Feed;
 use self::records::RecordsFeed;
 use crate::config::{BackupSettings, NodeSettings};
-use crate::groups::NodeParts;
+use crate::groups::{Backend, NodeParts};
 
 /// Uploads at a time. Each holds one part of its object in memory.
 const UPLOADS: usize = 16;
@@ -341,7 +341,7 @@ impl Shipper {
     }
 
     pub fn status(&self) -> BackupStatus {
-        let mut all = Vec::from_iter(self.feeds.lock().values().map(|it| it.0.trouble()));
+        let mut all: Vec<_> = (self.feeds.lock().values().map(|it| it.0.trouble())).collect();
         all.push(self.records.trouble());
         let lag = all.iter().map(|(lag, _)| *lag).max().unwrap_or_default();
         let failing = all
