@@ -105,33 +105,20 @@ async fn restore(shell: &Shell<'_>) {
         1,
         "is unchanged",
     );
-    // The missing file shows that the nodes are counted before the upload.
-    for (obstacle, file, cause, remedy) in [
-        (
-            "node maintain 3",
-            "none.db",
-            "needs 3 active nodes",
-            "node activate 3",
-        ),
-        ("cluster pause", "good.db", "cannot move:", "cluster resume"),
-    ] {
-        shell.done(obstacle);
-        let (_, _, error) = shell.run(&format!(
-            "group import orders {file} --replace --confirm orders"
-        ));
-        assert!(
-            error.contains(cause) && error.contains("the import is undone"),
-            "{error}"
-        );
-        shell.done(remedy);
-    }
     assert!(!shell.done("group list").contains("restoring"));
     assert_eq!(shell.done("kv get --group orders k"), "damaged");
 
-    assert_eq!(
-        [(); 2].map(|()| shell.restore("orders", "")),
-        [1_000_000_003, 2_000_000_003]
-    );
+    // A replacement needs only a quorum, and no planner.
+    for (obstacle, revision, voters, remedy) in [
+        ("node maintain 3", 1_000_000_003, 2, "node activate 3"),
+        ("cluster pause", 2_000_000_003, 3, "cluster resume"),
+    ] {
+        shell.done(obstacle);
+        assert_eq!(shell.restore("orders", ""), revision);
+        let nodes = &shell.group("orders")["nodes"];
+        assert_eq!(nodes.as_array().unwrap().len(), voters, "{obstacle}");
+        shell.done(remedy);
+    }
     let new = shell.group("orders");
     assert_eq!(
         (&new["nodes"], &new["policy"], &new["labels"]),
