@@ -38,6 +38,12 @@ impl World {
             self.outlive_wiped_seat();
         }
         self.pass(SECOND);
+        // A move to a new node may be handing a leadership over at this moment.
+        for _ in 0..10 {
+            if self.groups().any(|it| self.leader_of(&it).is_none()) {
+                self.pass(SECOND / 2);
+            }
+        }
         for record in self
             .groups()
             .filter(|record| !is_directory(record.group_id))
