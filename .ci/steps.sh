@@ -14,14 +14,9 @@ step() {
     printf '%-6s from %4d s to %4d s  %s\n' "$outcome" "$began" "$SECONDS" "$*" >>"$logs/summary"
 }
 
-# A step in the background. The report has its output.
-step_beside() {
-    step "$@" >"$(mktemp "$logs/beside.XXX")" 2>&1 &
-}
-
-# The same on the processor time that the others leave.
+# A step in the background, on the processor time that the others leave.
 step_when_idle() {
-    step_beside chrt --idle 0 "$@"
+    step chrt --idle 0 "$@" >"$(mktemp "$logs/idle.XXX")" 2>&1 &
 }
 
 # Third-party tools and libraries stay in the cache. This project's crates are built anew, because Cargo compares file
@@ -67,7 +62,7 @@ prepare_second_tier() {
 # The end of a long log repeats why tests have failed. The status is that of the whole run.
 report() {
     wait
-    cat "$logs"/beside.*
+    cat "$logs"/idle.*
     sed -n '/^failures:/,/^test result/p' "$logs/output"
     cat "$logs/summary"
     ! grep -q ^FAILED "$logs/summary"

@@ -48,7 +48,6 @@ async fn all_leaders(mut events: Streaming<Event>) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes long"]
 async fn a_stuck_watcher_is_told_its_loss_and_disturbs_nobody() {
     let cluster = Cluster::start(1);
     let channel = cluster.nodes[0].channel().await;

@@ -73,7 +73,6 @@ async fn quiet(channel: &Channel) {
 
 /// The floods come from the address of the sound client.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes long"]
 async fn floods_that_reach_no_group_are_slowed_beside_quiet_groups() {
     for kind in [
         Flood::Frames,
