@@ -11,12 +11,16 @@ pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
     let Some(error) = error.downcast_ref::<io::Error>() else {
         return error.source().is_some_and(is_shortage);
     };
-    // The `tempfile` crate keeps only the text of the system's error, and appends a path.
-    let text = error.to_string();
-    let is_named = |code| text.starts_with(&io::Error::from_raw_os_error(code).to_string());
     error.kind() == ErrorKind::OutOfMemory
-        || NO_DESCRIPTOR.into_iter().any(is_named)
+        || has_code(error, &NO_DESCRIPTOR)
         || error.get_ref().is_some_and(|inner| is_shortage(inner))
+}
+
+/// Whether an error is one of these of the system. The `tempfile` crate keeps only its text, and appends a path.
+pub fn has_code(error: &io::Error, codes: &[i32]) -> bool {
+    let text = error.to_string();
+    let is_named = |code: &i32| text.starts_with(&io::Error::from_raw_os_error(*code).to_string());
+    codes.iter().any(is_named)
 }
 
 #[cfg(test)]

@@ -422,7 +422,8 @@ fn take_over<M: StateMachine>(
         match attempt() {
             // The file may be the group's only copy, and must not count as lost.
             Err(RestoreError::Snapshot(error))
-                if is_shortage(&error) && machine.pause_for_shortage() => {}
+                if (is_shortage(&error) || error.kind() == io::ErrorKind::ResourceBusy)
+                    && machine.pause_for_shortage() => {}
             done => return done,
         }
     }

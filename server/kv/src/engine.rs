@@ -5,12 +5,11 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 use multiraft_engine::block::Entry;
 use multiraft_engine::leading::Leading;
-use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
 use multiraft_engine::state_machine::{Outputs, RestoreError, StateError, StateMachine};
 use multiraft_engine::types::{GroupId, Index, Term};
 
-use super::error::KvError;
+use super::error::{KvError, is_transient};
 use super::machine::{ApplyOutcome, KvMachine};
 
 /// In place of a snapshot, with the reason. The error is not one of damage: the engine keeps the state and tries again later.
@@ -27,7 +26,7 @@ impl StateMachine for KvMachine {
     type Error = KvError;
 
     fn applied(&self, group: GroupId) -> Result<Index, StateError<KvError>> {
-        Ok(KvMachine::applied(self, group)?)
+        Ok(self.outlast_shortage(|| KvMachine::applied(self, group))?)
     }
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
@@ -64,9 +63,9 @@ impl StateMachine for KvMachine {
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<KvError>> {
         let view = match self.snapshot_group(group) {
-            Err(error) if is_shortage(&error) => {
+            Err(error) if is_transient(&error) => {
                 return Ok(Box::new(Withheld(
-                    "the node lacks file descriptors or memory",
+                    "the node lacks file descriptors, memory or a working disk",
                 )));
             }
             view => view?,
@@ -88,8 +87,8 @@ impl StateMachine for KvMachine {
     ) -> Result<(), RestoreError<KvError>> {
         match self.restore_group(group, index, term, from) {
             // What was read of the snapshot cannot be read again.
-            Err(RestoreError::Machine(error)) if is_shortage(&error) => {
-                Err(io::Error::other(error).into())
+            Err(RestoreError::Machine(error)) if is_transient(&error) => {
+                Err(io::Error::new(ErrorKind::ResourceBusy, error).into())
             }
             Err(RestoreError::Machine(KvError::Store(error))) if error.passes() => {
                 self.wait_for_reserve().map_err(StateError::from)?;

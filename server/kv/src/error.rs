@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use multiraft_engine::shortage::is_shortage;
+use multiraft_engine::shortage::{has_code, is_shortage};
 use multiraft_engine::state_machine::{GroupError, StateError};
 use multiraft_engine::types::{GroupId, Index};
 use rustix::io::Errno;
@@ -117,7 +117,7 @@ pub enum Refusal {
 #[non_exhaustive]
 pub enum StoreError {
     /// Reading or writing failed. The log has all that was applied.
-    #[error("key-value store: {0}")]
+    #[error("key-value store: {}", describe(.0))]
     Storage(#[source] fjall::Error),
     /// As [`Self::Storage`], in the files of one group.
     #[error("key-value store: {}: {}", path.display(), describe(source))]
@@ -162,7 +162,12 @@ pub enum StoreError {
 impl StoreError {
     /// Whether the store goes on by itself, or tells another error soon.
     pub fn passes(&self) -> bool {
-        matches!(self, Self::Full | Self::Stopped) || is_shortage(self)
+        matches!(self, Self::Full | Self::Stopped) || is_transient(self)
+    }
+
+    /// Whether the device has failed a read or a write.
+    pub(super) fn is_outage(&self) -> bool {
+        matches!(self, Self::Storage(source) | Self::File { source, .. } if io_cause(source).is_some_and(is_outage))
     }
 
     /// Names the file or directory of a failure, unless it has one.
@@ -184,6 +189,18 @@ impl StoreError {
     }
 }
 
+/// Whether a device, or the network to it, has failed. [`crate::store::Device`] decides when that is damage.
+pub(crate) fn is_outage(error: &std::io::Error) -> bool {
+    let codes = [Errno::IO, Errno::NOTCONN, Errno::STALE, Errno::TIMEDOUT];
+    has_code(error, &codes.map(Errno::raw_os_error))
+}
+
+/// Whether a call has lacked descriptors, memory or its device, and is to be repeated.
+pub(crate) fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    is_shortage(error) || causes.any(|cause| cause.downcast_ref().is_some_and(is_outage))
+}
+
 /// The operating system's error inside one of the library.
 pub(super) fn io_cause(error: &fjall::Error) -> Option<&std::io::Error> {
     match error {
@@ -202,7 +219,7 @@ fn is_damage(error: &fjall::Error) -> bool {
         // A seek to a damaged offset gives EINVAL. File systems report their own corruption with the last two.
         return matches!(
             Errno::from_io_error(cause),
-            Some(Errno::IO | Errno::INVAL | Errno::BADMSG | Errno::UCLEAN)
+            Some(Errno::INVAL | Errno::BADMSG | Errno::UCLEAN)
         ) || matches!(
             cause.kind(),
             ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof

@@ -68,4 +68,6 @@ pub use error::{KvError, Refusal, StoreError};
 pub use machine::{ApplyOutcome, KvConfig, KvMachine, Response, Usage};
 pub use read::is_in_key_order;
 pub use store::downgrade;
+#[doc(hidden)]
+pub use store::probe as probe_disk;
 pub use work::Work;

@@ -15,6 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) use batch::Batch;
+pub(crate) use device::Device;
+pub use device::probe;
 pub(crate) use file::PIECE_BYTES;
 pub use legacy::downgrade;
 use multiraft_engine::shortage::is_shortage;
@@ -31,6 +33,7 @@ use super::rows::{Revision, RowKind};
 
 mod aside;
 mod batch;
+mod device;
 mod file;
 mod format;
 mod legacy;
@@ -96,7 +99,7 @@ impl Store {
         legacy::remove_work(dir)?;
         let groups = dir.join(GROUPS);
         fs::create_dir_all(&groups)?;
-        let caches = Arc::new(Caches::new(cache_bytes));
+        let caches = Arc::new(Caches::new(cache_bytes, Device::new(groups.clone())));
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(&groups)? {
             let path = entry?.path();
@@ -125,6 +128,10 @@ impl Store {
             space: Space::new(dir),
             _lock: lock,
         })
+    }
+
+    pub fn device(&self) -> &Device {
+        &self.caches.device
     }
 
     fn tree(&self, group: GroupId) -> Option<Arc<Tree>> {
@@ -183,7 +190,7 @@ impl Store {
         let older = self.trees.write().insert(group, Arc::clone(&tree));
         // A later attempt would not know the older tree.
         self.space.outlast_shortage(|| {
-            sync_dir(&self.dir.join(GROUPS)).map_err(storage_error)?;
+            sync_dir(&self.dir.join(GROUPS)).map_err(|error| tree.failed(storage_error(error)))?;
             older.as_ref().map_or(Ok(()), |older| older.retire())?;
             tree.create()
         })?;

@@ -143,6 +143,7 @@ impl Inner {
         };
         let began = Instant::now();
         let written = news.write(self, id);
+        let written = written.map_err(|error| self.store.device().judge(id, error));
         (self.checkpoint_seconds).observe(began.elapsed().as_secs_f64());
         (self.store.space).note_write(matches!(written, Err(StoreError::Full)));
         match written {

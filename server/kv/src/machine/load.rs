@@ -15,14 +15,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use multiraft_engine::block::Entry;
-use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::GroupId;
 use parking_lot::RwLockWriteGuard;
 
 use super::apply::{Halted, needs_keys};
 use super::{Inner, KvMachine, Memory, Slot, damaged};
-use crate::error::{KvError, StoreError};
+use crate::error::{KvError, StoreError, is_transient};
 use crate::group::Group;
 
 /// Rows of a group for which others do not wait. To build as many takes some ten milliseconds.
@@ -138,7 +137,7 @@ impl Inner {
     /// Makes a stored group idle at the start. Its damage is met again by whoever asks for it.
     pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
         let slot = self.slot(id);
-        match self.read_stored(id) {
+        match self.store.space.outlast_shortage(|| self.read_stored(id)) {
             Ok(Some(group)) => {
                 self.note_name(&group);
                 let mut memory = slot.memory.write();
@@ -301,8 +300,8 @@ impl Inner {
         }
     }
 
-    /// Loads a small group in the apply stage. False: descriptors are lacking, and the other groups must not wait for
-    /// them. The first entry meets any other error again.
+    /// Loads a small group in the apply stage. False: the error is transient, and the other groups must not wait for
+    /// its end. The first entry meets any other error again.
     fn load_inline(&self, id: GroupId, memory: &mut Memory) -> bool {
         if matches!(memory, Memory::Unknown) {
             return true;
@@ -312,7 +311,7 @@ impl Inner {
         }
         !self
             .build(id, memory)
-            .is_err_and(|error| is_shortage(&error))
+            .is_err_and(|error| is_transient(&error))
     }
 
     /// A loader's work. A group of which nothing is here any more has no late entries either.

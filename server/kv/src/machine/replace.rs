@@ -64,7 +64,7 @@ impl KvMachine {
         *slot.memory.write() = Memory::Unknown;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
-            Failure::Store(error) => fatal(error),
+            Failure::Store(error) => fatal(inner.store.device().judge(group, error)),
         })?;
         slot.news.send_replace(state.revision);
         inner.displace(summary.changes);

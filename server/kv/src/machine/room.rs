@@ -1,4 +1,4 @@
-//! The machine while its disk is full.
+//! The machine while its disk is full or fails.
 
 use std::sync::atomic::Ordering;
 
@@ -38,6 +38,27 @@ impl KvMachine {
         let space = &self.inner.store.space;
         let unstored = self.inner.unstored_bytes.load(Ordering::Relaxed);
         space.note_free(space.free_bytes().saturating_sub(unstored as u64));
+        self.inner.store.device().check_again();
+    }
+
+    /// Looks for reads that hang; to be called every 200 ms. Never waits.
+    #[doc(hidden)]
+    pub fn look_at_reads(&self) {
+        self.inner.store.device().look();
+    }
+
+    /// Whether the disk returns errors, or its reads take too long. [`Self::look_for_room`] notices the end.
+    #[doc(hidden)]
+    pub fn has_failing_disk(&self) -> bool {
+        self.inner.store.device().is_failing()
+    }
+
+    /// Repeats a call whose error would stop the node, while that error is transient.
+    pub(crate) fn outlast_shortage<T>(
+        &self,
+        call: impl FnMut() -> Result<T, KvError>,
+    ) -> Result<T, KvError> {
+        self.inner.store.space.outlast_shortage(call)
     }
 
     /// Waits until the disk has its reserve again.

@@ -31,7 +31,11 @@ impl Store {
             if tree.is_retired() || self.space.is_stopping() {
                 break;
             }
-            let checked = self.space.outlast_shortage(|| file.check_whole(goes_on));
+            let check = || {
+                file.check_whole(goes_on)
+                    .map_err(|error| tree.failed(error))
+            };
+            let checked = self.space.outlast_shortage(check);
             // A merge may have deleted the file meanwhile.
             if checked.is_err() && files()?.contains(&file) {
                 return checked;

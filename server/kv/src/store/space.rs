@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use multiraft_engine::shortage::is_shortage;
 use parking_lot::{Condvar, Mutex};
 
 use crate::disk_space::free_bytes;
-use crate::error::{StoreError, io_cause};
+use crate::error::{StoreError, io_cause, is_transient};
 
 /// Free bytes that are kept for what is accepted already: with less, the node takes no more proposals. The log
 /// keeps as much.
@@ -169,7 +168,7 @@ impl Space {
         }
     }
 
-    /// Repeats a call until it finds file descriptors and memory, or the node stops.
+    /// Repeats a call until it finds file descriptors, memory and a working device, or the node stops.
     pub fn outlast_shortage<T, E: std::error::Error + 'static>(
         &self,
         mut call: impl FnMut() -> Result<T, E>,
@@ -177,9 +176,9 @@ impl Space {
         let mut is_logged = false;
         loop {
             match call() {
-                Err(error) if is_shortage(&error) && self.pause() => {
+                Err(error) if is_transient(&error) && self.pause() => {
                     if !std::mem::replace(&mut is_logged, true) {
-                        tracing::warn!(%error, "the key-value store waits for file descriptors or memory");
+                        tracing::warn!(%error, "the key-value store waits for file descriptors, memory or its disk");
                     }
                 }
                 done => return done,

@@ -23,7 +23,7 @@ use super::file::ListedFile;
 use super::manifest::{self, guarded};
 use super::reclaim::{Effort, Waste};
 use super::space::Space;
-use super::{Batch, View, storage_error, sync_dir};
+use super::{Batch, Device, View, storage_error, sync_dir};
 use crate::error::StoreError;
 use crate::rows::head::MOST_WHOLE_BYTES;
 
@@ -49,17 +49,19 @@ pub(super) struct Caches {
     files: Arc<DescriptorTable>,
     /// The directories of deleted trees whose removal has found no descriptor.
     trash: Mutex<Vec<PathBuf>>,
+    pub device: Device,
 }
 
 impl Caches {
     /// Open files take a sixteenth of the process's limit: it has files for the log, peers and clients too.
-    pub fn new(block_bytes: u64) -> Self {
+    pub fn new(block_bytes: u64, device: Device) -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let files = usize::try_from((limit / 16).clamp(10, 8192)).expect("a small number");
         Self {
             blocks: Arc::new(Cache::with_capacity_bytes(block_bytes)),
             files: Arc::new(DescriptorTable::new(files)),
             trash: Mutex::default(),
+            device,
         }
     }
 
@@ -177,7 +179,7 @@ impl Tree {
     pub fn create(&self) -> Result<(), StoreError> {
         self.opened(&mut self.state.lock())?;
         // The library does not sync the entry of the value files' directory.
-        sync_dir(&self.dir).map_err(storage_error)?;
+        sync_dir(&self.dir).map_err(|error| self.failed(storage_error(error)))?;
         self.is_created.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -225,8 +227,10 @@ impl Tree {
     fn opened<'a>(&self, state: &'a mut State) -> Result<&'a mut Open, StoreError> {
         if state.open.is_none() {
             if self.is_created() {
-                let files = manifest::files(&self.dir)?;
-                files.iter().try_for_each(ListedFile::check_tail)?;
+                self.read(|| {
+                    let files = manifest::files(&self.dir)?;
+                    files.iter().try_for_each(ListedFile::check_tail)
+                })?;
             }
             let open = guarded(|| self.open()).map_err(|error| self.failed(error))?;
             if state.waste.is_none() {
@@ -244,7 +248,7 @@ impl Tree {
     /// The files that the manifest on disk lists. Waits for a change under way.
     pub fn files(&self) -> Result<Vec<ListedFile>, StoreError> {
         let _unchanged = (self.merging.lock(), self.writing.lock());
-        manifest::files(&self.dir)
+        self.read(|| manifest::files(&self.dir))
     }
 
     /// Deletes what a crash has left of the library's atomic writes.
@@ -260,7 +264,20 @@ impl Tree {
 
     /// Names this tree in an error.
     pub fn failed(&self, error: impl Into<StoreError>) -> StoreError {
-        error.into().at(&self.dir)
+        let error = self
+            .caches
+            .device
+            .judge(self.group, error.into().at(&self.dir));
+        error.at(&self.dir)
+    }
+
+    /// Runs a short read of this tree's files, whose time and outcome count for the device.
+    pub fn read<T, E: Into<StoreError>>(
+        &self,
+        read: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, StoreError> {
+        let _reading = self.caches.device.reading();
+        read().map_err(|error| self.failed(error))
     }
 
     fn open(&self) -> lsm_tree::Result<Open> {

@@ -44,8 +44,7 @@ impl View {
         let Some(shown) = &self.shown else {
             return Ok(None);
         };
-        let value = shown.lsm.get(key, *shown.pin);
-        let value = value.map_err(|error| shown.tree.failed(error))?;
+        let value = shown.tree.read(|| shown.lsm.get(key, *shown.pin))?;
         value.map(|value| shown.copy(&value)).transpose()
     }
 
@@ -58,9 +57,11 @@ impl View {
     ) -> impl Iterator<Item = Result<(Slice, Bytes), StoreError>> + use<'_> {
         let rows = self.shown.as_ref().map(|shown| {
             let rows = shown.lsm.range(first..end, *shown.pin, None);
-            rows.filter_map(move |row| match row.into_inner_if(wants) {
+            let mut rows = rows.map(move |row| row.into_inner_if(wants));
+            let next = move || shown.tree.read(|| rows.next().transpose()).transpose();
+            std::iter::from_fn(next).filter_map(|row| match row {
                 Ok((key, value)) => Some(shown.copy(&value?).map(|value| (key, value))),
-                Err(error) => Some(Err(shown.tree.failed(error))),
+                Err(error) => Some(Err(error)),
             })
         });
         rows.into_iter().flatten()

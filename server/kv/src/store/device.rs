@@ -1,0 +1,182 @@
+//! Whether the store's device works, by the outcomes of its reads and writes.
+//!
+//! An I/O error alone is no damage. Otherwise: 1. shared storage fails for a moment; 2. all replicas give up their states; 3. no
+//! member can refill the others. The error counts as damage once it has lasted in one group's files while a probe succeeds.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize};
+use std::time::{Duration, Instant};
+
+use multiraft_engine::types::GroupId;
+use parking_lot::Mutex;
+use rustix::fs::{Advice, fadvise};
+
+use super::manifest::invalid;
+use crate::error::{StoreError, is_outage};
+
+/// The time for which a group's files fail on a working device before they count as damaged.
+const LASTING: Duration = Duration::from_secs(10);
+/// Two errors with this time between them are unrelated.
+const UNRELATED: Duration = Duration::from_secs(60);
+/// The device is slow if so many of the last 16 looks found a read that was open at the look before.
+const LATE_LOOKS: u32 = 5;
+/// A probe fails if its read takes this long.
+const LATE_READ: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub(crate) struct Device {
+    dir: PathBuf,
+    is_failing: AtomicBool,
+    /// The first and the last error of each group since a probe last failed.
+    suspects: Mutex<BTreeMap<GroupId, (Instant, Instant)>>,
+    /// The open reads of the present round and of the one before. A read thus needs no clock.
+    open_reads: [AtomicUsize; 2],
+    round: AtomicUsize,
+    /// One bit for each look.
+    late_looks: AtomicU16,
+}
+
+/// A read in progress.
+pub(super) struct Reading<'a>(&'a AtomicUsize);
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Device {
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self {
+            dir,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the device fails, hangs or is slow.
+    pub fn is_failing(&self) -> bool {
+        self.is_failing.load(Relaxed)
+    }
+
+    pub(super) fn reading(&self) -> Reading<'_> {
+        let open = &self.open_reads[self.round.load(Relaxed)];
+        open.fetch_add(1, Relaxed);
+        Reading(open)
+    }
+
+    /// Looks for late reads. Never waits.
+    pub fn look(&self) {
+        let before = 1 - self.round.load(Relaxed);
+        let is_late = self.open_reads[before].load(Relaxed) > 0;
+        if !is_late {
+            self.round.store(before, Relaxed);
+        }
+        let looks = (self.late_looks.load(Relaxed) << 1) | u16::from(is_late);
+        self.late_looks.store(looks, Relaxed);
+        self.is_failing.fetch_or(self.is_slow(), Relaxed);
+    }
+
+    fn is_slow(&self) -> bool {
+        self.late_looks.load(Relaxed).count_ones() >= LATE_LOOKS
+    }
+
+    /// Probes a failing device, which no client's call reaches any more.
+    pub fn check_again(&self) {
+        if self.is_failing() && !self.is_slow() && self.works() {
+            self.is_failing.store(false, Relaxed);
+        }
+    }
+
+    /// Turns a lasting I/O error of a group's files into damage.
+    pub fn judge(&self, group: GroupId, error: StoreError) -> StoreError {
+        if !error.is_outage() {
+            return error;
+        }
+        if self.is_slow() || !self.works() {
+            if !self.is_failing.swap(true, Relaxed) {
+                tracing::error!(%error, "the store's disk fails: the node tries again until it works");
+            }
+            self.suspects.lock().clear();
+        } else if self.has_lasted(group, Instant::now()) {
+            return invalid(error.to_string());
+        }
+        error
+    }
+
+    fn has_lasted(&self, group: GroupId, now: Instant) -> bool {
+        let mut suspects = self.suspects.lock();
+        suspects.retain(|_, (_, last)| now - *last < UNRELATED);
+        let (first, last) = suspects.entry(group).or_insert((now, now));
+        *last = now;
+        now - *first >= LASTING
+    }
+
+    /// A lack of space or descriptors is no fault of the device.
+    fn works(&self) -> bool {
+        probe(&self.dir).map_or_else(|error| !is_outage(&error), |time| time < LATE_READ)
+    }
+}
+
+/// Writes a page in a directory, and returns the time that its read from the device takes.
+pub fn probe(dir: &Path) -> io::Result<Duration> {
+    let (file, mut page) = (tempfile::tempfile_in(dir)?, [1; 4096]);
+    file.write_all_at(&page, 0)?;
+    file.sync_data()?;
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    let began = Instant::now();
+    file.read_exact_at(&mut page, 0)?;
+    Ok(began.elapsed())
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+    use crate::store::storage_error;
+
+    const GROUP: GroupId = GroupId(7);
+
+    #[test]
+    fn only_errors_that_last_without_a_gap_are_damage() {
+        let (device, start) = (Device::default(), Instant::now());
+        for (second, want) in [(0, false), (9, false), (70, false), (80, true)] {
+            let now = start + Duration::from_secs(second);
+            assert_eq!(device.has_lasted(GROUP, now), want, "{second}");
+        }
+    }
+
+    #[test]
+    fn an_error_of_a_failing_device_passes_however_long_it_has_lasted() {
+        let (device, start) = (Device::default(), Instant::now());
+        device.has_lasted(GROUP, start);
+        device.late_looks.store(u16::MAX, Relaxed);
+        let error = device.judge(GROUP, storage_error(Errno::IO.into()));
+        assert!(error.passes() && !error.is_damage(), "{error}");
+        assert!(!device.has_lasted(GROUP, start + LASTING));
+    }
+
+    #[test]
+    fn a_read_that_stays_open_fails_the_device_until_it_ends_and_a_probe_succeeds() {
+        let dir = tempfile::tempdir().expect("it is made");
+        let device = Device::new(dir.path().to_owned());
+        for _ in 0..32 {
+            let _short = device.reading();
+            device.look();
+        }
+        assert!(!device.is_failing());
+        let hung = device.reading();
+        (0..=LATE_LOOKS).for_each(|_| device.look());
+        device.check_again();
+        assert!(device.is_failing());
+        drop(hung);
+        (0..16).for_each(|_| device.look());
+        assert!(device.is_failing());
+        (0..16).for_each(|_| device.check_again());
+        assert!(!device.is_failing());
+    }
+}
