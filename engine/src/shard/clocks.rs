@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use rustc_hash::FxHashSet;
 
 use super::Shard;
-use super::changing::Changing;
 use super::replica::Replica;
 use super::run_queue::Step;
 use super::turn::Turn;
@@ -79,7 +78,7 @@ impl<P, R> Replica<P, R> {
             && self.question.is_none()
             && self.unserved.is_empty()
             && self.arrived.is_empty())
-            || self.is_changing(Changing::is_awaited)
+            || self.is_changing(|it| it.is_awaited() || it.failures.wait_ticks > 0)
     }
 
     /// The core learns how much of its rest is over at this tick, before anything else happens to it.
@@ -144,6 +143,7 @@ impl<P, R> Replica<P, R> {
         self.raft.set_time(turn.now);
         self.raft.step(Input::Tick);
         self.check_invariants(turn);
+        self.maybe_refill_again(turn);
         if self.has_old_question(turn.ticks) {
             self.ask_again();
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! the state failed at an entry ─▶ own snapshot, and the log again ─▶ fails there again ─▶ a peer's snapshot
-//!     ─▶ fails there again ─▶ it waits: only another version, or a person, can help
+//!     ─▶ none comes, or it fails there again ─▶ it waits, twice as long each time, and begins with its own snapshot again
 //! an entry cannot be read ─ the state has it ─▶ a snapshot behind it: the log forgets it
 //!                         └ the state lacks it ─▶ a peer's snapshot
 //! ```
@@ -17,6 +17,10 @@ use crate::raft::effects::{Input, Snapshot};
 use crate::state_machine::GroupError;
 use crate::types::{Index, Term};
 
+/// The election timeouts before the second round of remedies. The wait doubles with each round.
+const FIRST_WAIT_ELECTIONS: u32 = 8;
+const MOST_DOUBLINGS: u32 = 6;
+
 /// Where a failed state comes from again, in the order in which it is tried for an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Remedy {
@@ -24,7 +28,7 @@ enum Remedy {
     Own,
     /// A peer's snapshot.
     Peer,
-    /// None: what fails each time is no damage.
+    /// None for now: what fails each time may be no damage.
     Wait,
 }
 
@@ -35,6 +39,10 @@ pub(super) struct Failures {
     error: Option<GroupError>,
     /// Where the state failed last, and what was tried then.
     last: Option<(Index, Remedy)>,
+    /// The rounds of remedies that have failed at that entry.
+    rounds: u32,
+    /// The ticks until the next round. 0: none is due.
+    pub wait_ticks: u32,
 }
 
 impl Failures {
@@ -50,7 +58,10 @@ impl Failures {
                 Remedy::Own => Remedy::Peer,
                 Remedy::Peer | Remedy::Wait => Remedy::Wait,
             },
-            (GroupError::Damaged(_), _) => Remedy::Own,
+            (GroupError::Damaged(_), _) => {
+                self.rounds = 0;
+                Remedy::Own
+            }
         };
         self.last = Some((index, remedy));
         remedy
@@ -95,7 +106,15 @@ impl<P, R> Replica<P, R> {
         index: Index,
         error: GroupError,
     ) {
-        let remedy = self.changing().failures.next_remedy(index, &error);
+        let failures = &mut self.changing().failures;
+        let remedy = failures.next_remedy(index, &error);
+        let may_pass = matches!(error, GroupError::Damaged(_));
+        failures.wait_ticks = if may_pass && remedy != Remedy::Own {
+            let elections = FIRST_WAIT_ELECTIONS << failures.rounds.min(MOST_DOUBLINGS);
+            turn.config.limits.election_ticks.saturating_mul(elections)
+        } else {
+            0
+        };
         let input = match remedy {
             Remedy::Own => Input::StateLost(self.own_state()),
             Remedy::Peer => Input::StateLost(None),
@@ -104,6 +123,7 @@ impl<P, R> Replica<P, R> {
         let what = match remedy {
             Remedy::Own => "it begins again with its own snapshot, or a peer's",
             Remedy::Peer => "a peer sends its state",
+            Remedy::Wait if may_pass => "it tries again later; other groups go on",
             Remedy::Wait => "it waits for another version of this node; other groups go on",
         };
         let group = self.group;
@@ -112,6 +132,22 @@ impl<P, R> Replica<P, R> {
         self.changing().due.clear();
         self.step(turn, input);
         self.stop_serving(turn, error);
+    }
+
+    /// Counts a tick of the wait, and begins the next round of remedies at its end.
+    pub(super) fn maybe_refill_again(&mut self, turn: &mut Turn<P, R>) {
+        if !self.is_changing(|changing| changing.failures.wait_ticks > 0) {
+            return;
+        }
+        let log = self.raft.log();
+        let (is_halted, is_missing) = (log.is_halted(), log.is_state_missing());
+        let failures = &mut self.changing().failures;
+        failures.wait_ticks -= 1;
+        if failures.wait_ticks == 0 && (is_halted || is_missing) {
+            failures.rounds += 1;
+            failures.last = failures.last.map(|(index, _)| (index, Remedy::Own));
+            self.step(turn, Input::StateLost(self.own_state()));
+        }
     }
 
     /// A witness was removed and is a member with data now, before its replica was gone. Its log has nothing of what clients

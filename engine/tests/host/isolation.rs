@@ -66,6 +66,21 @@ async fn a_damaged_state_is_replaced_while_other_groups_serve() {
 }
 
 #[tokio::test]
+async fn a_replica_whose_remedies_have_failed_tries_its_own_state_again() {
+    let mut world = World::new();
+    let host = two_led(&mut world).await;
+    propose(&host).await.unwrap();
+    // The second failure asks for a peer's state, which nobody sends.
+    for _ in 0..3 {
+        host.report_damage(GROUP, "a row".to_owned());
+        world.event(is_halted).await;
+        world.event(is_ready).await;
+        host.read_index(GROUP).await.unwrap();
+    }
+    assert_eq!(propose(&host).await.unwrap(), COMMAND);
+}
+
+#[tokio::test]
 async fn a_command_of_a_newer_version_waits_for_it_and_is_never_skipped() {
     let mut world = World::new();
     let host = two_led(&mut world).await;

@@ -11,10 +11,11 @@ impl RaftLog {
     pub fn await_state(&mut self) {
         self.snapshot = None;
         self.state_missing = true;
+        self.is_halted = false;
         self.at_apply.clear();
     }
 
-    /// Nothing more is applied until the process starts in a newer version, or a snapshot covers the entry.
+    /// Nothing more is applied until the process starts in a newer version, or the state is replaced.
     pub fn halt(&mut self) {
         self.is_halted = true;
     }
