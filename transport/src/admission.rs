@@ -69,6 +69,11 @@ impl Admission {
         self.roster.borrow().as_ref().map(Roster::directory)
     }
 
+    /// Whether the node offers and keeps [standby connections](crate::standby).
+    pub(crate) fn has_standbys(&self) -> bool {
+        self.directory().is_some() || !self.dialler.ports.listeners.is_empty()
+    }
+
     /// Whether Raft's messages and snapshots may be exchanged with a peer.
     pub(crate) fn check_enrolment(
         &self,

@@ -86,7 +86,7 @@ impl Inquiries {
                 let answer = discovery::answer(common, peer, stream.remote, question).await?;
                 return write(&mut stream, &answer).await.map(|()| None);
             }
-            if question == standby::MARK && !common.admission.dialler.ports.listeners.is_empty() {
+            if question == standby::MARK && common.admission.has_standbys() {
                 write(&mut stream, standby::MARK).await?;
                 common.admission.standbys.keep(from, stream);
                 return Ok(None);

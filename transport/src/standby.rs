@@ -7,8 +7,8 @@
 //!                                  ◀─   a hello of any kind, when its own dial has failed
 //!   accepts, and offers another
 //! ```
-//! A node with [`PeerPorts`](crate::ports::PeerPorts) keeps one such connection at each peer. An older version gives another
-//! answer, and keeps none.
+//! A node that is enrolled, or has [`PeerPorts`](crate::ports::PeerPorts), keeps one such connection at each peer. An older
+//! version gives another answer, and keeps none.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -116,7 +116,7 @@ impl Standbys {
             offer.is_needed = is_needed;
         }
         if is_needed && !was_needed {
-            tracing::warn!(%peer, %address, "the peer cannot be dialled, so its own connections are used: check its peer URL, certificate and firewall");
+            tracing::warn!(%peer, %address, "the peer cannot be dialled, so its own connections are used: check its peer address, certificate and firewall");
         }
         result.map(|(connection, _)| connection)
     }
@@ -139,7 +139,7 @@ pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello
                 match offer(common, peer, &address).await {
                     Ok(Some((stream, hello))) => {
                         if may_warn() {
-                            tracing::warn!(%peer, "the peer cannot dial this member: check this member's peer URL, certificate and firewall");
+                            tracing::warn!(%peer, "the peer cannot dial this member: check this member's peer address, certificate and firewall");
                         }
                         accept(stream, hello);
                     }

@@ -321,19 +321,8 @@ impl Transport for TcpTransport {
                     credentials,
                 ));
             }
-            if !self
-                .shared
-                .common
-                .admission
-                .dialler
-                .ports
-                .listeners
-                .is_empty()
-            {
-                self.shared
-                    .links
-                    .spawn(offer_standbys(Arc::clone(&self.shared)));
-            }
+            let offering = offer_standbys(Arc::clone(&self.shared));
+            self.shared.links.spawn(offering);
             let shared = Arc::clone(&self.shared);
             let working = async move { shared.snapshots.work().await };
             self.shared.links.spawn(working);
@@ -515,6 +504,7 @@ async fn offer_standbys(shared: Arc<Shared>) {
             .links
             .named()
             .into_keys()
+            .filter(|_| shared.common.admission.has_standbys())
             .filter_map(|peer| shared.links.get(peer));
         for link in named.filter(|link| served.insert(link.node)) {
             let (shared, peer) = (Arc::clone(&shared), link.node);
