@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use multiraft_proto::node::event::Event as Kind;
 
 use crate::support::cli::{add, bootstrap, done, make_leader};
+use crate::support::load::put_soon;
 use crate::support::proxy::Proxy;
 use crate::support::watching::Watcher;
 use crate::support::{Cluster, Process, group_status, wait};
@@ -21,7 +22,7 @@ const LINK_BYTES_PER_SECOND: u64 = 3_000_000;
 
 /// Puts a large value until it is acknowledged.
 async fn write(node: &Process, key: &str) {
-    crate::support::load::put_soon(node, GROUP, key, &"v".repeat(VALUE_BYTES)).await;
+    put_soon(node, GROUP, key, &"v".repeat(VALUE_BYTES)).await;
 }
 
 fn name(kind: &Kind) -> String {
@@ -105,10 +106,9 @@ fn is_rising(indexes: &[u64]) -> bool {
 #[expect(clippy::too_many_lines, reason = "one story, told in its order")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_fourteen_kinds_tell_what_really_happened() {
-    let mut cluster = Cluster::start(5);
+    let mut cluster = Cluster::new(5);
     let proxy = Proxy::start(cluster.nodes[3].raft_port, LINK_BYTES_PER_SECOND).await;
     for node in &mut cluster.nodes {
-        node.kill();
         node.arguments = vec![
             format!("--snapshot-entry-threshold={THRESHOLD}"),
             format!("--compaction-retain-entries={RETAINED}"),
@@ -138,9 +138,14 @@ async fn all_fourteen_kinds_tell_what_really_happened() {
     let up = watchers[0].first("a connection", connection).await;
     assert!(up.0, "the first thing that is told of a connection");
 
-    // The log goes, and its space is given back: its files are of 32 MiB. No snapshot is written for that.
+    // The log goes, and its space is given back. No snapshot is written for that.
+    let small = "v".repeat(VALUE_BYTES / 16);
     for at in 0..220 {
-        write(first, &format!("key-{:02}", at % STATE_VALUES)).await;
+        if at < STATE_VALUES {
+            write(first, &format!("key-{at:02}")).await;
+        } else {
+            put_soon(first, GROUP, "small", &small).await;
+        }
     }
     for watcher in &watchers[..3] {
         watcher.first("LogDBCompacted", logdb_compacted).await;

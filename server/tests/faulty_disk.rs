@@ -92,16 +92,12 @@ async fn is_serving(health: &mut HealthClient<Channel>) -> bool {
 
 /// Puts until the answer is this code.
 async fn put_until(channel: &Channel, wanted: Code) {
-    let began = Instant::now();
-    loop {
-        let code = put(channel, "more")
-            .await
-            .map_or_else(|s| s.code(), |()| Code::Ok);
-        if code == wanted {
-            return;
-        }
-        assert!(began.elapsed() < PATIENCE, "still {code}, not {wanted}");
-    }
+    wait::until(&format!("a put gives {wanted}"), async || {
+        let outcome = put(channel, "more").await;
+        let code = outcome.map_or_else(|status| status.code(), |()| Code::Ok);
+        wait::require(code == wanted, code)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

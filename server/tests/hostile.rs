@@ -73,15 +73,16 @@ async fn more_connections_than_files_keep_no_client_out() {
     node.restart_with_files(FILES);
     serves(node).await;
     let mut held = Vec::new();
-    for (port, said) in [
+    // Each kind has its own address: the kernel's search for a free port grows with the ports that one has taken.
+    for (host, (port, said)) in (2..).zip([
         (node.api_port, ""),
         (node.api_port, "P"),
         (node.api_port, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
         (node.metrics_port, "GET /"),
         (node.raft_port, "MR"),
-    ] {
+    ]) {
         for count in 0..each {
-            let mut stream = stranger(port).await;
+            let mut stream = connect_from(host, port).await;
             drop(stream.write_all(said.as_bytes()).await); // it may be closed already
             held.push(stream);
             if count % 50 == 0 {
@@ -193,8 +194,9 @@ const WATCH_K_FROM_1: &[u8] = b"\x0a\x05\x0a\x01k\x18\x01";
 
 /// One node with the groups 1 and 2, and a MiB in the key `k` of the first.
 async fn start(arguments: &[&str]) -> Cluster {
-    let mut cluster = Cluster::start(1);
-    cluster.nodes[0].restart_with(arguments);
+    let mut cluster = Cluster::new(1);
+    cluster.nodes[0].arguments = arguments.iter().map(ToString::to_string).collect();
+    cluster.nodes[0].start();
     cluster.bootstrap_on(&[1], 1..=2).await;
     serves(&cluster.nodes[0]).await;
     cluster
