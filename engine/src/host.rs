@@ -144,6 +144,8 @@ struct Inner<M: StateMachine> {
     is_drained: Mutex<bool>,
     /// Shards whose log writes or apply stage hang.
     stalled_shards: AtomicU32,
+    /// When a write of the log was last seen to be slow.
+    slow_at: Mutex<Option<std::time::Instant>>,
     stopping: AtomicBool,
 }
 
@@ -191,6 +193,7 @@ impl<M: StateMachine> Host<M> {
                 .filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread),
             is_drained: Mutex::new(false),
             stalled_shards: AtomicU32::new(0),
+            slow_at: Mutex::default(),
             stopping: AtomicBool::new(false),
             config,
             parts,

@@ -6,6 +6,7 @@
 )]
 
 mod auth;
+mod broken_link;
 mod clients;
 mod commands;
 mod console;

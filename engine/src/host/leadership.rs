@@ -53,6 +53,22 @@ impl<M: StateMachine> Host<M> {
     /// Hands over all that this node leads, all groups at once. Returns when it leads nothing that another node could
     /// lead, and no later than `patience`. The node asks for no group until [`Host::lead_again`].
     pub async fn hand_over_all(&self, patience: Duration) -> HandedOver {
+        self.hand_over_to(|_| true, patience).await
+    }
+
+    /// Whether [`Host::drain`] was called.
+    #[doc(hidden)]
+    pub fn is_drained(&self) -> bool {
+        *self.inner.is_drained.lock()
+    }
+
+    /// As [`Host::hand_over_all`], to the nodes that are fit.
+    #[doc(hidden)]
+    pub async fn hand_over_to(
+        &self,
+        is_fit: impl Fn(NodeId) -> bool,
+        patience: Duration,
+    ) -> HandedOver {
         if self.metrics().fenced.get() != 0 {
             return HandedOver::default(); // its peers hear nothing of it, and have elected others
         }
@@ -75,7 +91,7 @@ impl<M: StateMachine> Host<M> {
                 moved = led.get_or_insert(leads.len()).saturating_sub(leads.len());
                 let before = std::mem::take(&mut kept);
                 for status in leads {
-                    let heir = heir(status, attempt);
+                    let heir = heir(status, &is_fit, attempt);
                     let is_back = before.get(&status.group) == Some(&Some(NOT_REACHED));
                     if let Ok(heir) = &heir
                         && (looks == 0 || is_back)
@@ -124,7 +140,11 @@ impl<M: StateMachine> Host<M> {
 /// Who is to lead a group instead of this node: a voter with data that can be reached, and of those who
 /// have all of the log another one for each group, so that one node does not get them all. Each attempt
 /// takes the next one: the last may have failed, or refused.
-fn heir(status: &GroupStatus, attempt: usize) -> Result<NodeId, &'static str> {
+fn heir(
+    status: &GroupStatus,
+    is_fit: impl Fn(NodeId) -> bool,
+    attempt: usize,
+) -> Result<NodeId, &'static str> {
     let members = &status.membership.members;
     let may_lead = |id: &NodeId| members.get(id).map(|m| m.role) == Some(MemberRole::Voter);
     let voters = status.followers.iter().filter(|f| may_lead(&f.node));
@@ -132,7 +152,7 @@ fn heir(status: &GroupStatus, attempt: usize) -> Result<NodeId, &'static str> {
     if voters.is_empty() {
         return Err("it has no other voter with data");
     }
-    let reached = voters.iter().filter(|f| f.is_reached);
+    let reached = voters.iter().filter(|f| f.is_reached && is_fit(f.node));
     let reached: Vec<_> = reached.collect();
     let most = reached.iter().map(|f| f.matched).max();
     let most = most.ok_or(NOT_REACHED)?;

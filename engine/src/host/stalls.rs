@@ -1,7 +1,7 @@
 //! Whether the host's disk hangs. Each shard checks its log writes and its apply stage at every tick.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::applying::ApplyStage;
 use super::{Host, Inner};
@@ -14,6 +14,10 @@ const LEAST_LOG_PATIENCE: Duration = Duration::from_secs(1);
 /// A late write counts for so many times that limit. Otherwise a disk that takes seconds for each write would count as well
 /// between two of them.
 const PROBATION: u32 = 3;
+
+/// A write is slow from this part of that limit on, and counts as such for [`SLOW_MEMORY`].
+const SLOW_PART: u32 = 2;
+const SLOW_MEMORY: Duration = Duration::from_secs(5);
 
 /// What one shard has seen.
 #[derive(Default)]
@@ -33,6 +37,13 @@ impl<M: StateMachine> Host<M> {
             || (inner.parts.machine.applies_inline()
                 && inner.appliers.iter().any(|stage| inner.hangs(stage)))
     }
+
+    /// Whether a write of the log has lately come near the limit of [`Self::is_stuck`].
+    #[doc(hidden)]
+    pub fn is_slow(&self) -> bool {
+        let slow_at = *self.inner.slow_at.lock();
+        slow_at.is_some_and(|at| at.elapsed() < SLOW_MEMORY)
+    }
 }
 
 impl<M: StateMachine> Inner<M> {
@@ -41,6 +52,9 @@ impl<M: StateMachine> Inner<M> {
         let tick = self.config.tick;
         let waited = tick.saturating_mul(u32::try_from(log_wait_ticks).unwrap_or(u32::MAX));
         let patience = self.election_timeout().max(LEAST_LOG_PATIENCE);
+        if waited >= patience / SLOW_PART {
+            *self.slow_at.lock() = Some(Instant::now());
+        }
         stall.probation = if waited >= patience {
             patience * PROBATION
         } else {

@@ -318,6 +318,12 @@ impl Node {
         self.parts.host.survey(&[]).await;
     }
 
+    /// Whether the log or the store has failed, so that only a restart helps.
+    #[doc(hidden)]
+    pub fn has_failed(&self) -> bool {
+        self.parts.host.metrics().fenced.get() != 0
+    }
+
     /// Hands over what the node leads, so that its groups need not wait for an election; then ends calls, groups and
     /// connections, makes the state durable and closes the log.
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
@@ -404,10 +410,14 @@ fn watch(
         node.gate.clone(),
         config.corrupt_check_time,
     ));
-    tasks.spawn(condition::watch(
+    let gate = node.gate.clone();
+    tasks.spawn(async move { gate.backend().compare_with_peers().await });
+    let gate = node.gate.clone();
+    tasks.spawn(condition::watch_among(
         node.host.clone(),
         node.log.clone(),
         health.clone(),
+        move || Some(gate.backend().well_peers()),
     ));
     tasks
 }
@@ -623,7 +633,8 @@ fn engine_config(config: &Config, incarnation: u64, memory: &MemoryShares) -> En
         .as_nanos()
         .div_ceil(config.heartbeat_period.as_nanos());
     engine.limits.election_ticks = u32::try_from(ticks).unwrap_or(u32::MAX / 4);
-    engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(2);
+    // The node hands over earlier if a member is fitter. Members that are all slow could elect no successor.
+    engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(4);
     engine.limits.commit_notice = CommitNotice::AtOnce; // clients watch keys at followers
     engine
 }

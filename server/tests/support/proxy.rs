@@ -6,7 +6,7 @@
 )]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -30,6 +30,7 @@ struct Link {
     /// When all that was passed on so far has passed at the rate.
     paid: Mutex<Instant>,
     passed: AtomicU64,
+    is_closed: AtomicBool,
     connections: Mutex<Vec<Connection>>,
 }
 
@@ -47,6 +48,7 @@ impl Proxy {
             bytes_per_second,
             paid: Mutex::new(Instant::now()),
             passed: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
             connections: Mutex::default(),
         });
         tokio::spawn(accept(listener, target, Arc::clone(&link)));
@@ -56,6 +58,13 @@ impl Proxy {
     /// Bytes passed on to the node so far.
     pub fn passed(&self) -> u64 {
         self.link.passed.load(Ordering::Relaxed)
+    }
+
+    /// Breaks all connections, and passes no new one on.
+    pub fn close(&self) {
+        let connections = self.link.connections.lock();
+        self.link.is_closed.store(true, Ordering::Relaxed);
+        connections.iter().for_each(|open| open.task.abort());
     }
 
     /// Breaks the open connection that has passed most.
@@ -70,10 +79,14 @@ impl Proxy {
 async fn accept(listener: TcpListener, target: u16, link: Arc<Link>) {
     loop {
         let (inside, _) = listener.accept().await.unwrap();
+        let mut connections = link.connections.lock();
+        if link.is_closed.load(Ordering::Relaxed) {
+            continue;
+        }
         let passed = Arc::new(AtomicU64::new(0));
         let connection = connect(inside, target, Arc::clone(&link), Arc::clone(&passed));
         let task = tokio::spawn(connection).abort_handle();
-        link.connections.lock().push(Connection { passed, task });
+        connections.push(Connection { passed, task });
     }
 }
 

@@ -37,6 +37,8 @@ pub struct Candidate {
     pub node: NodeId,
     /// Its last dial has failed, or a ping is overdue.
     pub is_down: bool,
+    /// It has lately declined a call of the group or been slow with one, or its node is in maintenance.
+    pub is_late: bool,
     /// It is in this node's zone. Without a record: it has a Raft connection to this node.
     pub is_near: bool,
 }
@@ -64,7 +66,13 @@ pub fn other_voters(record: &GroupRecord, node: NodeId) -> impl Iterator<Item = 
 pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<> {
     let leaves = record.is_some_and(|record| !stays(record, member.node));
     let follows = record.and_then(preferred_leader) != Some(member.node);
-    (member.is_down, leaves, follows, !member.is_near)
+    (
+        member.is_down,
+        leaves,
+        member.is_late,
+        follows,
+        !member.is_near,
+    )
 }
 
 /// Whether a member takes a forwarded call.
@@ -136,8 +144,12 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_down_ranks_last_even_if_it_is_the_preferred_leader() {
-        for (down, want) in [(1, [5, 4, 3, 2, 1]), (5, [4, 1, 3, 2, 5])] {
+    fn a_member_that_is_down_or_late_ranks_behind_even_if_it_is_the_preferred_leader() {
+        for (down, late, want) in [
+            (1, 0, [5, 4, 3, 2, 1]),
+            (5, 0, [4, 1, 3, 2, 5]),
+            (1, 5, [4, 3, 5, 2, 1]),
+        ] {
             let mut members: Vec<_> = other_voters(&record(), node(6)).collect();
             members.sort_by_key(|&node| {
                 let (is_down, is_near) = (node.get() == down, node.get() == 4);
@@ -145,6 +157,7 @@ mod tests {
                     Candidate {
                         node,
                         is_down,
+                        is_late: node.get() == late,
                         is_near,
                     },
                     Some(&record()),

@@ -70,7 +70,13 @@ pub trait Backend: Send + Sync + 'static {
         NodeCondition::Serving
     }
 
-    /// Whether the node has just fallen sick, so that its streams are to move to other members.
+    /// Fails with the reason for which a load balancer is to prefer other nodes.
+    #[doc(hidden)]
+    fn check_useful(&self) -> Result<(), &'static str> {
+        Ok(())
+    }
+
+    /// Whether the node has just fallen sick or been cut off, so that its streams are to move to other members.
     #[doc(hidden)]
     fn is_evicting(&self) -> bool {
         false

@@ -68,7 +68,9 @@ impl<B: Backend> Binding<B> {
         }
     }
 
-    /// Runs `call` while the binding holds. A result that arrives after the binding broke is discarded.
+    /// Runs `call` while the binding holds, and the replica here gets its news.
+    ///
+    /// A result that arrives after the binding broke is discarded.
     pub async fn guard<T>(
         &self,
         call: impl Future<Output = Result<T, Status>>,
@@ -77,6 +79,7 @@ impl<B: Backend> Binding<B> {
             biased;
             status = self.broken() => Err(status),
             result = call => self.check().and(result),
+            status = self.gate.evicted(self.group) => Err(status),
         }
     }
 }

@@ -60,6 +60,8 @@ struct NodeState {
     newly_connected: BTreeMap<NodeId, PeerAddress>,
     /// The replicas that have a state, and have not caught up since they got it.
     replays: BTreeMap<GroupId, standing::Replay>,
+    /// When each replica without a leader has lost it.
+    leaderless: BTreeMap<GroupId, Instant>,
     /// The number of the newest replay.
     last_replay: u64,
     unadmitted: BTreeMap<GroupId, admission::Unadmitted>,
@@ -97,8 +99,6 @@ struct GroupState {
     leaders: Vec<Leadership>,
     /// The leaders that were seen since the start.
     leader_changes: u64,
-    /// When the replica lost its leader, if it has none.
-    leaderless_since: Option<Instant>,
 }
 
 impl GroupState {
@@ -109,9 +109,6 @@ impl GroupState {
 
     /// Elections in a row that bring no leader are one entry.
     fn note_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
-        self.leaderless_since = leader
-            .is_none()
-            .then(|| self.leaderless_since.unwrap_or_else(Instant::now));
         if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
             return;
         }
@@ -317,6 +314,7 @@ impl EventSink for EventHub {
                     let event = stamped(now, Kind::LeaderUpdated(updated));
                     known.note_leader(term, leader, now);
                     known.leader = Some((term, leader, event.clone()));
+                    present.note_leader(group, leader);
                     self.publish_state(&present, group, event);
                     if leader == Some(self.node) {
                         self.on_admitted(&mut present, group, now);
@@ -325,6 +323,7 @@ impl EventSink for EventHub {
                 GroupEvent::Left { group } => {
                     present.end_service(group);
                     present.uncounted.remove(&group);
+                    present.leaderless.remove(&group);
                     let known = present.groups.remove(&group).unwrap_or_default();
                     let mut members = known.membership.members.keys();
                     if members.any(|&node| node != self.node) {

@@ -1,6 +1,7 @@
 //! The key-value service's way to the groups of this node.
 
 pub(crate) mod addresses;
+mod comparison;
 pub(crate) mod fitness;
 mod lease_times;
 pub(crate) mod peers;
@@ -10,7 +11,7 @@ mod room;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use multiraft_engine::error::{ProposeError, ReadError};
@@ -28,6 +29,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::seq::IteratorRandom;
 
 use self::addresses::Directory;
+use self::comparison::Comparison;
 use self::lease_times::Batches;
 use self::ports::Ports;
 use self::room::FullPeers;
@@ -65,8 +67,8 @@ pub struct HostBackend {
     ports: Ports,
     full_peers: FullPeers,
     records: Arc<LocalRecords>,
-    /// When the node was first seen in its present sickness.
-    sick_since: Mutex<Option<Instant>>,
+    comparison: RwLock<Comparison>,
+    is_etcd_member: bool,
     pub(crate) failures: Failures,
     pub(super) log_space: Probe<Arc<LogSpace>>,
     pub(super) disk_space: Probe<Option<(u64, u64)>>,
@@ -99,7 +101,8 @@ impl HostBackend {
             lease_batches: Arc::default(),
             records: Arc::default(),
             full_peers: FullPeers::default(),
-            sick_since: Mutex::default(),
+            comparison: RwLock::default(),
+            is_etcd_member: false,
             failures: Failures::default(),
             log_space: Probe::default(),
             disk_space: Probe::default(),
@@ -121,6 +124,7 @@ impl HostBackend {
     ) -> Self {
         self.transport = Some(transport);
         self.records = records;
+        self.is_etcd_member = settings.mode.member().is_some();
         self.ports.offset = settings.group_port_offset;
         self.directory.describe(settings);
         self
@@ -231,10 +235,12 @@ impl Backend for HostBackend {
 
     /// Whether the open streams date from a time when the node was well. A later stream has found no better member.
     fn is_evicting(&self) -> bool {
-        let is_sick = condition_of(&self.host) != NodeCondition::Serving;
-        let mut since = self.sick_since.lock();
-        *since = is_sick.then(|| since.unwrap_or_else(Instant::now));
-        since.is_some_and(|since| since.elapsed() < self.settling_time())
+        let worsened_at = self.comparison.read().worsened_at;
+        worsened_at.is_some_and(|at| at.elapsed() < self.settling_time())
+    }
+
+    fn check_useful(&self) -> Result<(), &'static str> {
+        self.uselessness().map_or(Ok(()), Err)
     }
 
     async fn lease_remaining(

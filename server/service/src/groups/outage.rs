@@ -24,9 +24,11 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// How often in a [`LOOK_PERIOD`] the node is asked whether it has fallen sick.
 const CHECKS_PER_LOOK: u32 = 5;
 
-/// The error that ends a stream at once, because this node has fallen sick and another member leads.
+/// The error that ends a stream at once, because this node has just fallen sick or been cut off.
 pub(crate) fn eviction() -> BackendError {
-    BackendError::Unavailable("this node's disk is full or hangs: ask another node".to_owned())
+    BackendError::Unavailable(
+        "this node is cut off, or its disk is full or hangs: ask another node".to_owned(),
+    )
 }
 
 /// Who waits for news of which group.

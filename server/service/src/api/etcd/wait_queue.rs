@@ -28,7 +28,7 @@ use crate::admission::{Cost, PendingCost};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::outage::{LOOK_PERIOD, Outage};
+use crate::groups::outage::LOOK_PERIOD;
 
 /// The pause before a group is looked at again that was being changed.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
@@ -182,8 +182,7 @@ impl<B: Backend> WaitQueue<B> {
         self.while_so(news, is_held).await
     }
 
-    /// Waits while something is so in the group's memory here; `None`: that cannot be said now. Nobody waits for long where
-    /// nothing is applied: there the name could become somebody's who is never told.
+    /// Waits while something is so in the group's memory here; `None`: that cannot be said now.
     async fn while_so(
         &self,
         news: &mut watch::Receiver<i64>,
@@ -191,18 +190,14 @@ impl<B: Backend> WaitQueue<B> {
     ) -> Result<(), Status> {
         let gone = |_| Status::from(BackendError::Elsewhere(self.group));
         let backend = self.gate.backend();
-        let mut outage = Outage::default();
         let (tenant, mut unpaid) = (self.gate.tenant(self.group), PendingCost::default());
         loop {
             unpaid.add(&tenant, Cost::of_waking(1)).await;
             match is_so(backend.machine()) {
-                Some(true) => match tokio::time::timeout(LOOK_PERIOD, news.changed()).await {
-                    Ok(changed) => {
-                        changed.map_err(gone)?;
-                        outage = Outage::default();
-                    }
-                    Err(_) => outage.look(backend.check_news(self.group))?,
-                },
+                Some(true) => {
+                    let changed = tokio::time::timeout(LOOK_PERIOD, news.changed()).await;
+                    changed.unwrap_or(Ok(())).map_err(gone)?;
+                }
                 Some(false) => return Ok(()),
                 None => tokio::time::sleep(BUSY_PAUSE).await,
             }

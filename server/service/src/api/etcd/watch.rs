@@ -37,6 +37,7 @@ use tonic::server::NamedService;
 use tonic::{Request, Status, Streaming};
 
 use self::dispatcher::Dispatchers;
+use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
 use crate::groups::gate::{Gate, needs_leader};
@@ -77,8 +78,19 @@ impl<B: Backend> WatchService<B> {
     ) -> Result<http::Response<Body>, Status> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
-        binding.gate.barrier(group, true).await?;
         let needs_leader = needs_leader(request.metadata());
+        let opened = tokio::select! {
+            biased;
+            opened = binding.gate.barrier(group, true) => opened,
+            status = binding.gate.evicted(group) => Err(status),
+        };
+        opened.map_err(|status| {
+            // etcd's client takes that text for final, also without having asked for a leader.
+            if !needs_leader && status.message() == BackendError::NoLeader.to_string() {
+                return Status::unavailable("multiraft: this node knows no leader of the group");
+            }
+            status
+        })?;
         let (answers, stream) = mpsc::channel(MOST_WAITING);
         let dispatcher = self.dispatchers.of(&self.gate, group);
         let budget = self.gate.answers().clone();

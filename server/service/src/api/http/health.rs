@@ -234,20 +234,20 @@ fn of_node<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), S
     catalog.cluster().map(|_| check_node(gate))
 }
 
-/// Fails with the node's condition, unless it serves.
+/// Fails if the node's clients are better off at other nodes.
 pub(super) fn check_node<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
-    match gate.backend().condition() {
-        NodeCondition::Serving => Ok(()),
-        condition => Err(Status::unavailable(condition.as_str_name())),
-    }
+    gate.backend().check_useful().map_err(Status::unavailable)
 }
 
 /// A read of an idle group succeeds on a disk that hangs. A full disk is an alarm, as in etcd.
 fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
-    if gate.backend().condition() == NodeCondition::Stuck {
-        check_node(gate)
-    } else {
+    let stuck = NodeCondition::Stuck;
+    if gate.backend().condition() != stuck {
         Ok(())
+    } else if gate.mode().member().is_some() {
+        Err(Status::unavailable(stuck.as_str_name()))
+    } else {
+        check_node(gate)
     }
 }
 

@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use super::health;
 use crate::access::tls::Certificates;
 use crate::config::is_near_quota;
-use crate::groups::condition::condition;
+use crate::groups::condition::is_stuck;
 use crate::groups::condition::readiness::Readiness;
 use crate::groups::{Backend, NodeParts};
 use crate::net::metrics_port;
@@ -122,7 +122,7 @@ impl Metrics {
         )
     }
 
-    /// A node is alive unless it needs a restart, and ready while it takes writes, once it has caught up after its start.
+    /// A node is alive unless it needs a restart, and ready while it serves or forwards, once it has caught up after its start.
     ///
     /// `?group=` selects a group's page or health. `/health` is that of the default group if that is here, else the node's.
     async fn answer(&self, uri: &Uri) -> Response {
@@ -155,19 +155,16 @@ impl Metrics {
     }
 
     fn probe(&self, path: &str) -> Response {
-        match (path, condition(&self.node.host, &self.node.log)) {
-            ("/readyz", NodeCondition::Serving) => match self.readiness.obstacle(&self.node) {
-                Some(obstacle) => (StatusCode::SERVICE_UNAVAILABLE, obstacle).into_response(),
-                None => "ok\n".into_response(),
-            },
-            (
-                "/healthz",
-                NodeCondition::Serving | NodeCondition::DiskFull | NodeCondition::Stuck,
-            ) => "ok\n".into_response(),
-            ("/healthz" | "/readyz", condition) => {
-                (StatusCode::SERVICE_UNAVAILABLE, condition.as_str_name()).into_response()
-            }
-            _ => StatusCode::NOT_FOUND.into_response(),
+        let (backend, failed) = (self.node.gate.backend(), NodeCondition::Failed);
+        let obstacle = match path {
+            "/healthz" => (backend.condition() == failed).then(|| failed.as_str_name().to_owned()),
+            "/readyz" => (backend.check_useful().err().map(str::to_owned))
+                .or_else(|| self.readiness.obstacle(&self.node)),
+            _ => return StatusCode::NOT_FOUND.into_response(),
+        };
+        match obstacle {
+            Some(obstacle) => (StatusCode::SERVICE_UNAVAILABLE, obstacle).into_response(),
+            None => "ok\n".into_response(),
         }
     }
 
@@ -245,7 +242,7 @@ impl Metrics {
             .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
             .set(1);
         registry.register("build_info", "The program", build);
-        let is_full = !self.node.host.has_room() || self.node.host.machine().lacks_room();
+        let is_full = !self.node.host.has_room() || self.node.gate.backend().lacks_room();
         registry.register(
             "disk_full",
             "1 while writes are refused for lack of room",
@@ -254,7 +251,7 @@ impl Metrics {
         registry.register(
             "store_stalled",
             "1 while the log or the store waits too long for the disk",
-            gauge(self.node.host.is_stuck().into()),
+            gauge(is_stuck(&self.node.host).into()),
         );
         registry.register(
             "refused_certificate_files",

@@ -333,7 +333,7 @@ impl Group<'_> {
         let (cause, advice) = if !failure.is_empty() {
             (
                 format!("The replica on node {node} serves nothing: {failure}."),
-                "Wait while another member has the data: it is sent by itself. Else restore a backup. Look at that node's disk.",
+                "Wait while another member has the data: it is sent by itself. Else check that node's disk and restart it. Only then restore a backup.",
             )
         } else if replica.is_corrupt {
             (

@@ -1,4 +1,4 @@
-//! The groups whose calls keep failing at this node, whatever the cause.
+//! The groups whose calls keep failing at this node, and the members that have lately been slow, whatever the cause.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +19,8 @@ pub(crate) struct Failures {
     streaks: Mutex<BTreeMap<GroupId, Streak>>,
     /// A success takes no lock while this is false.
     has_streaks: AtomicBool,
+    /// When a member last kept a group's call waiting, or declined it.
+    late: Mutex<BTreeMap<(GroupId, NodeId), Instant>>,
 }
 
 struct Streak {
@@ -32,18 +34,23 @@ pub(crate) struct Attempt<'a> {
     failures: &'a Failures,
     group: GroupId,
     /// The member that is to serve it.
-    pub member: NodeId,
-    /// `None`: it has succeeded.
-    began: Option<Instant>,
+    member: NodeId,
+    /// When that member got it.
+    asked: Instant,
+    began: Instant,
+    has_succeeded: bool,
 }
 
 impl Failures {
     pub fn attempt(&self, group: GroupId, member: NodeId) -> Attempt<'_> {
+        let began = Instant::now();
         Attempt {
+            asked: began,
             failures: self,
             group,
             member,
-            began: Some(Instant::now()),
+            began,
+            has_succeeded: false,
         }
     }
 
@@ -56,6 +63,19 @@ impl Failures {
             .filter(|(_, streak)| streak.last - streak.first >= LONG_STREAK);
         long.map(|(group, streak)| (*group, streak.member))
             .collect()
+    }
+
+    /// Whether other members are to get the group's calls first.
+    pub fn is_late(&self, group: GroupId, member: NodeId) -> bool {
+        let late = self.late.lock();
+        (late.get(&(group, member))).is_some_and(|at| at.elapsed() < MEMORY)
+    }
+
+    fn on_late(&self, group: GroupId, member: NodeId) {
+        let mut late = self.late.lock();
+        if late.insert((group, member), Instant::now()).is_none() && late.len().is_power_of_two() {
+            late.retain(|_, at| at.elapsed() < MEMORY);
+        }
     }
 
     fn on_failure(&self, group: GroupId, member: NodeId, last: Instant) {
@@ -92,19 +112,29 @@ impl Failures {
 }
 
 impl Attempt<'_> {
+    /// The call goes to this member next.
+    pub fn pass_to(&mut self, member: NodeId) {
+        if member != self.member {
+            self.failures.on_late(self.group, self.member);
+            (self.member, self.asked) = (member, Instant::now());
+        }
+    }
+
     pub fn succeed(mut self) {
-        self.began = None;
+        self.has_succeeded = true;
     }
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        match self.began {
-            None => self.failures.on_success(self.group),
-            Some(began) if began.elapsed() < LONG_WAIT => {}
-            Some(_) => self
-                .failures
-                .on_failure(self.group, self.member, Instant::now()),
+        let now = Instant::now();
+        if now - self.asked >= LONG_WAIT {
+            self.failures.on_late(self.group, self.member);
+        }
+        if self.has_succeeded {
+            self.failures.on_success(self.group);
+        } else if now - self.began >= LONG_WAIT {
+            self.failures.on_failure(self.group, self.member, now);
         }
     }
 }

@@ -7,10 +7,11 @@
 //! 3. it accepts a watch without credentials; 4. that watch receives all later writes. The replica's own commit index is no
 //! measure, because it is not stored with every write (thesis §3.8).
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use multiraft_engine::raft::membership::MemberRole;
-use multiraft_engine::types::GroupId;
+use multiraft_engine::types::{GroupId, NodeId};
 
 use super::{EventHub, NodeState};
 
@@ -32,6 +33,14 @@ pub(crate) enum Standing {
 }
 
 impl NodeState {
+    pub(super) fn note_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
+        if leader.is_some() {
+            self.leaderless.remove(&group);
+        } else {
+            self.leaderless.entry(group).or_insert_with(Instant::now);
+        }
+    }
+
     pub(super) fn begin_replay(&mut self, group: GroupId) {
         self.last_replay += 1;
         let (number, began) = (self.last_replay, Instant::now());
@@ -53,11 +62,21 @@ impl EventHub {
         } else if let Some(replay) = present.replays.get(&group) {
             Standing::Replaying(*replay)
         } else {
-            let leaderless_for = replica
-                .leaderless_since
-                .map_or(Duration::ZERO, |since| since.elapsed());
+            let since = present.leaderless.get(&group);
+            let leaderless_for = since.map_or(Duration::ZERO, Instant::elapsed);
             Standing::Current { leaderless_for }
         }
+    }
+
+    /// When each replica without a leader has lost it.
+    pub(crate) fn leaderless(&self) -> BTreeMap<GroupId, Instant> {
+        self.present.lock().leaderless.clone()
+    }
+
+    /// Whether any replica knows a leader.
+    pub(crate) fn knows_leader(&self) -> bool {
+        let present = self.present.lock();
+        (present.groups.keys()).any(|group| present.leader(*group).is_some())
     }
 
     /// The replays of the replicas that know a leader.
@@ -94,7 +113,6 @@ mod tests {
 
     use multiraft_engine::events::{EventSink, GroupEvent};
     use multiraft_engine::state_machine::GroupError;
-    use multiraft_engine::types::NodeId;
 
     use super::*;
 

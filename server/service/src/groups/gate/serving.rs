@@ -10,7 +10,7 @@ use tonic::{Request, Status};
 use super::Gate;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
-use crate::groups::outage::eviction;
+use crate::groups::outage::Outage;
 
 /// How long a copy waits for an election.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(3);
@@ -62,11 +62,11 @@ impl<B: Backend> Gate<B> {
 
     /// Returns when a stream is to move to another member.
     pub(crate) async fn evicted(&self, group: GroupId) -> Status {
-        let alarm = self.alarm(group);
+        let (alarm, mut outage) = (self.alarm(group), Outage::default());
         loop {
             alarm.notified().await;
-            if self.backend.check_news(group) == Err(eviction()) {
-                return eviction().into();
+            if let Err(error) = outage.look(self.backend.check_news(group)) {
+                return error.into();
             }
         }
     }

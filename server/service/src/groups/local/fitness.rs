@@ -31,6 +31,8 @@ pub(crate) enum Obstacle {
     NearlyFull,
     Replaying,
     /// The replica has had no leader for longer than an election takes.
+    Leaderless,
+    /// The replica has no leader, and its group may go on without it.
     CutOff,
 }
 
@@ -42,8 +44,12 @@ impl HostBackend {
                 return Some(Obstacle::NoState);
             }
             Standing::Replaying(_) => Some(Obstacle::Replaying),
+            Standing::Current { leaderless_for } if leaderless_for.is_zero() => None,
+            Standing::Current { .. } if self.comparison.read().cut_off.contains(&group) => {
+                Some(Obstacle::CutOff)
+            }
             Standing::Current { leaderless_for } => {
-                (leaderless_for > self.settling_time()).then_some(Obstacle::CutOff)
+                (leaderless_for > self.settling_time()).then_some(Obstacle::Leaderless)
             }
         };
         if self.records.is_sealed(group, self.about.node) {
@@ -56,7 +62,7 @@ impl HostBackend {
             NodeCondition::Failed => Some(Obstacle::Failed),
             NodeCondition::Stuck => Some(Obstacle::Stuck),
             NodeCondition::DiskFull => Some(Obstacle::DiskFull),
-            NodeCondition::Serving if self.lacks_room() => {
+            NodeCondition::Serving if self.lacks_room() && wait != Some(Obstacle::CutOff) => {
                 Some(if self.full_peers.is_declined(group) {
                     Obstacle::DiskFull
                 } else {
@@ -77,7 +83,7 @@ impl HostBackend {
             {
                 Fitness::Fit
             }
-            Some(Obstacle::Replaying | Obstacle::CutOff) => Fitness::Waiting,
+            Some(Obstacle::Replaying | Obstacle::Leaderless | Obstacle::CutOff) => Fitness::Waiting,
             Some(Obstacle::Stuck | Obstacle::DiskFull | Obstacle::NearlyFull) => Fitness::Sick,
             Some(Obstacle::NoState | Obstacle::Corrupt | Obstacle::Failed) => Fitness::Unable,
         }
@@ -91,7 +97,9 @@ impl HostBackend {
                 .map(|leader| leader == self.about.node)
         };
         let why = match self.obstacle(group) {
-            None | Some(Obstacle::NearlyFull | Obstacle::CutOff) => return Ok(()),
+            None | Some(Obstacle::NearlyFull | Obstacle::Leaderless) => return Ok(()),
+            Some(Obstacle::CutOff) if self.is_evicting() => return Err(eviction()),
+            Some(Obstacle::CutOff) => "is cut off from its leader",
             Some(Obstacle::NoState | Obstacle::Failed) => return self.check_local(group).map(drop),
             Some(Obstacle::DiskFull) if leads() == Some(true) => return Ok(()),
             Some(Obstacle::Stuck | Obstacle::DiskFull)

@@ -84,6 +84,7 @@ impl HostBackend {
         if question.lacks_room.is_some() {
             self.full_peers.on_notice(from, question);
         }
+        answer.health = question.health.then(|| self.health());
         if question.directory {
             answer.directory = self.directory.entries();
         }

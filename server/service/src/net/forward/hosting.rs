@@ -119,6 +119,7 @@ impl Forwarder {
             Fitness::Unable if !method.is_forwardable() && self.node.events.is_ready(group) => {
                 Fitness::Sick
             }
+            Fitness::Fit if method.is_forwardable() && self.has_drained(group) => Fitness::Waiting,
             fitness => fitness,
         };
         let round = if request.headers().contains_key(LAST_RESORT) {
@@ -134,6 +135,11 @@ impl Forwarder {
             (round == Round::First && method.is_forwardable() && method.kind != Kind::Recipe)
                 .then_some(group),
         )
+    }
+
+    /// Whether the operator has drained this node, and another one leads the group.
+    fn has_drained(&self, group: GroupId) -> bool {
+        self.node.host.is_drained() && self.node.events.leader(group) != Some(self.node.about.node)
     }
 
     /// A peer has other members to ask, so it does not wait for an election here.

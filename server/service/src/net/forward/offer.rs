@@ -180,7 +180,7 @@ impl<'a> Offer<'a> {
             let failures = &self.forwarder.node.gate.backend().failures;
             self.attempt
                 .get_or_insert_with(|| failures.attempt(group, *peer))
-                .member = *peer;
+                .pass_to(*peer);
         }
         let called = async {
             let connection = self

@@ -6,6 +6,7 @@ use axum::http::Request;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
+use multiraft_proto::cluster::node_record::Wish;
 use multiraft_server_client::{GroupRef, NODE_METADATA};
 use multiraft_server_cluster::internal::route::{
     Candidate, Fitness, other_voters, rank, serves_here,
@@ -192,6 +193,8 @@ impl Forwarder {
         let candidate = |node: NodeId, address: &PeerAddress| Candidate {
             node,
             is_down: self.agent.links.is_down(node, address),
+            is_late: id.is_some_and(|id| self.node.gate.backend().failures.is_late(id, node))
+                || (catalog.node(node.get())).is_some_and(|it| it.wish() == Wish::Maintenance),
             is_near: match record.and(catalog.node(node.get())) {
                 Some(other) => other.zone == self.node.gate.settings().zone,
                 None => events.connected().contains(&node),

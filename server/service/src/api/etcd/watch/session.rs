@@ -105,8 +105,17 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Until the client goes.
-    pub async fn run(mut self, mut requests: Streaming<WatchRequest>) {
+    /// Until the client goes, or is to resume at another member. A read that hangs does not delay that.
+    pub async fn run(mut self, requests: Streaming<WatchRequest>) {
+        let (binding, group) = (Arc::clone(&self.binding), self.group);
+        tokio::select! {
+            biased;
+            () = self.converse(requests) => {}
+            status = binding.gate.evicted(group) => self.end(status).await.unwrap_or(()),
+        }
+    }
+
+    async fn converse(&mut self, mut requests: Streaming<WatchRequest>) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut closed = pin!(dispatcher.closed());
         let alarm = self.gate.alarm(self.group);
@@ -421,13 +430,13 @@ impl<B: Backend> Session<B> {
         Ok(())
     }
 
-    /// Ends all when the group is gone, or was out of service for too long.
+    /// Ends a stream that needs a leader, once its group has had none for too long.
     async fn look(&mut self) -> Result<(), Ended> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
         let seen = match backend.check_news(self.group) {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
-            seen => seen,
+            Ok(()) | Err(_) => Ok(()),
         };
         match self.outage.look(seen) {
             Ok(()) => Ok(()),
