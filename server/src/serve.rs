@@ -1,5 +1,7 @@
 //! One node in this process: its signals, and what it tells systemd.
 
+mod restart;
+
 use multiraft_logdb::{raise_open_files, stored_identity};
 use multiraft_server_service::config::{Given, Settings};
 use multiraft_server_service::node::Node;
@@ -35,8 +37,10 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
             }
         }
     };
+    let log_dir = settings.config.log_dir();
     tokio::select! {
         () = signals.recv() => {}
+        probes = restart::due(&node, &log_dir) => return Err(restart::run(probes).into()),
         _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
     }
     stop(node).await

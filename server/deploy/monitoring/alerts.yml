@@ -13,7 +13,7 @@ groups:
         expr: multiraft_engine_fenced > 0
         labels: {severity: critical}
         annotations:
-          summary: "The log or the store has failed. Check the disk and restart the node."
+          summary: "The log or the store has failed. Check the disk: the node restarts when it works."
           runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftStoreStalled
         expr: multiraft_store_stalled > 0

@@ -1,0 +1,55 @@
+//! A failed node restarts itself once its disk works again.
+//!
+//! A failed sync is never repeated, because it may have dropped pages. Only the recovery at a start finds out what is durable.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{env, io};
+
+use multiraft_kv::probe_disk;
+use multiraft_server_service::node::Node;
+
+const PROBE_PERIOD: Duration = Duration::from_secs(1);
+/// The probes in a row that must succeed.
+const LEAST_PROBES: u32 = 3;
+/// A node that fails so soon after such a restart needs twice as many as before. The planner can then replace it.
+const RELAPSE: Duration = Duration::from_secs(60);
+/// Passes that number on to the next start.
+const VARIABLE: &str = "PROBES_BEFORE_RESTART";
+
+/// Returns the number of probes when the node has failed, and the disk of its log works.
+pub(super) async fn due(node: &Node, log_dir: &Path) -> u32 {
+    let started = Instant::now();
+    while !node.has_failed() {
+        tokio::time::sleep(PROBE_PERIOD).await;
+    }
+    let before = env::var(VARIABLE)
+        .ok()
+        .filter(|_| started.elapsed() < RELAPSE);
+    let before = before.and_then(|text| text.parse::<u32>().ok());
+    let (needed, mut passed) = (before.map_or(LEAST_PROBES, |it| it.saturating_mul(2)), 0);
+    while passed < needed {
+        tokio::time::sleep(PROBE_PERIOD).await;
+        let dir = log_dir.to_owned();
+        let probed = tokio::task::spawn_blocking(move || probe_disk(&dir)).await;
+        passed = if matches!(probed, Ok(Ok(_))) {
+            passed + 1
+        } else {
+            0
+        };
+    }
+    needed
+}
+
+/// Replaces the process by a new one with its id and its arguments, which is a crash to the node. Returns only on failure.
+pub(super) fn run(probes: u32) -> io::Error {
+    tracing::warn!("the disk works again: the failed node restarts");
+    let mut arguments = env::args_os();
+    let mut command = Command::new(arguments.next().unwrap_or_default());
+    command
+        .args(arguments)
+        .env(VARIABLE, probes.to_string())
+        .exec()
+}
