@@ -32,7 +32,6 @@ prepare_machine() {
     cargo clean --workspace --locked
     CARGO_TARGET_DIR=$cache/clippy cargo clean --workspace --locked
     CARGO_TARGET_DIR=$cache/target/tmp/rust_client cargo clean --workspace --locked --manifest-path tests/rust_client/Cargo.toml
-    rm -rf "$cache/target/tmp/without-assertions"
 }
 
 # The fuzz targets are a workspace of their own, whose lock file must follow this one's.

@@ -344,7 +344,7 @@ impl Scanner<'_> {
         loaded: &Loaded,
         before: Option<End>,
     ) -> Result<(End, bool), Error> {
-        debug_assert_eq!(loaded.generation.incarnation, self.incarnation);
+        assert_eq!(loaded.generation.incarnation, self.incarnation);
         let id = loaded.generation.segment;
         let mut offset = 0;
         let damage = loop {

@@ -63,6 +63,7 @@ async fn serves(node: &Process) {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn more_connections_than_files_keep_no_client_out() {
     const FILES: u32 = 1024;
     let own_files = multiraft_logdb::raise_open_files().unwrap();

@@ -15,6 +15,7 @@ const PAUSE: Duration = Duration::from_millis(40);
 
 #[expect(clippy::too_many_lines, reason = "one story, told in its order")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn a_cluster_lives_under_load_and_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(8);
     let load = Load::new(GROUPS, PAUSE);

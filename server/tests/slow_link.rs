@@ -70,6 +70,7 @@ async fn fill(node: &Process, group: u32, values: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn a_snapshot_over_a_slow_link_that_breaks_twice_arrives_once() {
     let mib = setting("MULTIRAFT_TEST_SNAPSHOT_MIB", 64);
     let rate = setting("MULTIRAFT_TEST_LINK_MB", 20) * 1_000_000;

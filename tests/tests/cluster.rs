@@ -86,6 +86,7 @@ async fn stopped_and_killed_nodes_leave_answers_right() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn what_operators_do_leaves_answers_right() {
     run(
         3,

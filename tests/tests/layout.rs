@@ -1,8 +1,9 @@
-//! Cargo does not discover the test files of the crates with merged executables, so a file without a `mod` line would never run.
+//! Checks that the build would otherwise leave out without a word.
 
 use std::fs;
 use std::path::Path;
 
+/// Cargo does not discover the test files of the crates with merged executables, so a file without a `mod` line would never run.
 #[test]
 fn every_test_file_is_part_of_an_executable() {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -27,6 +28,25 @@ fn every_test_file_is_part_of_an_executable() {
                     "{package}/tests/{name}"
                 );
             }
+        }
+    }
+}
+
+/// A seed that fails in a release build must replay in any other. The tests' profile would not run such an assertion either.
+#[test]
+fn simulated_code_has_no_debug_assertions() {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let packages = "engine logdb server/cluster server/planner tests/judges transport".split(' ');
+    let mut paths: Vec<_> = packages.map(|it| workspace.join(it).join("src")).collect();
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(fs::read_dir(path).unwrap().map(|file| file.unwrap().path()));
+        } else {
+            let source = fs::read(&path).unwrap();
+            assert!(
+                !String::from_utf8_lossy(&source).contains("debug_assert"),
+                "{path:?}"
+            );
         }
     }
 }

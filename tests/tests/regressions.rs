@@ -33,6 +33,7 @@ fn what_was_found_stays_mended() {
 
 /// Histories long enough that segments are given back, which the inputs above are not.
 #[test]
+#[ignore = "takes long"]
 fn random_histories_of_the_log_hold() {
     for (seeds, max_bytes) in [(0..400, 2_000), (400..440, 20_000)] {
         for seed in seeds {

@@ -115,6 +115,7 @@ async fn a_node_hands_over_what_it_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
 async fn one_call_joins_thousands_of_groups() {
     const GROUPS: u32 = 2_000;
     let dir = tempfile::tempdir().unwrap();

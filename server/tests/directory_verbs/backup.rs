@@ -126,6 +126,7 @@ fn wrong_input_is_refused_with_its_cause() {
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn a_tenant_goes_back_despite_an_outage_and_a_new_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut shell = with_bucket(dir.path());

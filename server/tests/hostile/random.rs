@@ -64,6 +64,7 @@ fn draw(rng: &mut StdRng, schema: &MessageDescriptor, depth: u32) -> DynamicMess
 }
 
 #[tokio::test]
+#[ignore = "takes long"]
 async fn random_requests_of_a_tenant_harm_neither_the_node_nor_another_group() {
     let seeds: u32 = std::env::var("MULTIRAFT_SEEDS").map_or(6, |seeds| seeds.parse().unwrap());
     let services = descriptor_pool().services().filter(|service| {

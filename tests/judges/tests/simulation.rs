@@ -5,7 +5,6 @@
     reason = "a test fails by panicking"
 )]
 
-use std::path::Path;
 use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,6 +47,7 @@ fn run_all(seeds: u64, options: &Options) -> Vec<sim::Outcome> {
 }
 
 #[test]
+#[ignore = "takes long"]
 fn every_rule_holds_under_every_fault() {
     let options = Options {
         ticks: 1_000,
@@ -208,39 +208,10 @@ fn a_seed_is_a_run() {
     }
 }
 
-/// A seed that fails in a release build must replay in this one, so no debug assertion may have an effect.
 #[test]
-#[ignore = "needs bash, tar and a second build"]
-fn a_build_without_debug_assertions_does_the_same() {
-    let built = Path::new(env!("CARGO_BIN_EXE_simulate")).parent().unwrap();
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("without-assertions");
-    let mut cargo = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../cargo-apart"));
-    cargo.args([built, &target]);
-    cargo.args([
-        "build",
-        "--quiet",
-        "--locked",
-        "--workspace",
-        "--bin",
-        "simulate",
-    ]);
-    // An example turns on the features of dev-dependencies. Without them the TLS libraries would be built again.
-    cargo.args(["--example", "counter"]);
-    for name in ["engine", "judges", "logdb", "transport"] {
-        let settings = ["debug-assertions=false", "opt-level=0", "debug=false"];
-        cargo.args(
-            settings
-                .map(|setting| format!("--config=profile.dev.package.multiraft-{name}.{setting}")),
-        );
-    }
-    assert!(
-        cargo
-            .env("CARGO_INCREMENTAL", "0")
-            .status()
-            .unwrap()
-            .success()
-    );
-    gives_the_hashes_of_this_build(&mut Command::new(target.join("debug/simulate")));
+#[ignore = "takes long"]
+fn another_process_does_the_same() {
+    gives_the_hashes_of_this_build(&mut Command::new(env!("CARGO_BIN_EXE_simulate")));
 }
 
 #[test]

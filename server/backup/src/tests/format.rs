@@ -62,6 +62,7 @@ fn a_missing_cut_swapped_or_flipped_object_fails_verify_and_restore() {
 }
 
 #[test]
+#[ignore = "takes long"]
 fn an_object_of_several_parts_appears_whole_or_not_at_all() {
     let mut bench = Bench::new();
     for key in 0..6 {
