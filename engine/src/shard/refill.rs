@@ -50,6 +50,11 @@ impl Failures {
         self.error.is_none() && self.last.is_none()
     }
 
+    fn next_wait<P, R>(&self, turn: &Turn<P, R>) -> u32 {
+        let elections = FIRST_WAIT_ELECTIONS << self.rounds.min(MOST_DOUBLINGS);
+        turn.config.limits.election_ticks.saturating_mul(elections)
+    }
+
     /// What to try now that the state has failed at this entry.
     fn next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
         let remedy = match (error, self.last) {
@@ -109,9 +114,8 @@ impl<P, R> Replica<P, R> {
         let failures = &mut self.changing().failures;
         let remedy = failures.next_remedy(index, &error);
         let may_pass = matches!(error, GroupError::Damaged(_));
-        failures.wait_ticks = if may_pass && remedy != Remedy::Own {
-            let elections = FIRST_WAIT_ELECTIONS << failures.rounds.min(MOST_DOUBLINGS);
-            turn.config.limits.election_ticks.saturating_mul(elections)
+        failures.wait_ticks = if may_pass {
+            failures.next_wait(turn)
         } else {
             0
         };
@@ -139,12 +143,14 @@ impl<P, R> Replica<P, R> {
         if !self.is_changing(|changing| changing.failures.wait_ticks > 0) {
             return;
         }
-        let log = self.raft.log();
-        let (is_halted, is_missing) = (log.is_halted(), log.is_state_missing());
+        if !(self.raft.log().is_halted() || self.raft.log().is_state_missing()) {
+            return; // a snapshot is being taken over
+        }
         let failures = &mut self.changing().failures;
         failures.wait_ticks -= 1;
-        if failures.wait_ticks == 0 && (is_halted || is_missing) {
+        if failures.wait_ticks == 0 {
             failures.rounds += 1;
+            failures.wait_ticks = failures.next_wait(turn);
             failures.last = failures.last.map(|(index, _)| (index, Remedy::Own));
             self.step(turn, Input::StateLost(self.own_state()));
         }
@@ -203,7 +209,8 @@ impl<P, R> Replica<P, R> {
         {
             return;
         }
-        self.changing().failures.error = None;
+        let failures = &mut self.changing().failures;
+        (failures.error, failures.wait_ticks) = (None, 0);
         let group = self.group;
         tracing::info!(%group, "the replica has its state again");
         self.on_ready(turn);

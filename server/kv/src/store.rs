@@ -254,6 +254,7 @@ impl Store {
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all().map_err(|error| {
         // A shortage is retried, but a second sync could succeed without the pages that the first has lost.
+        // An I/O error is retried: a local file system that has failed to write a directory takes no further write.
         if is_shortage(&error) {
             return io::Error::other(format!("a sync has failed: {error}"));
         }

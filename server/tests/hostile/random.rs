@@ -1,6 +1,6 @@
 //! Every call that a tenant can make, with requests drawn from its schema. A panic would end the node for all tenants.
 //!
-//! The long run: `MULTIRAFT_SEEDS=2000 cargo test --release --test server hostile::random::`.
+//! The long run: `MULTIRAFT_SEEDS=2000 cargo test --release --test server hostile::random:: -- --ignored`.
 
 use std::time::Duration;
 

@@ -137,7 +137,11 @@ impl Inner {
     /// Makes a stored group idle at the start. Its damage is met again by whoever asks for it.
     pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
         let slot = self.slot(id);
-        match self.store.space.outlast_shortage(|| self.read_stored(id)) {
+        let mut stored = self.read_stored(id);
+        while stored.as_ref().is_err_and(StoreError::is_outage) && self.store.space.pause() {
+            stored = self.read_stored(id);
+        }
+        match stored {
             Ok(Some(group)) => {
                 self.note_name(&group);
                 let mut memory = slot.memory.write();

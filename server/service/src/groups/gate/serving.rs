@@ -5,6 +5,7 @@ use std::time::Duration;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::Credentials;
 use multiraft_kv::auth::Need;
+use multiraft_proto::admin::NodeCondition;
 use tonic::{Request, Status};
 
 use super::Gate;
@@ -63,8 +64,17 @@ impl<B: Backend> Gate<B> {
     /// Returns when a stream is to move to another member.
     pub(crate) async fn evicted(&self, group: GroupId) -> Status {
         let (alarm, mut outage) = (self.alarm(group), Outage::default());
+        let mut revision = None;
         loop {
             alarm.notified().await;
+            // A slow replica keeps its streams while it applies entries, and no member is better.
+            let applied = self.backend.machine().revision_now(group).or(revision);
+            if std::mem::replace(&mut revision, applied) != applied
+                && self.backend.condition() == NodeCondition::Stuck
+                && self.backend.check_useful().is_ok()
+            {
+                outage = Outage::default();
+            }
             if let Err(error) = outage.look(self.backend.check_news(group)) {
                 return error.into();
             }

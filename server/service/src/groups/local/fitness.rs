@@ -103,7 +103,9 @@ impl HostBackend {
             Some(Obstacle::NoState | Obstacle::Failed) => return self.check_local(group).map(drop),
             Some(Obstacle::DiskFull) if leads() == Some(true) => return Ok(()),
             Some(Obstacle::Stuck | Obstacle::DiskFull)
-                if leads() == Some(false) && self.is_evicting() =>
+                if leads() == Some(false)
+                    && self.is_evicting()
+                    && !self.well_peers().is_empty() =>
             {
                 return Err(eviction());
             }
