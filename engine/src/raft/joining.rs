@@ -194,7 +194,7 @@ impl Group {
         if leader.transferee.is_some() || !self.may_change() {
             return;
         }
-        let heir = self.heir(|_| true).map(|(id, _)| id);
+        let heir = self.heir(0, |_| true).map(|(id, _)| id);
         let has_offered = self
             .life
             .pursuit_mut()

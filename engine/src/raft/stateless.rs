@@ -112,7 +112,11 @@ impl Group {
         if !self.is_stateless() || leader.survivors.is_some() || leader.transferee.is_some() {
             return;
         }
-        let heir = self.heir(|peer| peer.recent_active && peer.state_missing.is_none());
+        // A halted peer ignores the offer and looks like any other, so equal heirs take turns.
+        let turn = leader.ticks / u64::from(STAND_IN * self.limits.election_ticks);
+        let heir = self.heir(turn, |peer| {
+            peer.recent_active && peer.state_missing.is_none()
+        });
         let is_whole = self.log.applying() >= self.log.unreadable();
         match heir {
             Some((heir, matched)) if matched >= self.log.unreadable() => self.on_transfer(heir),
@@ -121,15 +125,17 @@ impl Group {
         }
     }
 
-    /// Of the peers that could lead, the one with most of the log, and how much.
+    /// Of the peers that could lead, the one with most of the log, and how much. `turn` chooses among equals.
     pub(super) fn heir(
         &self,
+        turn: u64,
         is_asked: impl Fn(&super::Progress) -> bool,
     ) -> Option<(NodeId, Index)> {
         let heirs = self.progress();
         let heirs = heirs.filter(|(id, peer)| self.configuration.may_lead(*id) && is_asked(peer));
-        heirs
-            .map(|(id, peer)| (id, peer.matched))
-            .max_by_key(|heir| heir.1)
+        let mut heirs: Vec<_> = heirs.map(|(id, peer)| (id, peer.matched)).collect();
+        let steps = usize::try_from(turn).ok()?.checked_rem(heirs.len())?;
+        heirs.rotate_right(steps);
+        heirs.into_iter().max_by_key(|heir| heir.1)
     }
 }
