@@ -41,6 +41,12 @@ enum Growth {
     Growing,
 }
 
+/// `Vec::resize` writes its zeros one by one in a test build.
+fn set_length(bytes: &mut Vec<u8>, length: usize) {
+    bytes.truncate(length);
+    bytes.append(&mut vec![0; length - bytes.len()]);
+}
+
 impl Inode {
     /// What is cached becomes durable in this sector; the rest of a longer file is zeros.
     fn keep(&mut self, sector: usize) {
@@ -385,7 +391,7 @@ impl DiskFile for SimFile {
             }
             let length = inode.cached.len().max(start + bytes.len());
             disk.free_bytes -= (length - inode.cached.len()) as u64;
-            inode.cached.resize(length, 0);
+            set_length(&mut inode.cached, length);
         }
         inode.cached[start..start + bytes.len()].copy_from_slice(bytes);
         inode
@@ -403,7 +409,7 @@ impl DiskFile for SimFile {
             return Err(io::Error::other("sync failed"));
         }
         let length = inode.cached.len();
-        inode.durable.resize(length, 0);
+        set_length(&mut inode.durable, length);
         for sector in std::mem::take(&mut inode.dirty) {
             inode.keep(sector);
         }
