@@ -53,7 +53,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
-use crate::shard::{Fetch, PeerBudget, Shard, ShardInput, TurnEffects, Uncounted};
+use crate::shard::{Fetch, PeerBudget, Shard, ShardInput, Supervision, TurnEffects, Uncounted};
 use crate::snapshot::{SnapshotStore, forget};
 use crate::start::{forget_left, load};
 use crate::state_machine::{GroupError, StateMachine};
@@ -75,6 +75,7 @@ type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 enum Chore {
     ShortenLog(GroupId, u64),
     Discard(GroupId),
+    CastOut(GroupId),
     PeerUp(NodeId),
     Decline(Arc<BTreeSet<GroupId>>),
 }
@@ -137,6 +138,7 @@ struct Inner<M: StateMachine> {
     /// For proposals of clients here.
     budget: Arc<Budget>,
     peer_budget: Arc<PeerBudget>,
+    supervision: Arc<Supervision>,
     metrics: Metrics,
     /// Where the clients' tasks run, if the host was started there and the runtime has threads of its own.
     runtime: Option<Handle>,
@@ -185,6 +187,7 @@ impl<M: StateMachine> Host<M> {
             waiting: Mutex::default(),
             budget: Budget::new(config.queue_bytes),
             peer_budget: Arc::default(),
+            supervision: Arc::default(),
             metrics: Metrics::default(),
             runtime: Handle::try_current()
                 .ok()
@@ -206,6 +209,9 @@ impl<M: StateMachine> Host<M> {
                 .with_peer_budget(Arc::clone(&inner.peer_budget))
         };
         let mut shards: Vec<_> = (0..inner.config.shards).map(new_shard).collect();
+        for shard in &mut shards {
+            shard.supervise(Arc::clone(&inner.supervision));
+        }
         Shard::form_node(&mut shards);
         let stored_groups = inner.parts.log.take_stored_groups();
         let known: BTreeSet<GroupId> = stored_groups.iter().map(|stored| stored.group).collect();
@@ -302,6 +308,12 @@ impl<M: StateMachine> Host<M> {
         &self.inner.peer_budget
     }
 
+    /// The state that the shards share with a control plane.
+    #[doc(hidden)]
+    pub fn supervision(&self) -> &Arc<Supervision> {
+        &self.inner.supervision
+    }
+
     /// The replicas of these groups, and of no others, behave as on a full disk from the next tick on.
     #[doc(hidden)]
     pub fn decline_entries(&self, groups: &Arc<BTreeSet<GroupId>>) {
@@ -316,6 +328,12 @@ impl<M: StateMachine> Host<M> {
     /// that it counts on.
     pub fn discard(&self, group: GroupId) {
         self.add_chore(group, Chore::Discard(group));
+    }
+
+    /// Asks for [`Shard::cast_out`].
+    #[doc(hidden)]
+    pub fn cast_out(&self, group: GroupId) {
+        self.add_chore(group, Chore::CastOut(group));
     }
 
     fn add_chore(&self, group: GroupId, chore: Chore) {

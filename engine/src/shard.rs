@@ -30,6 +30,7 @@ mod run_queue;
 mod snapshots;
 mod spread;
 mod status;
+mod supervision;
 mod turn;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -50,6 +51,8 @@ use self::replica::Replica;
 use self::replicas::Replicas;
 use self::run_queue::{RunQueue, Step};
 pub use self::status::{FollowerStatus, GroupStatus, GroupSummary};
+#[doc(hidden)]
+pub use self::supervision::Supervision;
 use self::turn::Turn;
 use crate::apply::Halted;
 use crate::config::Config;
@@ -244,6 +247,12 @@ impl<P, R> Shard<P, R> {
         self.turn.out.fetches = self.turn.fetches.take_due();
         self.turn.out.visits = self.groups.take_visits();
         std::mem::take(&mut self.turn.out)
+    }
+
+    /// Shares the state of the node's control plane.
+    #[doc(hidden)]
+    pub fn supervise(&mut self, supervision: Arc<Supervision>) {
+        self.turn.supervision = supervision;
     }
 
     /// Whether no client waits for a message of the last turn, so that it may be delayed.

@@ -154,6 +154,12 @@ pub trait Log: Send + Sync + 'static {
         self.room() != Room::Full
     }
 
+    /// Whether a full disk still takes a few small entries.
+    #[doc(hidden)]
+    fn has_reserve(&self) -> bool {
+        false
+    }
+
     /// Who is told of durable batches from now on.
     fn set_observer(&self, observer: Arc<dyn LogObserver>);
 }

@@ -542,6 +542,10 @@ impl Log for LogDb {
         }
     }
 
+    fn has_reserve(&self) -> bool {
+        self.shared.reserve.has_reserve()
+    }
+
     fn set_observer(&self, observer: Arc<dyn LogObserver>) {
         *self.shared.observer.lock() = Some(observer);
     }

@@ -165,6 +165,17 @@ impl Reserve {
 
     /// Asks the disk. The writer does so whenever it begins a segment, and after each MiB.
     pub(crate) fn refresh_room(&self) -> bool {
+        let room = self.has_free(self.min_free_bytes);
+        self.has_room.store(room, Ordering::Relaxed);
+        room
+    }
+
+    /// Whether a sixteenth of the least free space is left.
+    pub(crate) fn has_reserve(&self) -> bool {
+        self.has_free(self.min_free_bytes / 16)
+    }
+
+    fn has_free(&self, bytes: u64) -> bool {
         let ahead = {
             let desk = self.desk.lock();
             usize::from(desk.ready.is_some()) + desk.spares
@@ -173,9 +184,7 @@ impl Reserve {
         let missing = FILES_AHEAD.saturating_sub(ahead) as u64 * self.segment_bytes;
         // But where one could not be made the disk has less for us than it says: by a quota, or without inodes.
         let is_short = missing > 0 && self.is_short.load(Ordering::Relaxed);
-        let room = !is_short && self.free_bytes() >= self.min_free_bytes.saturating_add(missing);
-        self.has_room.store(room, Ordering::Relaxed);
-        room
+        !is_short && self.free_bytes() >= bytes.saturating_add(missing)
     }
 
     /// The writer has used so many more bytes.

@@ -116,7 +116,8 @@ impl<M: StateMachine> Host<M> {
         timeline: Option<Arc<Timeline>>,
     ) -> Result<Pending<M::Output, ProposeError>, ProposeError> {
         let inner = &self.inner;
-        match inner.parts.log.room() {
+        let log = &*inner.parts.log;
+        match inner.supervision.room_of(group, log.room(), log) {
             Room::Free => {}
             Room::Busy => return Err(Refusal::Busy.into()),
             Room::Full => return Err(ProposeError::DiskFull),

@@ -95,7 +95,7 @@ impl Group {
             Message::Removed {
                 membership,
                 applied,
-            } => self.on_removed(from, &membership, applied),
+            } => self.on_removed(from, term, &membership, applied),
             _ => {} // silence is the rule, also for a kind of message that is added later
         }
     }

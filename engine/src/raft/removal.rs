@@ -22,8 +22,9 @@ use std::collections::BTreeSet;
 use super::membership::Membership;
 use super::message::Message;
 use super::quorum::{VoteResult, joint_vote};
+use super::recovery::TERM_LEAP;
 use super::{Group, Role};
-use crate::types::{Index, NodeId};
+use crate::types::{Index, NodeId, Term};
 
 /// Election timeouts of silence after which a member asks whether it still is one.
 const PATIENCE: u32 = 3;
@@ -33,6 +34,10 @@ const PATIENCE: u32 = 3;
 pub(super) struct Farewell {
     newest: Membership,
     told: BTreeSet<NodeId>,
+    /// The highest term of the members in `told`.
+    term: Term,
+    /// The replica takes no message any more.
+    pub(super) is_final: bool,
     /// Where changes are in our own log has to be known first.
     needs_kinds: bool,
 }
@@ -116,7 +121,13 @@ impl Group {
     }
 
     /// A member has applied a configuration without us, and everything up to `applied`.
-    pub(super) fn on_removed(&mut self, from: NodeId, membership: &Membership, applied: Index) {
+    pub(super) fn on_removed(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        membership: &Membership,
+        applied: Index,
+    ) {
         let is_known = self.leader == Some(from) || self.known_others().contains(&from);
         if !is_known && !self.was_founded_before(membership) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
@@ -162,12 +173,30 @@ impl Group {
             *farewell = Farewell {
                 newest: membership.clone(),
                 told: BTreeSet::from([from]),
-                needs_kinds: false,
+                term,
+                ..Farewell::default()
             };
         } else if membership.index == farewell.newest.index {
             farewell.told.insert(from);
+            farewell.term = farewell.term.max(term);
         }
         self.maybe_go();
+    }
+
+    /// Whether a recovery separates this log from the members that have told of its removal. They may lack its entries.
+    pub(crate) fn is_cast_out(&self) -> bool {
+        let differs =
+            |told: &Farewell| told.term.0 / TERM_LEAP != self.log.last_term().0 / TERM_LEAP;
+        let farewell = self.life.farewell().filter(|told| told.has_begun());
+        !self.is_joining() && !self.is_lost() && farewell.is_some_and(differs)
+    }
+
+    /// Ends an outcast's part in its group, and applies its whole log. Otherwise: 1. a write is acknowledged; 2. its holders
+    /// crash before they store the commit index; 3. a recovery casts them out, and their exports lack the write.
+    pub(crate) fn stop_for_good(&mut self) {
+        self.become_follower(self.hard_state.term, None);
+        self.log.commit_to(self.log.last());
+        self.life.farewell_mut().is_final = true;
     }
 
     fn maybe_go(&mut self) {

@@ -16,6 +16,9 @@ const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
     pub(super) fn on_message(&mut self, envelope: Envelope) {
+        if self.life.farewell().is_some_and(|it| it.is_final) {
+            return;
+        }
         if self.is_lost() {
             self.on_message_while_lost(envelope);
             return;
@@ -88,7 +91,7 @@ impl Group {
             Message::Removed {
                 membership,
                 applied,
-            } => self.on_removed(from, &membership, applied),
+            } => self.on_removed(from, term, &membership, applied),
             Message::Join(request) => self.on_join(from, *request),
             Message::JoinRefused(reason) => self.on_join_refused(reason),
             Message::PreVote(request) => self.on_pre_vote(from, term, request),

@@ -57,6 +57,13 @@ impl Removing {
 }
 
 impl<P, R> Replica<P, R> {
+    pub(super) fn cast_out(&mut self, turn: &mut Turn<P, R>) {
+        tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
+        self.raft.stop_for_good();
+        turn.supervision.outcasts.lock().insert(self.group);
+        self.touch(turn);
+    }
+
     fn tell_removal(&self, turn: &mut Turn<P, R>, membership: &Membership) {
         let (group, old) = (self.group, self.raft.membership());
         if !self.raft.is_joining() && old != membership {
@@ -108,6 +115,12 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Stops a replica that is about to be exported and discarded.
+    #[doc(hidden)]
+    pub fn cast_out(&mut self, group: GroupId) {
+        self.with(group, Replica::cast_out);
+    }
+
     /// Deletes the replica without the consent of its group. Its term and vote stay, as after any removal.
     pub fn discard(&mut self, group: GroupId) {
         self.with(group, |replica, turn| {
@@ -123,6 +136,7 @@ impl<P, R> Shard<P, R> {
         self.removing.contains_key(&group)
             || self.turn.leaving.contains_key(&group)
             || self.forgetting.contains_key(&group)
+            || self.turn.supervision.is_outcast(group)
     }
 
     /// A snapshot came of a group that is not here: away with it.
@@ -173,6 +187,7 @@ impl<P, R> Shard<P, R> {
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.leave_budgets(&mut self.turn);
         self.turn.spread.lock().set(group, None);
+        self.turn.supervision.outcasts.lock().remove(&group);
         if replica.rejoins_as().is_none() {
             replica.tell_removal(&mut self.turn, &membership);
         }

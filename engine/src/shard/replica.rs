@@ -265,7 +265,9 @@ impl<P, R> Replica<P, R> {
             });
         }
         turn.out.learned.extend(effects.learned);
-        if let Some(membership) = effects.left {
+        if effects.left.is_some() && turn.supervision.has_begun() && self.raft.is_cast_out() {
+            self.cast_out(turn);
+        } else if let Some(membership) = effects.left {
             turn.leaving.insert(self.group, *membership);
             turn.out.wants_turn = true;
         }

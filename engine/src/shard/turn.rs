@@ -16,6 +16,7 @@ use super::peer_budget::PeerBudget;
 use super::preferred::Wanted;
 use super::rejoining::Uncounted;
 use super::spread::Spread;
+use super::supervision::Supervision;
 use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Limits;
@@ -74,6 +75,7 @@ pub(super) struct Turn<P, R> {
     /// Replicas that the next sweep visits ([`super::retention`]).
     pub retaining: BTreeSet<GroupId>,
     pub peer_budget: Arc<PeerBudget>,
+    pub supervision: Arc<Supervision>,
     /// Groups that leave the rest of the disk to others.
     pub declined: Arc<BTreeSet<GroupId>>,
     pub out: TurnEffects<P, R>,
@@ -114,6 +116,7 @@ impl<P, R> Turn<P, R> {
             sending: BTreeSet::new(),
             retaining: BTreeSet::new(),
             peer_budget: Arc::default(),
+            supervision: Arc::default(),
             declined: Arc::default(),
             out: TurnEffects::default(),
             config,
@@ -139,7 +142,7 @@ impl<P, R> Turn<P, R> {
         if self.declined.contains(&group) {
             Room::Full
         } else {
-            self.room
+            self.supervision.room_of(group, self.room, &*self.log)
         }
     }
 

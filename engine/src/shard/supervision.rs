@@ -1,0 +1,41 @@
+//! What a control plane changes in the shards of its node. A node without one keeps the defaults.
+
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
+
+use crate::traits::{Log, Room};
+use crate::types::GroupId;
+
+/// The state that all shards of a node share with its control plane.
+#[derive(Debug, Default)]
+pub struct Supervision {
+    first_own: OnceLock<GroupId>,
+    pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
+}
+
+impl Supervision {
+    /// Announces a control plane whose own groups have the ids from `first_own` on.
+    pub fn begin(&self, first_own: GroupId) {
+        self.first_own.get_or_init(|| first_own);
+    }
+
+    /// Whether a replica has stopped because of a recovery. It stays until the control plane discards it.
+    pub fn is_outcast(&self, group: GroupId) -> bool {
+        self.outcasts.lock().contains(&group)
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        self.first_own.get().is_some()
+    }
+
+    /// The control plane's groups may use the log's reserve, because their commands free space.
+    pub(crate) fn room_of(&self, group: GroupId, room: Room, log: &dyn Log) -> Room {
+        let is_own = || self.first_own.get().is_some_and(|first| *first <= group);
+        match room {
+            Room::Full if is_own() && log.has_reserve() => Room::Free,
+            Room::Free | Room::Busy | Room::Full => room,
+        }
+    }
+}
