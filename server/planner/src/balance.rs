@@ -176,6 +176,7 @@ impl Planner {
         group.moving.is_none()
             && self.peers(group, Some(from), to) <= self.peers(group, Some(from), from)
             && self.may_join(group, Some(from), to)
+            && !self.has_failed(id, to)
             && self.sending_slots(id, group, None) >= 2
             && self.hosts[&to].room(group.bytes, || self.emptiest(group, &[])) == Room::Ample
     }

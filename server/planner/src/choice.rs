@@ -41,6 +41,7 @@ impl Planner {
                 let tie = tie(id, *node);
                 Offer {
                     node: *node,
+                    has_failed: self.has_failed(id, *node),
                     room: host.room(group.bytes, || *emptiest),
                     peers: zones.iter().filter(|zone| **zone == host.zone).count(),
                     level: ((host.replicas + jitter(host.replicas, tie)) as f64 + 0.5)
@@ -175,6 +176,7 @@ pub(crate) enum Choice {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Offer {
     pub node: u32,
+    has_failed: bool,
     pub room: Room,
     /// The other voters in its zone.
     pub peers: usize,
@@ -184,8 +186,9 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
-    fn class(&self) -> (bool, usize, bool) {
+    fn class(&self) -> (bool, bool, usize, bool) {
         (
+            self.has_failed,
             self.room == Room::Reserve,
             self.peers,
             self.room == Room::Tight,

@@ -87,6 +87,20 @@ impl Planner {
         }
     }
 
+    /// Sets all pairs of a group and a node on which it does not work. Such a voter is replaced, and such a receiver comes last.
+    #[doc(hidden)]
+    pub fn set_failed(&mut self, failed: BTreeSet<(u32, u32)>) {
+        for (id, _) in &std::mem::replace(&mut self.failed, failed) ^ &self.failed {
+            self.replace(id, self.groups.get(&id).cloned());
+        }
+    }
+
+    /// See [`Self::set_failed`].
+    #[doc(hidden)]
+    pub fn has_failed(&self, id: u32, node: u32) -> bool {
+        self.failed.contains(&(id, node))
+    }
+
     /// Forgets a group.
     pub fn remove_group(&mut self, id: u32) {
         self.awaited.remove(&id);

@@ -34,7 +34,7 @@ mod round;
 mod shares;
 mod verdict;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -61,6 +61,8 @@ pub struct Planner {
     parked: FxHashSet<u32>,
     /// The groups that a restore waits for.
     awaited: FxHashSet<u32>,
+    /// The pairs of a group and a node on which it does not work.
+    failed: BTreeSet<(u32, u32)>,
     /// A change has come since the last round.
     is_due: bool,
     is_paused: bool,

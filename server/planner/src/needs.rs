@@ -44,9 +44,18 @@ impl Case<'_> {
         finders.into_iter().filter_map(|find| find(self))
     }
 
+    /// The voters that need healing. A failed one counts only beside a working voter, because it may have the last data.
+    pub fn lost(&self) -> impl Iterator<Item = u32> {
+        let has_failed = |voter| self.planner.has_failed(self.id, voter);
+        let has_source = move || !self.voters(Host::is_live).all(has_failed);
+        let up = self.voters(|host| host.is_live() && host.node.wish != Wish::Maintenance);
+        let failed = up.filter(move |voter| has_failed(*voter) && has_source());
+        self.voters(Host::is_lost).chain(failed)
+    }
+
     fn heal(&self) -> Option<Need> {
         let reason = Reason::Heal;
-        best(self.voters(Host::is_lost).map(|from| {
+        best(self.lost().map(|from| {
             let from = Some(from);
             if self.group.voters.len() > self.size() {
                 return Need {

@@ -121,6 +121,8 @@ impl Planner {
     }
 
     pub(crate) fn start(&mut self, id: u32, moving: Move, round: &mut Round) {
+        self.failed.remove(&(id, moving.to.unwrap_or(0))); // the new replica has not failed
+
         let group = Group {
             moving: Some(moving),
             ..self.groups[&id].group.clone()

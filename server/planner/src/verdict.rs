@@ -2,7 +2,6 @@
 
 use crate::cell::Guard;
 use crate::choice::Choice;
-use crate::host::Host;
 use crate::needs::{Case, Need};
 use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish};
 
@@ -84,7 +83,8 @@ impl Planner {
         let has_failed =
             host(moving.to).is_some_and(|to| to.node.health >= failed || !to.is_wanted());
         let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
-        has_failed || (moving.reason == Reason::Heal && has_returned)
+        let is_fit = moving.from.is_none_or(|from| !self.has_failed(id, from));
+        has_failed || (moving.reason == Reason::Heal && has_returned && is_fit)
     }
 }
 
@@ -97,9 +97,7 @@ impl Case<'_> {
             return Verdict::Rest;
         }
         if self.group.hold == Some(Hold::Pinned) {
-            let lost = self
-                .voters(Host::is_lost)
-                .map(|voter| (Reason::Heal, voter));
+            let lost = self.lost().map(|voter| (Reason::Heal, voter));
             let leaving = self
                 .voters(|host| !host.is_wanted())
                 .map(|voter| (Reason::Drain, voter));
@@ -149,6 +147,8 @@ impl Case<'_> {
             .voters(|host| !host.is_live())
             .any(|voter| Some(voter) != excused);
         let live = planner.live_voters(group);
+        // A failed voter may still vote, so its removal can cost the quorum.
+        let costs_vote = to.is_none() && from.is_some_and(|it| planner.hosts[&it].is_live());
         match to {
             _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
                 Verdict::Blocked(blocked(Obstacle::MassFailure))
@@ -157,7 +157,7 @@ impl Case<'_> {
             Some(Choice::NoRoom) => Verdict::Cramped(blocked(lack)),
             // Late nodes soon become up or silent, and either change brings the group back here.
             _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Rest,
-            _ if reason != Reason::Heal && is_voter_down => {
+            _ if (reason != Reason::Heal || costs_vote) && is_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
             _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
