@@ -289,3 +289,40 @@ async fn other_groups_leave_the_reserve_to_a_group_that_needs_the_node() {
     drop(ballast);
     put_soon(low, 3, "key", "x").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn the_directory_takes_commands_while_all_disks_are_full() {
+    let disks = Disks::mount(3).unwrap();
+    let mut cluster = Cluster::start_at(3, |_, id| disks.path(id).join("node"));
+    let run = async |cluster: &Cluster, line: &str, words: &str| {
+        let nodes: Vec<_> = cluster.nodes.iter().collect();
+        let arguments: Vec<_> = line.split(' ').collect();
+        until(line, || {
+            let (is_done, text) = multiraft(&nodes, &arguments);
+            (is_done && text.contains(words), text)
+        })
+        .await;
+    };
+    run(&cluster, "cluster init", "").await;
+    run(&cluster, "group create shop", "").await;
+    run(&cluster, "node list", "on the nodes 1 2 3").await;
+    let mut ballast = Vec::new();
+    for id in 1..=3 {
+        ballast.push(disks.leave_free(id, 200 << 20).await);
+    }
+    // The log measures its disk at a start.
+    for node in &mut cluster.nodes {
+        node.kill();
+        node.start();
+    }
+    for node in &cluster.nodes {
+        becomes(node, (NodeCondition::DiskFull, false)).await;
+    }
+    run(
+        &cluster,
+        "group delete shop --confirm shop --now --force",
+        "is gone",
+    )
+    .await;
+}

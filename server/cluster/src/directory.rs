@@ -14,6 +14,7 @@ pub(crate) mod replacement;
 mod restoration;
 mod sightings;
 mod survey;
+mod unfit;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub struct Directory {
     /// The replicas that nodes lack, by group and node, with the revision of the record that lists them.
     /// `None`: the absence is accepted, and waits for a move to be undone.
     absences: BTreeMap<(u32, u32), Option<u64>>,
+    /// The voters that are reported as unfit, by group and node.
+    unfit: BTreeMap<(u32, u32), unfit::Unfit>,
     /// The groups that are reported from a second history.
     rivals: BTreeMap<u32, Rival>,
     /// The groups that have a move.
@@ -80,6 +83,7 @@ impl Directory {
             bytes: BTreeMap::new(),
             sightings: BTreeMap::new(),
             absences: BTreeMap::new(),
+            unfit: BTreeMap::new(),
             rivals: BTreeMap::new(),
             moves: BTreeMap::new(),
             stalled: BTreeMap::new(),
@@ -121,6 +125,7 @@ impl Directory {
             std::mem::take(&mut report.group_bytes),
         );
         let absent = std::mem::take(&mut report.absent);
+        let unfit = std::mem::take(&mut report.unfit);
         let node = report.node.as_ref().map_or(0, |node| node.node_id);
         // The revisions of two generations say nothing about each other.
         let is_comparable = report
@@ -129,6 +134,7 @@ impl Directory {
         if !self.observe_node(report) || !is_comparable {
             return false;
         }
+        self.observe_unfit(node, unfit);
         for (group, bytes) in sizes {
             if self.catalog.group(group).is_some() {
                 self.bytes.insert(group, bytes);
@@ -157,6 +163,7 @@ impl Directory {
     pub fn tick(&mut self, now: Now) -> Change {
         self.now = now;
         self.describe_nodes();
+        self.describe_unfit();
         if let Some(change) = self.due_replacement() {
             return change;
         }

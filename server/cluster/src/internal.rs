@@ -10,6 +10,7 @@ pub mod route;
 pub mod seats;
 pub mod steward;
 
+use multiraft_engine::types::GroupId;
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
 
@@ -18,6 +19,9 @@ use crate::is_directory;
 
 /// The `records_version` of this program.
 pub const RECORDS_VERSION: u32 = 1;
+
+/// The lowest id that a directory can have.
+pub const FIRST_DIRECTORY: GroupId = GroupId(crate::record::FIRST_DIRECTORY_ID);
 
 /// The directory and the tenant that the certificates of a group name. `directory` is the one that has the record.
 pub fn tenant_of(group: &GroupRecord, directory: u64) -> (u64, u32) {

@@ -9,6 +9,8 @@ use multiraft_server_client::address::parse_host;
 pub const FIRST_GROUP_ID: u32 = 1_000_000_000;
 /// The ids from here on are those of directories.
 pub(crate) const FIRST_DIRECTORY_ID: u32 = 4_294_900_000;
+/// How long the data of a deleted group, or of an outcast, is kept.
+pub(crate) const KEPT_MILLIS: u64 = 24 * 3600 * 1000;
 
 /// The id of the directory's group. Each recovery takes a new one, because a node never bootstraps an id twice.
 ///

@@ -237,6 +237,7 @@ impl Node {
             engine_config(config, log.incarnation(), &memory),
             parts,
         )?);
+        records.supervise(host.supervision());
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.on_node(transport.clone(), records, &settings);

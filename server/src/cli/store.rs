@@ -1,14 +1,11 @@
 //! `multiraft store`: the key-value store of a stopped node.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueHint};
 use multiraft_engine::types::GroupId;
-use multiraft_kv::backup::{self, Salvaged};
-use sha2::{Digest, Sha256};
-use tempfile::NamedTempFile;
+use multiraft_kv::backup;
+use multiraft_server_service::groups::snapshot_file;
 
 use super::{Failure, print_line};
 use crate::drop_in::node_dir;
@@ -54,7 +51,10 @@ impl StoreCommand {
     }
 
     fn salvage(dir: &Path, group: GroupId, file: &Path) -> Result<(), Failure> {
-        let salvaged = write_salvage(dir, group, file).map_err(|error| Failure::Refused {
+        let store = dir.join("kv");
+        let written =
+            snapshot_file::write(file, |mut out| backup::salvage(&store, group, &mut out));
+        let salvaged = written.map_err(|error| Failure::Refused {
             what: "store salvage",
             message: format!("{} is not written: {error}", file.display()),
         })?;
@@ -93,24 +93,4 @@ impl StoreCommand {
             |groups| format!("The store has the format of release 09a7341 now. Groups: {groups}."),
         ))
     }
-}
-
-/// Writes the backup and its hash. The file gets its name when it is whole and durable.
-fn write_salvage(dir: &Path, group: GroupId, path: &Path) -> io::Result<Salvaged> {
-    let path = std::path::absolute(path)?;
-    let parent = path.parent().unwrap_or(&path);
-    let mut file = NamedTempFile::new_in(parent)?;
-    let mut out = BufWriter::new(&mut file);
-    let salvaged = backup::salvage(&dir.join("kv"), group, &mut out)?;
-    out.into_inner()?;
-    let (mut written, mut hash) = (BufReader::new(file.reopen()?), Sha256::new());
-    while !written.fill_buf()?.is_empty() {
-        hash.update(written.buffer());
-        written.consume(written.buffer().len());
-    }
-    file.write_all(&hash.finalize())?;
-    file.as_file().sync_all()?;
-    file.persist_noclobber(&path)?;
-    File::open(parent)?.sync_all()?;
-    Ok(salvaged)
 }

@@ -13,11 +13,9 @@ use tonic::Status;
 
 use super::fences::Fencing;
 use super::{Directory, check_voters};
-use crate::record::{FIRST_DIRECTORY_ID, label, port};
+use crate::record::{FIRST_DIRECTORY_ID, KEPT_MILLIS, label, port};
 use crate::{Change, address, is_directory, is_live, list};
 
-/// How long the data of a deleted group is kept.
-pub(super) const KEPT_MILLIS: u64 = 24 * 3600 * 1000;
 /// The keys and values of a group's labels together. Every node keeps them in memory.
 const LABEL_BYTES: usize = 4096;
 
@@ -302,6 +300,13 @@ impl Directory {
         }
     }
 
+    /// Sets the number of voters, and remembers a fall below three or below the cluster's default.
+    pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
+        let usual = self.cluster().default_voters.max(3);
+        let former = group.former_voters.max(group.voters).min(usual);
+        (group.voters, group.former_voters) = (voters, if voters < former { former } else { 0 });
+    }
+
     fn update_placement(
         &self,
         group: &mut GroupRecord,
@@ -309,6 +314,10 @@ impl Directory {
     ) -> Result<(), Status> {
         let name = label(group);
         let refuse = |why: String| Err(Status::failed_precondition(why));
+        // A request for the present state accepts it.
+        if request.voters == group.voters || (group.is_pinned && request.is_pinned == Some(true)) {
+            group.former_voters = 0;
+        }
         match request.is_pinned {
             Some(true) => {
                 (group.is_pinned, group.r#move, group.destination) = (true, None, Vec::new());
@@ -325,6 +334,12 @@ impl Directory {
             }
             Some(false) => group.destination.clear(),
             None => {}
+        }
+        if request.is_pinned == Some(false) {
+            let former = std::mem::take(&mut group.former_voters) | 1;
+            if former as usize <= self.active_nodes().count() {
+                group.voters = group.voters.max(former);
+            }
         }
         if request.voters == 0 && request.destination.is_empty() {
             return Ok(());
@@ -358,7 +373,7 @@ impl Directory {
                 "node {node} is dead, or no active node of the cluster: `multiraft node list` shows its nodes"
             ));
         }
-        group.voters = voters;
+        self.set_voters(group, voters);
         group.destination = destination.into_iter().collect();
         Ok(())
     }

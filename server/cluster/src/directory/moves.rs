@@ -45,7 +45,7 @@ pub(super) fn recorded(step: planner::Move) -> Move {
         from: step.from.unwrap_or(0),
         to: step.to.unwrap_or(0),
         reason: reason.map_or(Reason::Balance, |(reason, _)| *reason).into(),
-        is_undone: false,
+        ..Move::default()
     }
 }
 
@@ -78,14 +78,17 @@ impl Directory {
         }
     }
 
-    /// Hands a group back to the planner when a node that the operator has chosen for it is dead, leaving or retired.
+    /// Hands a group back to the planner when a node that the operator has chosen for it is dead, unfit, leaving or retired.
     pub(super) fn end_requests(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
-        let is_staying = |node: &u32| self.planner.is_staying(*node);
+        let is_lost = |group: &GroupRecord, node| {
+            let has_failed = self.planner.has_failed(group.group_id, node);
+            !self.planner.is_staying(node) || (has_failed && group.nodes.contains(&node))
+        };
         let groups = self
             .requested
             .iter()
             .filter_map(|id| self.catalog.group(*id));
-        for old in groups.filter(|group| !group.destination.iter().all(is_staying)) {
+        for old in groups.filter(|group| group.destination.iter().any(|it| is_lost(group, *it))) {
             let record = changed.entry(old.group_id).or_insert_with(|| old.clone());
             record.destination.clear();
         }
@@ -109,6 +112,10 @@ impl Directory {
                 steps.push(Step::Undo(group));
             }
         }
+        for &(Step::Start(id, _) | Step::Undo(id)) in &steps {
+            let step = self.catalog.group(id).and_then(|group| group.r#move);
+            self.avoid(id, step.unwrap_or_default().to);
+        }
         if !self.awaits_reports() {
             steps.extend(self.planner.round());
         }
@@ -118,7 +125,10 @@ impl Directory {
                 continue;
             };
             let step = match step {
-                Step::Start(_, step) => Some(recorded(step)),
+                Step::Start(_, step) => Some(Move {
+                    is_unfit: step.from.is_some_and(|it| self.planner.has_failed(id, it)),
+                    ..recorded(step)
+                }),
                 Step::Undo(_) => old.r#move.map(|step| Move {
                     is_undone: true,
                     ..step

@@ -9,6 +9,7 @@ use multiraft_server_planner::{self as planner, Health, Planner};
 use tonic::Status;
 
 use super::Directory;
+use crate::internal::seats::share_seat;
 use crate::{Change, address, position};
 
 /// The silences at which a node's health gets worse. The cluster's `dead_after_millis` overrides them all.
@@ -50,11 +51,11 @@ pub(crate) fn with_cell(
         is_confirmed_down: false,
         ..node
     };
-    planner.set_node(node.node_id, described(&node, Health::Late));
+    planner.set_node(node.node_id, described(&node, Health::Late, 0));
     node
 }
 
-fn described(node: &NodeRecord, health: Health) -> planner::Node {
+fn described(node: &NodeRecord, health: Health, replicas: u32) -> planner::Node {
     planner::Node {
         zone: node.zone.clone(),
         cell: node.cell,
@@ -62,6 +63,8 @@ fn described(node: &NodeRecord, health: Health) -> planner::Node {
             Wish::Active => planner::Wish::Active,
             Wish::Maintenance => planner::Wish::Maintenance,
             Wish::Leaving => planner::Wish::Leaving,
+            // A retired node that answers still votes, and its groups may have no quorum without it.
+            Wish::Retired if health == Health::Up && replicas > 0 => planner::Wish::Leaving,
             Wish::Retired => planner::Wish::Retired,
         },
         health,
@@ -197,7 +200,7 @@ impl Directory {
                 used_bytes: report.map_or(0, |report| report.used_bytes),
                 predecessor: predecessor.filter(|other| *other != id),
                 is_confirmed_down: node.is_confirmed_down || succeeded.contains(&id),
-                ..described(node, self.health(id))
+                ..described(node, self.health(id), self.catalog.replicas(id))
             };
             (id, described)
         };
@@ -229,13 +232,16 @@ impl Directory {
                     }
                 }
             }
+            let is_superseded = self.health(old.node_id) == Health::Dead
+                && (self.serving_nodes())
+                    .any(|it| share_seat(old, it) && self.health(it.node_id) == Health::Up);
+            let is_empty = self.catalog.replicas(node.node_id) == 0;
             match node.wish() {
                 Wish::Maintenance if node.maintenance_end_millis <= self.now.millis => {
                     node.set_wish(Wish::Active);
                 }
-                Wish::Leaving if self.catalog.replicas(node.node_id) == 0 => {
-                    node.set_wish(Wish::Retired);
-                }
+                Wish::Leaving if is_empty => node.set_wish(Wish::Retired),
+                Wish::Active if is_empty && is_superseded => node.set_wish(Wish::Retired),
                 _ => {}
             }
             (node != *old).then_some(node)

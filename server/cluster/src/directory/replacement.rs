@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::Directory;
 use super::fences::Fencing;
-use super::groups::{KEPT_MILLIS, purged, take_id};
-use crate::record::{is_sealed, label};
+use super::groups::{purged, take_id};
+use crate::record::{KEPT_MILLIS, is_sealed, label};
 use crate::{Change, is_live, list};
 
 fn import_name(id: u32) -> String {

@@ -84,7 +84,8 @@ impl Directory {
             new.configuration = seen.configuration;
         }
         if new.is_pinned {
-            new.voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
+            let voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
+            self.set_voters(&mut new, voters);
         }
         if let Some(progress) = self.moves.get_mut(&seen.group_id) {
             if seen.percent > progress.percent {

@@ -5,12 +5,13 @@ use std::num::NonZeroU64;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{
     CreateGroupsRequest, DeleteGroupRequest, InitRequest, Move, NodeRecord, Policy,
-    RestoreGroupRequest, TenantAuthority, UpdateGroupRequest, UpdateNodeRequest,
+    RestoreGroupRequest, TenantAuthority, UpdateGroupRequest, UpdateNodeRequest, Voter,
 };
 use tonic::Code;
 
 use super::*;
 use crate::internal::RECORDS_VERSION;
+use crate::internal::seats::{Unhealed, check_healed};
 use crate::{FIRST_GROUP_ID, founding, is_directory};
 
 fn node(id: u32, incarnation: u64) -> NodeRecord {
@@ -456,4 +457,100 @@ fn a_voter_without_a_replica_goes_before_an_undone_move_starts_again() {
         next.r#move.map(|step| (step.from, step.is_undone)),
         Some((2, false))
     );
+}
+
+/// A node reports a voter of the first group as unfit.
+fn report_unfit(directory: &mut Directory, reporter: u32, node_id: u32) {
+    let group_id = FIRST_GROUP_ID;
+    directory.observe(ReportRequest {
+        node: directory.catalog.node(reporter).cloned(),
+        copy: Some(directory.cluster()),
+        unfit: vec![Voter { group_id, node_id }],
+        ..ReportRequest::default()
+    });
+}
+
+#[test]
+fn a_recovery_needs_a_majority_that_is_silent_or_has_no_state() {
+    for case @ (silent, reports, is_allowed) in [
+        (&[][..], &[][..], false),
+        (&[3], &[], false),
+        (&[2, 3], &[], true),
+        (&[], &[(1, 2), (1, 3)], false),
+        (&[], &[(2, 2), (3, 3)], true),
+        (&[2], &[(3, 3)], true),
+    ] {
+        let mut directory = cluster(3, 1);
+        pass(&mut directory, 4, silent);
+        for &(reporter, node) in reports {
+            report_unfit(&mut directory, reporter, node);
+        }
+        let survivors = sighting(directory.catalog.find("t0").unwrap(), vec![1], 0);
+        assert_eq!(
+            directory.check_recovery(&survivors).is_ok(),
+            is_allowed,
+            "{case:?}"
+        );
+    }
+}
+
+#[test]
+fn an_unfit_voter_is_replaced_after_an_unbroken_series_and_beside_a_working_one() {
+    for case @ (unfit, reports, interval, is_replaced) in [
+        (1, 12, 5, false),
+        (1, 13, 5, true),
+        (2, 13, 5, true),
+        (3, 13, 5, false),
+        (1, 13, 15, false),
+    ] {
+        let (mut directory, mut moves) = (cluster(6, 1), Vec::new());
+        let before = voters(&directory, "t0");
+        for _ in 0..reports {
+            for &node in &before[..unfit] {
+                report_unfit(&mut directory, node, node);
+            }
+            moves.extend(pass(&mut directory, interval, &[]));
+        }
+        moves.extend(pass(&mut directory, 60, &[]));
+        assert_eq!(
+            moves.len(),
+            if is_replaced { unfit } else { 0 },
+            "{case:?}: {moves:?}"
+        );
+    }
+}
+
+#[test]
+fn fewer_voters_are_remembered_until_the_operator_accepts_them() {
+    let mut directory = cluster(5, 1);
+    for (voters, former) in [(5, 0), (3, 0), (1, 3), (3, 0), (1, 3), (1, 0)] {
+        update(
+            &mut directory,
+            "t0",
+            UpdateGroupRequest {
+                voters,
+                ..UpdateGroupRequest::default()
+            },
+        );
+        assert_eq!(directory.catalog.find("t0").unwrap().former_voters, former);
+    }
+}
+
+#[test]
+fn only_a_seat_retires_its_former_id_and_that_disk_is_not_ready_again() {
+    for (node_id, is_seat) in [(10_003, true), (4, false)] {
+        let mut directory = cluster(3, 1);
+        let change = directory.enrol(vec![NodeRecord {
+            node_id,
+            ..node(3, 8)
+        }]);
+        write(&mut directory, change.unwrap());
+        pass(&mut directory, 70, &[3]);
+        assert_eq!(directory.catalog.is_retired(3), is_seat);
+        assert_eq!(check_healed(&directory.catalog, node_id), Ok(()));
+        assert_eq!(
+            check_healed(&directory.catalog, 3).err(),
+            is_seat.then_some(Unhealed::LaterVoter(node_id))
+        );
+    }
 }

@@ -12,6 +12,8 @@ use crate::{Catalog, position};
 
 /// A leader answers each report within a second. A copy counts as current for this long after that report was sent.
 pub const CURRENT: Duration = Duration::from_millis(2500);
+/// How often a node reports the unfit voters that it knows of.
+pub const UNFIT_PERIOD: Duration = Duration::from_secs(5);
 /// Nodes outside the directory that a search asks, for their records and for their idea of the leader.
 const FURTHER_PEERS: usize = 2;
 

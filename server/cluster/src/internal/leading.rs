@@ -81,6 +81,7 @@ pub(super) fn decide(directory: &mut Directory, order: &Order) -> Result<Change,
         Order::UpdateNode(request) => directory.update_node(request),
         Order::UpdateCluster(request) => directory.update_cluster(request),
         Order::Enrol(node) => directory.enrol(vec![node.clone()]),
+        Order::CheckRecovery(survivors) => directory.check_recovery(survivors),
         Order::Register(group) => directory.register(group),
     }
 }

@@ -139,8 +139,9 @@ impl Steward<'_> {
                 .node(node.get())
                 .is_some_and(|node| node.wish() == Wish::Retired || node.is_failing)
         };
-        if let Some(from) = from
-            .filter(|from| step.reason() == Reason::Heal && answers(*from) && !is_given_up(*from))
+        let is_for_silence = step.reason() == Reason::Heal && !step.is_unfit;
+        if let Some(from) =
+            from.filter(|from| is_for_silence && answers(*from) && !is_given_up(*from))
         {
             let what = format!(
                 "node {from} to fail: the directory takes it for dead, but the group's leader reaches it"

@@ -1,15 +1,18 @@
 //! The rules of the two recoveries: of a group's quorum, and of the directory.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use multiraft_engine::raft::recovery::{RecoveryRefusal, TERM_LEAP};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{NodeId, Term};
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
-use multiraft_proto::cluster::{NodeRecord, Records};
+use multiraft_proto::cluster::{Description, GroupRecord, NodeRecord, Records};
 use tonic::Status;
 
 use super::names::record_of;
+use crate::record::KEPT_MILLIS;
 use crate::{Catalog, founding, is_directory, position};
 
 /// A refusal before any change.
@@ -20,6 +23,12 @@ pub fn refused(why: impl std::fmt::Display) -> Status {
 /// The epoch of a term. Each recovery of a quorum leaps into the next one, and needs no directory for that.
 pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
+}
+
+/// Whether an outcast's data of this age stays. The purge of a tenant ends it early.
+pub fn is_export_kept(catalog: &Catalog, group: u32, age: Duration) -> bool {
+    let is_purged = catalog.group(group).map(GroupRecord::state) == Some(State::Purged);
+    age < Duration::from_millis(KEPT_MILLIS) && (is_directory(group) || !is_purged)
 }
 
 /// Whether the replica on `node` may go on with these survivors.
@@ -62,6 +71,8 @@ pub struct Recovery {
     newest: Records,
     /// The nodes that were asked, and whether each has answered.
     asked: BTreeMap<u32, bool>,
+    /// A survivor hears a leader that the founder does not reach.
+    has_leader: bool,
 }
 
 /// What the founder does next.
@@ -82,17 +93,20 @@ impl Recovery {
             founder,
             lost,
             newest: copy,
+            has_leader: false,
             asked: [(founder.get(), true)].into(),
         }
     }
 
     /// Takes a node's copy. `None`: the node does not answer.
-    pub fn on_copy(&mut self, node: &NodeRecord, copy: Option<Records>) {
+    pub fn on_copy(&mut self, node: &NodeRecord, answer: Option<Description>) {
+        let answer = answer.unwrap_or_default();
         let own = self.newest.cluster.unwrap_or_default();
-        let copy = copy.filter(|copy| {
+        let copy = answer.records.filter(|copy| {
             copy.cluster
                 .is_some_and(|other| other.directory_id == own.directory_id)
         });
+        self.has_leader |= copy.is_some() && answer.hears_leader;
         self.asked.insert(node.node_id, copy.is_some());
         if let Some(copy) =
             copy.filter(|copy| copy.cluster.as_ref().map(position) > Some(position(&own)))
@@ -103,6 +117,9 @@ impl Recovery {
 
     /// A newer copy may list nodes that the founder's lacks.
     pub fn next(&self) -> Result<Next, Status> {
+        if self.has_leader {
+            return Err(refused("another node hears the directory's leader"));
+        }
         let find = |id: u32| self.newest.nodes.iter().find(|node| node.node_id == id);
         let nodes = self.newest.nodes.iter();
         let survivors =

@@ -1,8 +1,20 @@
 //! When a blank seat may found a cluster, and when a seat has made up for its lost disk.
 
-use multiraft_proto::cluster::GroupRecord;
+use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 
 use crate::{Catalog, is_live, members};
+
+/// The distance between the ids of a seat.
+pub const SEAT_STRIDE: u32 = 10_000;
+
+fn are_siblings(one: u32, other: u32) -> bool {
+    one != other && one % SEAT_STRIDE == other % SEAT_STRIDE
+}
+
+/// Whether two nodes are different disks of one seat.
+pub fn share_seat(one: &NodeRecord, other: &NodeRecord) -> bool {
+    are_siblings(one.node_id, other.node_id) && one.raft_address == other.raft_address
+}
 
 /// What a blank seat says of itself while it waits for a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,27 +71,31 @@ pub enum Unhealed {
     Unenrolled,
     /// This former id of the seat is a voter.
     FormerVoter(u32),
+    /// This later id of the seat is a voter, and the seat runs on an earlier disk.
+    LaterVoter(u32),
     /// This group lacks a voter.
     MissingVoter(u32),
 }
 
-/// Fails while a managed group is weaker for the loss of a seat's disk. `former` has the seat's ids before that of `node`.
-pub fn check_healed(catalog: &Catalog, node: u32, former: &[u32]) -> Result<(), Unhealed> {
+/// Fails while a managed group is weaker for the loss of a seat's disk.
+pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     if catalog
         .cluster()
         .is_none_or(|cluster| cluster.revision == 0)
     {
         return Err(Unhealed::Unenrolled);
     }
-    if former.is_empty() {
+    if !catalog.nodes().any(|it| are_siblings(it.node_id, node)) {
         return Ok(());
     }
     let is_retired = |id: &u32| catalog.is_retired(*id);
     let can_heal =
         |group: &&GroupRecord| is_live(group) && !group.is_pinned && group.nodes.len() > 1;
     for group in catalog.groups().filter(can_heal) {
-        if let Some(id) = members(group).find(|id| former.contains(id)) {
-            return Err(if is_retired(&id) {
+        if let Some(id) = members(group).find(|id| are_siblings(*id, node)) {
+            return Err(if id > node {
+                Unhealed::LaterVoter(id)
+            } else if is_retired(&id) {
                 Unhealed::MissingVoter(group.group_id)
             } else {
                 Unhealed::FormerVoter(id)

@@ -17,11 +17,11 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::command::{Request, encode_command};
 use multiraft_kv::fence;
 use multiraft_proto::cluster::group_record::State;
-use multiraft_proto::cluster::{GroupRecord, Sighting};
+use multiraft_proto::cluster::{GroupRecord, Sighting, Voter};
 use multiraft_proto::kv_command::{Fence, GroupName};
 
 use super::follow::News;
-use super::recovery::epoch;
+use super::recovery::{epoch, is_export_kept};
 use crate::record::is_sealed;
 use crate::{
     Catalog, FIRST_GROUP_ID, address, directory_group, is_directory, members, position, same_group,
@@ -51,6 +51,8 @@ pub trait Replicas {
     fn has_state(&self, group: GroupId) -> bool;
     /// Whether the node has had a replica that others went on with.
     fn has_left(&self, group: GroupId) -> bool;
+    /// Whether the replica has stopped because of a recovery.
+    fn is_outcast(&self, group: GroupId) -> bool;
     fn logged(&self, group: GroupId) -> Logged;
     fn is_connected(&self, peer: NodeId) -> bool;
     /// The bytes of a snapshot that were sent to a peer, and all its bytes.
@@ -75,9 +77,10 @@ enum Need {
     Lead,
     /// The same would be true if it became the leader.
     StandBy,
-    /// The group is purged, or is a former directory.
     Purge,
-    /// A recovery has left this replica out.
+    /// The replica is of a former directory, or has stopped.
+    SetAside,
+    /// The record says that a recovery has left this replica out.
     CastOut,
     /// The group has gone on without this replica.
     Retire,
@@ -98,6 +101,9 @@ pub enum Action {
     Change(Box<ConfChange>, Option<News>),
     HandOver(NodeId),
     Publish(News),
+    Stop,
+    /// It exports the replica to a file, and discards it if that succeeds.
+    SetAside,
     Discard,
 }
 
@@ -137,7 +143,13 @@ impl Task {
             (Need::Bootstrap, Some(record)) => {
                 Action::Bootstrap(steward.membership(&record.founders))
             }
-            (Need::Purge, _) => Action::Discard,
+            (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
+            // A replica that cannot be exported stays for as long as its export would.
+            (Need::SetAside, _) if is_export_kept(steward.catalog, self.group.0, waited) => {
+                Action::SetAside
+            }
+            (Need::SetAside | Need::Purge, _) => Action::Discard,
+
             (Need::Lead, Some(record)) if steward.naming(record).is_some() => Action::Confirm,
             _ if !steward.is_current => Action::Wait,
             (Need::Join, Some(record)) => {
@@ -151,7 +163,10 @@ impl Task {
                     !record.nodes.contains(&steward.node.get()),
                     "a recorded voter keeps its replica"
                 );
-                Action::Discard
+                match (need, record.epoch) {
+                    (Need::Retire, 0) => Action::Discard,
+                    _ => Action::Stop,
+                }
             }
             (Need::ReportAbsence, Some(record)) if waited > ABSENCE_TIME => {
                 Action::Publish(News::Absent(record.revision))
@@ -249,6 +264,24 @@ pub(super) fn report(record: &GroupRecord, seen: Sighting) -> Action {
 }
 
 impl Steward<'_> {
+    /// This node's voters without a usable state, and the voters that it leads and does not reach.
+    pub fn unfit_voters(&self) -> Vec<Voter> {
+        let (me, replicas, mut unfit) = (self.node, self.replicas, Vec::new());
+        let is_here =
+            |it: &&GroupRecord| it.nodes.contains(&me.get()) && it.state() != State::Purged;
+        for record in self.catalog.groups().filter(is_here) {
+            let group @ GroupId(group_id) = GroupId(record.group_id);
+            let leads = replicas.replica(group).is_some_and(|it| it.1 == Some(me));
+            let is_unfit = |node: &&u32| match NodeId::new(**node) {
+                Some(peer) if peer != me => leads && !replicas.is_connected(peer),
+                Some(_) | None => !replicas.has_state(group),
+            };
+            let nodes = record.nodes.iter().filter(is_unfit);
+            unfit.extend(nodes.map(|&node_id| Voter { group_id, node_id }));
+        }
+        unfit
+    }
+
     fn generation(&self) -> u32 {
         self.catalog
             .cluster()
@@ -273,8 +306,9 @@ impl Steward<'_> {
         let Some((membership, leader)) = self.replicas.replica(group) else {
             return self.need_without_replica(record?);
         };
-        if is_directory(group.0) && group.0 > directory_group(self.generation()) {
-            return Some(Need::Purge);
+        let is_former = is_directory(group.0) && group.0 > directory_group(self.generation());
+        if is_former || self.replicas.is_outcast(group) {
+            return Some(Need::SetAside);
         }
         let leads = leader == Some(self.node);
         let as_leader = if leads { Need::Lead } else { Need::StandBy };

@@ -10,12 +10,13 @@ use multiraft_engine::config::Config;
 use multiraft_engine::events::GroupEvent;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Envelope;
-use multiraft_engine::shard::{Answer, GroupStatus, ShardInput};
+use multiraft_engine::shard::{Answer, GroupStatus, ShardInput, Supervision};
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_kv::fence;
 use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::Records;
 use multiraft_proto::kv_command::Fence;
+use multiraft_server_cluster::internal::FIRST_DIRECTORY;
 use multiraft_server_cluster::internal::steward::{Logged, Replicas};
 use prost::Message;
 
@@ -131,6 +132,9 @@ pub struct Engine {
     pub replicas: BTreeMap<GroupId, Replica>,
     pub connected: BTreeSet<NodeId>,
     pub is_hung: bool,
+    /// The groups whose replicas a fault has halted.
+    pub halted: BTreeSet<GroupId>,
+    supervision: Arc<Supervision>,
     wants_turn: bool,
 }
 
@@ -155,8 +159,14 @@ impl Engine {
             shards: 1,
             ..Config::new(node)
         };
+        let mut process = Process::start(config, disks, InMemory::default(), seed).unwrap();
+        let supervision = Arc::<Supervision>::default();
+        supervision.begin(FIRST_DIRECTORY);
+        process.shard.supervise(Arc::clone(&supervision));
         Self {
-            process: Process::start(config, disks, InMemory::default(), seed).unwrap(),
+            process,
+            supervision,
+            halted: BTreeSet::new(),
             outbox: Vec::new(),
             outcomes: Vec::new(),
             replicas: BTreeMap::new(),
@@ -193,7 +203,9 @@ impl Engine {
         let mut tasks = effects.snapshot_tasks;
         if !effects.apply.is_empty() {
             let Ok(round) = self.applier.run(effects.apply);
-            assert_eq!(round.halted, []);
+            if !round.halted.is_empty() {
+                self.inbox.push(ShardInput::Halted(round.halted));
+            }
             self.outcomes.extend(
                 round
                     .completions
@@ -231,7 +243,10 @@ impl Engine {
                 self.replicas.remove(&group);
                 self.left.insert(group);
             }
-            GroupEvent::Halted { group, error } => panic!("group {group} halts: {error}"),
+            GroupEvent::Halted { group, error } => {
+                assert!(self.halted.contains(&group), "group {group} halts: {error}");
+                self.replicas.entry(group).or_default().is_ready = false;
+            }
             GroupEvent::Snapshot { .. } => {}
         }
     }
@@ -247,6 +262,12 @@ impl Engine {
             .push(input(Box::new(move |answer| drop(sender.send(answer)))));
         self.run(tick);
         receiver.try_recv().ok()
+    }
+
+    pub fn values(&self, group: GroupId) -> Vec<u64> {
+        self.machine
+            .peek(group, |state| state.values.clone())
+            .unwrap_or_default()
     }
 
     pub fn status(&mut self, group: GroupId, tick: u64) -> Option<GroupStatus> {
@@ -270,6 +291,10 @@ impl Replicas for Engine {
 
     fn has_left(&self, group: GroupId) -> bool {
         self.left.contains(&group)
+    }
+
+    fn is_outcast(&self, group: GroupId) -> bool {
+        self.supervision.is_outcast(group)
     }
 
     fn logged(&self, group: GroupId) -> Logged {

@@ -1,6 +1,7 @@
 //! The faults that a seed draws. Each ends by itself, except a wipe.
 
 use multiraft_engine::shard::ShardInput;
+use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::admin::NodeCondition;
 use multiraft_server_cluster::is_directory;
@@ -8,6 +9,8 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use crate::operator::NAMES;
+use crate::outcasts::DAY;
+use crate::settle::voters;
 use crate::tenants::Choice;
 use crate::world::{SECOND, World};
 
@@ -29,7 +32,7 @@ impl World {
         }
         self.pass(2 * SECOND);
         self.lateness = *[0.0, 0.01, 0.1].choose(&mut self.rng).unwrap();
-        let kinds = (0..8).choose_multiple(&mut self.rng, 3);
+        let kinds = (0..12).choose_multiple(&mut self.rng, 4);
         let period = self.rng.random_range(40..200);
         for tick in 0..FAULT_TIME + LONGEST {
             if tick == FAULT_TIME {
@@ -85,7 +88,26 @@ impl World {
                 self.wipe(id);
             }
             5 => self.lose_replica(id),
-            _ => self.lose_majority(),
+            6 | 7 => self.lose_majority(),
+            8 => {
+                let peer = self.any_node().filter(|peer| *peer != id);
+                self.cut(peer.map(|peer| (id, peer)).into_iter().collect(), length);
+            }
+            9 => self.cut_off_voter(length),
+            10 => {
+                let groups = self.nodes[&id].engine.replicas.keys().copied();
+                if let Some(group) = groups.choose(&mut self.rng) {
+                    self.halt(id, group);
+                    self.at(id, length, move |world| {
+                        world.after(0, move |world| world.stop(id, 1))
+                    });
+                }
+            }
+            _ => {
+                let hours = self.rng.random_range(1..36);
+                self.skipped += DAY / 24 * hours;
+                self.note("hours", format_args!("{hours}"));
+            }
         }
     }
 
@@ -99,8 +121,7 @@ impl World {
         {
             self.note_destroyed(group, id);
         }
-        self.crash(id);
-        self.machines.remove(&id);
+        self.remove_machine(id);
         self.note("wipe", format_args!("node {id}"));
         self.add_machine();
     }
@@ -121,12 +142,33 @@ impl World {
         crashes
     }
 
-    fn stop(&mut self, id: NodeId, length: u64) {
+    pub fn stop(&mut self, id: NodeId, length: u64) {
         self.crash(id);
         self.after(length, move |world| world.start(id));
     }
 
-    /// One partition in three loses the messages of one direction only.
+    /// The replica applies nothing until its node restarts.
+    pub fn halt(&mut self, id: NodeId, group: GroupId) {
+        self.note("halt", format_args!("node {id}, group {group}"));
+        let (engine, error) = (
+            &mut self.node(id).engine,
+            GroupError::NewerVersion("a fault".to_owned()),
+        );
+        engine.halted.insert(group);
+        engine.inbox.push(ShardInput::Damaged(group, error));
+    }
+
+    /// One voter loses its links to the others, and the operator takes them for lost.
+    fn cut_off_voter(&mut self, length: u64) {
+        let record = self.any_group();
+        let id = voters(&record).choose(&mut self.rng).unwrap();
+        let others = voters(&record).filter(|other| *other != id);
+        self.cut(others.map(|other| (id, other)).collect(), length);
+        self.after(length - 1, move |world| {
+            world.recover_quorum(id, GroupId(record.group_id))
+        });
+    }
+
     fn partition(&mut self, length: u64) {
         let count = self.rng.random_range(1..=3);
         let side = self
@@ -139,13 +181,18 @@ impl World {
             .keys()
             .copied()
             .filter(|other| !side.contains(other));
-        let mut cuts: Vec<_> = others
+        let cuts = others
             .flat_map(|other| side.iter().map(move |id| (*id, other)))
             .collect();
+        self.cut(cuts, length);
+    }
+
+    /// One cut in three loses the messages of one direction only.
+    pub fn cut(&mut self, mut cuts: Vec<(NodeId, NodeId)>, length: u64) {
         if self.rng.random_ratio(2, 3) {
             cuts.extend(cuts.clone().into_iter().map(|(from, to)| (to, from)));
         }
-        self.note("partition", format_args!("{side:?} for {length}"));
+        self.note("cut", format_args!("{cuts:?} for {length}"));
         self.cuts.extend(&cuts);
         self.after(length, move |world| {
             world.cuts.retain(|cut| !cuts.contains(cut));
@@ -185,6 +232,9 @@ impl World {
             .membership
             .configuration()
             .voters;
+        self.judge
+            .released
+            .extend(self.nodes[&id].engine.values(group));
         self.judge.destroyed.insert((group, id));
         self.judge
             .crippled

@@ -31,6 +31,10 @@ pub struct Judge {
     pub newest: Catalog,
     /// The values that each group must keep.
     pub kept: BTreeMap<GroupId, Vec<u64>>,
+    /// All acknowledged values of each group. A recovery may move them to an export.
+    pub written: BTreeMap<GroupId, Vec<u64>>,
+    /// The values of which a fault or the end of a day has taken a copy.
+    pub released: BTreeSet<u64>,
     pub acknowledged: BTreeSet<u64>,
     pub recovered: BTreeMap<GroupId, Recovered>,
     /// The replicas that a fault has destroyed.
@@ -196,6 +200,7 @@ impl World {
         self.judge_generations();
         let judge = &mut self.judge;
         judge.acknowledged.insert(call.value);
+        judge.written.entry(group).or_default().push(call.value);
         let is_split = call.began <= judge.last_split;
         let holders = judge
             .holders

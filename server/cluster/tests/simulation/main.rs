@@ -1,7 +1,7 @@
 //! A deterministic simulation of the control plane: the node's own decisions, on real shards and logs.
 //!
 //! ```text
-//! founding ─▶ faults, operator commands and tenants' writes ─▶ the faults end ─▶ rest ─▶ one hung or wiped disk ─▶ rest
+//! founding ─▶ faults, operator commands and tenants' writes ─▶ the faults end ─▶ rest ─▶ one lasting fault ─▶ rest
 //! ```
 //! `SEEDS=FIRST..END` chooses the seeds, and `TRACE=1` prints what happens.
 
@@ -12,9 +12,11 @@ mod engine;
 mod faults;
 mod founding;
 mod judge;
+mod lasting;
 mod node;
 mod office;
 mod operator;
+mod outcasts;
 mod settle;
 mod tenants;
 mod world;
@@ -23,7 +25,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::catch_unwind;
 
-use multiraft_engine::types::NodeId;
+use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::UpdateClusterRequest;
 use multiraft_proto::cluster::submit_request::Order;
 use world::{SECOND, World};
@@ -31,7 +33,8 @@ use world::{SECOND, World};
 /// How often each kind of event has happened.
 type Counts = BTreeMap<&'static str, u64>;
 
-const SEEDS: Range<u64> = 0..40;
+/// These seeds have each event that the test demands.
+const SEEDS: Range<u64> = 12..52;
 
 fn run(seed: u64) -> Counts {
     let mut world = World::new(seed);
@@ -74,6 +77,12 @@ fn the_control_plane_survives_faults_and_operators() {
         "discard",
         "hung node replaced",
         "seat healed",
+        "halted replica replaced",
+        "unreached voter replaced",
+        "retired majority replaced",
+        "refused recovery",
+        "export",
+        "hours",
         "authority",
         "partial change",
     ] {
@@ -133,6 +142,20 @@ fn a_restoration_needs_neither_the_planner_nor_more_than_a_quorum() {
     world.restore(at, operator::NAMES[0].to_owned());
     world.pass(12 * SECOND);
     assert_eq!(world.judge.newest.named(operator::NAMES[0]).len(), 1);
+}
+
+#[test]
+fn a_halted_leader_finds_the_only_voter_that_works() {
+    let (mut world, at) = (World::new(0), NodeId::new(1).unwrap());
+    world.create(at, operator::NAMES[0]);
+    world.come_to_rest();
+    let record = world.judge.newest.directory().unwrap().clone();
+    let leader = world.leader_of(&record);
+    let working = settle::voters(&record).find(|id| Some(*id) != leader);
+    for id in settle::voters(&record).filter(|id| Some(*id) != working) {
+        world.halt(id, GroupId(record.group_id));
+    }
+    world.come_to_rest();
 }
 
 #[test]

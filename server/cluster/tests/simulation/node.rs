@@ -11,6 +11,7 @@ use multiraft_proto::cluster::{ClusterRecord, NodeRecord, Records, ReportRequest
 use multiraft_server_cluster::Catalog;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{self, Contact, News};
+use multiraft_server_cluster::internal::seats::SEAT_STRIDE;
 use multiraft_server_cluster::internal::steward::{
     Action, JOIN_TIME, Steward, Task, changed_groups,
 };
@@ -45,9 +46,6 @@ pub struct Node {
     news: BTreeMap<GroupId, News>,
     seen: (u32, u64),
 }
-
-/// The distance between the ids of a seat, which all have one address.
-pub const SEAT_STRIDE: u32 = 10_000;
 
 pub fn own_record(id: NodeId) -> NodeRecord {
     NodeRecord {
@@ -125,6 +123,7 @@ impl World {
         let phase = self.tick + u64::from(id.get());
         if phase.is_multiple_of(SECOND) {
             self.each_second(id);
+            self.expire_exports(id);
         }
         if self.nodes[&id].catalog.cluster().is_some() {
             self.tend(id, phase);
@@ -153,7 +152,17 @@ impl World {
             }
         } else if let Some(peer) = self.any_node() {
             self.send(id, peer, move |world| {
-                world.submit(peer, Order::Enrol(own_record(id)), |_, _| {});
+                world.submit(peer, Order::Enrol(own_record(id)), move |world, _| {
+                    // The leader does not seek a node that was retired before it had any records.
+                    if let Some(node) = world
+                        .nodes
+                        .get(&peer)
+                        .filter(|it| it.catalog.node(id.get()).is_some())
+                    {
+                        let records = node.catalog.introduction();
+                        world.send(peer, id, move |world| world.absorb(id, records));
+                    }
+                });
             });
         }
     }
@@ -182,8 +191,11 @@ impl World {
         if news.is_empty() && !phase.is_multiple_of(REPORT_PERIOD) {
             return;
         }
-        let report = node.report();
+        let mut report = node.report();
         if let Some(leader) = node.leader(now) {
+            if phase.is_multiple_of(follow::UNFIT_PERIOD.as_secs() * SECOND) {
+                report.unfit = node.steward(now).unfit_voters();
+            }
             return self.exchange(id, leader, follow::with_news(report, news), 0);
         }
         for peer in follow::search_targets(&node.catalog, id, self.rng.random::<u16>().into()) {
@@ -323,6 +335,13 @@ impl World {
             }
             Action::HandOver(heir) => ShardInput::TransferLeadership(group, heir),
             Action::Publish(news) => return node.news.extend([(group, news)]),
+            Action::Stop => return node.engine.shard.cast_out(group),
+            Action::SetAside => {
+                if self.export(id, group) {
+                    self.act(id, group, Action::Discard);
+                }
+                return;
+            }
             Action::Discard => {
                 node.engine.shard.discard(group);
                 return self.judge_discard(id, group);

@@ -45,7 +45,7 @@ impl World {
             mandate,
             copy: node.cluster(),
             now: self.now(),
-            millis: self.tick * 1000 / SECOND,
+            millis: self.date().as_millis().try_into().unwrap(),
         }
     }
 
@@ -189,8 +189,12 @@ impl World {
     fn step(&mut self, id: NodeId, input: Input) {
         let (view, follows_batch) = (self.view(id), matches!(input, Input::Written(_)));
         let office = self.office(id);
+        let may_change = follows_batch || !office.is_open;
         let step = office.leader.step(&view, input);
-        office.leader.directory().check_invariants();
+        // Only these steps change the records.
+        if may_change {
+            office.leader.directory().check_invariants();
+        }
         office.deadline = None;
         let order = office.order.take();
         let (written, next) = match step {

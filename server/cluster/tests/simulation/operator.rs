@@ -7,9 +7,9 @@ use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    Changed, CreateGroupsRequest, DeleteGroupRequest, GroupRecord, ReplaceGroupRequest,
-    RestoreGroupRequest, UndeleteGroupRequest, UpdateClusterRequest, UpdateGroupRequest,
-    UpdateNodeRequest,
+    Changed, CreateGroupsRequest, DeleteGroupRequest, Description, GroupRecord,
+    ReplaceGroupRequest, RestoreGroupRequest, Sighting, UndeleteGroupRequest, UpdateClusterRequest,
+    UpdateGroupRequest, UpdateNodeRequest,
 };
 use multiraft_server_cluster::internal::recovery::{Next, Recovery, check_survivor};
 use multiraft_server_cluster::{address, is_live};
@@ -211,7 +211,7 @@ impl World {
             .nodes
             .keys()
             .copied()
-            .filter(|node| self.reaches(at, *node))
+            .filter(|node| self.connects(at, *node))
             .collect();
         let tick = self.tick;
         let replicas: Vec<_> = reached
@@ -232,6 +232,9 @@ impl World {
             .map(|(id, _)| *id)
             .filter(|id| status.membership.members.contains_key(id))
             .collect();
+        if self.refuses_recovery(*id, group, &survivors) {
+            return self.note("refused recovery", format_args!("node {id}, group {group}"));
+        }
         let node = self.node(*id);
         let input = |reply| ShardInput::Recover(group, survivors.clone(), status.seen, reply);
         if check_survivor(&node.catalog, *id, status, &survivors).is_ok()
@@ -241,6 +244,7 @@ impl World {
                 "quorum recovery",
                 format_args!("node {id}, group {group}, {survivors:?}"),
             );
+            // The writes may now be in an export instead, which `judge_copies` checks.
             self.judge.kept.remove(&group);
             let all = self
                 .judge
@@ -253,6 +257,20 @@ impl World {
                 .extend(all.filter(|node| !survivors.contains(node)));
             (recovery.survivors, recovery.recorded) = (survivors, None);
         }
+    }
+
+    fn refuses_recovery(&self, at: NodeId, group: GroupId, survivors: &BTreeSet<NodeId>) -> bool {
+        let asked = Sighting {
+            group_id: group.0,
+            nodes: survivors.iter().map(|id| id.get()).collect(),
+            ..Sighting::default()
+        };
+        let leader = self.nodes[&at]
+            .leader(self.now())
+            .filter(|id| self.reaches(at, *id) && self.is_open(*id));
+        let office = leader.and_then(|id| self.nodes[&id].office.as_ref());
+        let refusal = office.and_then(|it| it.leader.directory().check_recovery(&asked).err());
+        refusal.is_some_and(|status| status.code() == tonic::Code::FailedPrecondition)
     }
 
     /// `cluster recover`, with the nodes that do not answer as the lost ones.
@@ -279,7 +297,11 @@ impl World {
             match recovery.next() {
                 Ok(Next::Claim(other) | Next::Probe(other)) => recovery.on_copy(
                     &other,
-                    answering(other.node_id).map(|id| self.nodes[&id].catalog.since(0)),
+                    answering(other.node_id).map(|id| Description {
+                        records: Some(self.nodes[&id].catalog.since(0)),
+                        hears_leader: self.nodes[&id].leader(self.now()).is_some(),
+                        ..Description::default()
+                    }),
                 ),
                 Ok(Next::Found(records, survivors)) => break (records, survivors),
                 Err(status) => return self.trace(format_args!("node {at}: {}", status.message())),

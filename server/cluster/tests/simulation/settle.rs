@@ -8,20 +8,19 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
     DeleteGroupRequest, GroupRecord, PlanRequest, UpdateClusterRequest, UpdateGroupRequest,
 };
-use multiraft_server_cluster::internal::seats::check_healed;
+use multiraft_server_cluster::internal::seats::{SEAT_STRIDE, check_healed};
 use multiraft_server_cluster::internal::steward::Replicas;
 use multiraft_server_cluster::{is_directory, is_live};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 
-use crate::node::SEAT_STRIDE;
 use crate::tenants::Choice;
 use crate::world::{SECOND, World};
 
 /// Long enough for a move that stalls, is undone and is tried again.
-const PATIENCE: u64 = 900 * SECOND;
+pub const PATIENCE: u64 = 900 * SECOND;
 
-fn voters(record: &GroupRecord) -> impl Iterator<Item = NodeId> {
+pub fn voters(record: &GroupRecord) -> impl Iterator<Item = NodeId> {
     record.nodes.iter().copied().filter_map(NodeId::new)
 }
 
@@ -32,10 +31,13 @@ impl World {
         self.forget_wiped_generation();
         self.come_to_rest();
         self.check_service(None);
-        if self.rng.random_ratio(1, 4) {
-            self.outlive_hung_node();
-        } else if self.rng.random_ratio(1, 3) {
-            self.outlive_wiped_seat();
+        match self.rng.random_range(0..8) {
+            0 | 1 => self.outlive_hung_node(),
+            2 | 3 => self.outlive_wiped_seat(),
+            4 => self.outlive_halted_replicas(),
+            5 => self.outlive_undiallable_node(),
+            6 => self.outlive_retired_majority(),
+            _ => {}
         }
         self.pass(SECOND);
         // A move to a new node may be handing a leadership over at this moment.
@@ -64,11 +66,12 @@ impl World {
                 .into_iter()
                 .flatten()
                 .find(|value| !values.contains(value));
+            self.judge_copies(group);
             assert_eq!(lost, None, "group {group} has lost an acknowledged write");
         }
     }
 
-    fn groups(&self) -> std::vec::IntoIter<GroupRecord> {
+    pub fn groups(&self) -> std::vec::IntoIter<GroupRecord> {
         let groups = self
             .judge
             .newest
@@ -87,7 +90,7 @@ impl World {
         self.nodes.keys().copied().filter(is_active).collect()
     }
 
-    fn leader_of(&self, record: &GroupRecord) -> Option<NodeId> {
+    pub fn leader_of(&self, record: &GroupRecord) -> Option<NodeId> {
         let leads = |id: &NodeId| {
             self.nodes
                 .get(id)
@@ -97,7 +100,7 @@ impl World {
         voters(record).find(leads)
     }
 
-    fn come_to_rest(&mut self) {
+    pub fn come_to_rest(&mut self) {
         let end = self.tick + PATIENCE;
         loop {
             self.repair();
@@ -217,6 +220,11 @@ impl World {
             let (group, unrest) = (GroupId(record.group_id), |what| {
                 format!("{what}: {record:?}")
             });
+            if record.state() == State::Deleted
+                && u128::from(record.purge_at_millis) < self.date().as_millis()
+            {
+                return Err(unrest("a deleted group outlasts its day"));
+            }
             let leader = self.leader_of(&record).ok_or_else(|| unrest("no leader"))?;
             let membership = &self.nodes[&leader].engine.replicas[&group].membership;
             if record.pending.is_some()
@@ -234,10 +242,11 @@ impl World {
                 self.nodes.get(&id).is_some_and(|node| {
                     node.engine.has_state(group)
                         && !node.engine.is_hung
+                        && !self.judge.newest.is_retired(id.get())
                         && node.engine.replicas[&group].leader == Some(leader)
                 })
             };
-            if self.is_managed(&record)
+            if !record.is_pinned
                 && (record.nodes.len() != record.voters as usize || !voters(&record).all(follows))
             {
                 return Err(unrest("a voter is missing"));
@@ -255,19 +264,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// The planner leaves a group alone if it is pinned, or if it counts on nodes that the operator has retired by mistake.
-    fn is_managed(&self, record: &GroupRecord) -> bool {
-        let counts = |id: &NodeId| {
-            self.nodes.contains_key(id)
-                && self
-                    .judge
-                    .newest
-                    .node(id.get())
-                    .is_some_and(|node| node.wish() != Wish::Retired)
-        };
-        !record.is_pinned && 2 * voters(record).filter(counts).count() > record.nodes.len()
     }
 
     /// Each tenant is served through each node but the `sick` one. A hung node is not replaced within this time.
@@ -295,7 +291,7 @@ impl World {
     }
 
     /// A node whose groups can all do without it.
-    fn dispensable_node(&mut self) -> Option<NodeId> {
+    pub fn dispensable_node(&mut self) -> Option<NodeId> {
         let active = self.active_nodes();
         let is_sound = |record: &GroupRecord| {
             !record.is_pinned
@@ -319,14 +315,12 @@ impl World {
             .groups()
             .filter(|record| is_live(record) && record.nodes.contains(&former.get()))
             .collect();
-        self.crash(former);
-        self.machines.remove(&former);
+        self.remove_machine(former);
         let (id, end) = (
             self.add_machine_as(former.get() + SEAT_STRIDE),
             self.tick + PATIENCE,
         );
-        while let Err(unhealed) = check_healed(&self.nodes[&id].catalog, id.get(), &[former.get()])
-        {
+        while let Err(unhealed) = check_healed(&self.nodes[&id].catalog, id.get()) {
             assert!(
                 self.tick < end,
                 "seat {id} is never ready: {unhealed:?} in {:?}",
@@ -356,6 +350,9 @@ impl World {
                 "the seat is ready too early: {voters:?} of {record:?}"
             );
         }
+        self.await_that("the former id is retired", |world| {
+            world.judge.newest.is_retired(former.get())
+        });
         self.come_to_rest();
         self.note("seat healed", format_args!("node {id}"));
     }

@@ -22,6 +22,7 @@ use crate::Counts;
 use crate::engine::INCARNATION;
 use crate::judge::Judge;
 use crate::node::{Node, own_record};
+use crate::outcasts::Export;
 
 /// Ticks of a second.
 pub const SECOND: u64 = 10;
@@ -37,6 +38,7 @@ pub struct Machine {
     pub disks: [Arc<SimDisk>; 2],
     /// The copy of the records in its file.
     pub saved: Records,
+    pub exports: Vec<Export>,
 }
 
 pub struct World {
@@ -47,6 +49,10 @@ pub struct World {
     pub nodes: BTreeMap<NodeId, Node>,
     /// The directions in which messages are lost.
     pub cuts: BTreeSet<(NodeId, NodeId)>,
+    /// A node without connections for Raft, whose own calls still succeed.
+    pub undiallable: Option<NodeId>,
+    /// The time that has passed on the calendar without any tick.
+    pub skipped: Duration,
     /// The share of messages that are late.
     pub lateness: f64,
     /// Tenants get authorities of their own.
@@ -75,6 +81,8 @@ impl World {
             machines: BTreeMap::new(),
             nodes: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            undiallable: None,
+            skipped: Duration::ZERO,
             lateness: 0.0,
             batch_records: [2, 2, 2, 3, BATCH_RECORDS][(seed % 5) as usize],
             batch_crashes: 0.0,
@@ -104,6 +112,10 @@ impl World {
 
     pub fn now(&self) -> Duration {
         Duration::from_millis(self.tick * 1000 / SECOND)
+    }
+
+    pub fn date(&self) -> Duration {
+        self.now() + self.skipped
     }
 
     /// A number above 0 that is never given again.
@@ -142,6 +154,15 @@ impl World {
         self.is_awake(to) && !self.cuts.contains(&(from, to)) && !self.cuts.contains(&(to, from))
     }
 
+    /// The same for the messages of Raft.
+    pub fn connects(&self, from: NodeId, to: NodeId) -> bool {
+        self.reaches(from, to) && !self.is_blocked(from, to)
+    }
+
+    fn is_blocked(&self, from: NodeId, to: NodeId) -> bool {
+        from != to && self.undiallable.is_some_and(|id| id == from || id == to)
+    }
+
     pub fn add_machine(&mut self) -> NodeId {
         self.add_machine_as(u32::try_from(self.ids.len()).unwrap() + 1)
     }
@@ -154,6 +175,7 @@ impl World {
             Machine {
                 disks: [SimDisk::new(), SimDisk::new()],
                 saved: Records::default(),
+                exports: Vec::new(),
             },
         );
         self.start(id);
@@ -253,7 +275,7 @@ impl World {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for id in ids {
             for peer in self.ids.clone().into_iter().filter(|peer| *peer != id) {
-                if self.is_awake(id) && self.reaches(id, peer) {
+                if self.is_awake(id) && self.connects(id, peer) {
                     self.heard.insert((id, peer), self.tick);
                 }
                 let is_open = self
@@ -298,6 +320,9 @@ impl World {
     fn transmit(&mut self, envelope: Envelope) {
         let (group, from, to) = (envelope.group, envelope.from, envelope.to);
         let Message::InstallSnapshot { snapshot } = &envelope.message else {
+            if self.is_blocked(from, to) {
+                return;
+            }
             return self.send(from, to, move |world| {
                 world
                     .node(to)
@@ -314,7 +339,7 @@ impl World {
         let receiver = self
             .nodes
             .get(&to)
-            .filter(|node| self.reaches(from, to) && !node.engine.is_hung);
+            .filter(|node| self.connects(from, to) && !node.engine.is_hung);
         let sender = &self.nodes[&from].engine;
         let outcome = receiver.map_or(SnapshotSending::Aborted, |node| {
             sender.send_snapshot(&node.engine, group, snapshot)

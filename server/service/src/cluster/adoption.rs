@@ -96,6 +96,7 @@ impl Agent {
     ) -> Result<Description, Status> {
         let mut description = Description {
             node: Some(self.own_record()),
+            hears_leader: self.records().current_leader().is_some(),
             ..Description::default()
         };
         if self.node.gate.mode().member().is_some() {

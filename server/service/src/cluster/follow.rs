@@ -21,8 +21,6 @@ use crate::groups::records::now;
 const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
 /// The least time between two reports of groups, which makes them share a write of the directory.
 const TELL_PAUSE: Duration = Duration::from_millis(20);
-/// How often the sizes of groups are compared with those that the leader has.
-const SIZE_PERIOD: Duration = Duration::from_secs(5);
 /// A smaller change of a group's size is not reported, nor is one of less than a tenth.
 const SIZE_STEP: u64 = 64 << 10;
 
@@ -121,7 +119,7 @@ impl Agent {
         }
     }
 
-    /// Sends what is published, and the sizes of the groups that this node leads.
+    /// Sends what is published. Once in a period it adds the unfit voters, and the sizes of the groups that this node leads.
     pub(super) async fn tell(self: Arc<Self>) {
         let (mut told, mut told_to, mut due) = (HashMap::new(), None, Instant::now());
         loop {
@@ -130,7 +128,7 @@ impl Agent {
             let groups = std::mem::take(&mut *self.outbox.0.lock());
             let is_due = due <= Instant::now();
             if is_due {
-                due = Instant::now() + SIZE_PERIOD;
+                due = Instant::now() + follow::UNFIT_PERIOD;
             }
             let Some(Contact { leader, term, .. }) = self.records().current_leader() else {
                 continue;
@@ -148,16 +146,18 @@ impl Agent {
             if told_to.replace((leader, term)) != Some((leader, term)) {
                 told.clear();
             }
-            let group_bytes = if is_due {
-                self.changed_sizes(&told)
+            let (group_bytes, unfit) = if is_due {
+                let unfit = self.decide(|steward| steward.unfit_voters());
+                (self.changed_sizes(&told), unfit)
             } else {
-                HashMap::new()
+                (HashMap::new(), Vec::new())
             };
-            if groups.is_empty() && group_bytes.is_empty() {
+            if groups.is_empty() && group_bytes.is_empty() && unfit.is_empty() {
                 continue;
             }
             let report = ReportRequest {
                 group_bytes: group_bytes.clone(),
+                unfit,
                 ..follow::with_news(self.report(true).await, groups)
             };
             if self.exchange(leader, report).await.is_some() {

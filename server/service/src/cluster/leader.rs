@@ -242,6 +242,7 @@ impl Leader {
             Order::UpdateNode(_)
             | Order::Enrol(_)
             | Order::Register(_)
+            | Order::CheckRecovery(_)
             | Order::UpdateCluster(_) => self.decide(&order).await?,
         };
         changed.cluster = Some(self.core.lock().directory().cluster());

@@ -14,6 +14,7 @@ mod follow;
 pub(crate) mod joining;
 mod leader;
 pub(crate) mod links;
+mod outcasts;
 mod peer;
 mod recovery;
 mod steward;
@@ -64,6 +65,8 @@ pub(crate) struct Agent {
     new_replicas: Notify,
     /// When the last confirmation of the copy began, and its result.
     confirmed: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
+    /// Held during an outcast's export, so that each one finds the free space that it has checked.
+    exporting: tokio::sync::Mutex<()>,
     /// Held while the node enrols, founds or recovers. It has who last claimed the node for an adoption, and when.
     enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
@@ -99,6 +102,7 @@ impl Agent {
             outbox: Default::default(),
             new_replicas: Notify::new(),
             confirmed: tokio::sync::Mutex::default(),
+            exporting: tokio::sync::Mutex::default(),
             enrolling: tokio::sync::Mutex::default(),
         })
     }
@@ -110,7 +114,9 @@ impl Agent {
         tasks.spawn(async move {
             agent.join().await;
             agent.until(|| agent.is_enrolled()).await;
+            agent.records().supervise(agent.node.host.supervision());
             let mut tasks = JoinSet::new();
+            tasks.spawn(Arc::clone(&agent).expire_exports());
             tasks.spawn(Arc::clone(&agent).follow());
             tasks.spawn(Arc::clone(&agent).tell());
             tasks.spawn(Arc::clone(&agent).lead());

@@ -1,18 +1,42 @@
-//! The recovery of a directory that has lost its quorum, from the newest copy of its records.
+//! The calls of the two recoveries: of a group's quorum, and of the directory.
 
-use multiraft_engine::types::NodeId;
+use std::time::Duration;
+
+use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
-    AdoptRequest, Changed, DescribeRequest, NodeRecord, NotifyRequest, Records, RecoverRequest,
-    SurveyRequest,
+    AdoptRequest, Changed, DescribeRequest, Description, NodeRecord, NotifyRequest, RecoverRequest,
+    Sighting, SurveyRequest,
 };
 use multiraft_server_cluster::address;
+use multiraft_server_cluster::internal::names::record_of;
 use multiraft_server_cluster::internal::recovery::{Next, Recovery, refused};
-use tonic::Status;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
 
-use super::Agent;
+use super::{Agent, CURRENT, RETRY_PAUSE};
+
+/// How long a refusal must last. A node that has just failed counts as up for 3 s.
+const REFUSAL_TIME: Duration = Duration::from_secs(4);
 
 impl Agent {
+    /// Fails if the directory refuses the recovery of a group's quorum. A directory without a leader refuses nothing.
+    pub async fn check_recovery(&self, group: GroupId, survivors: Vec<u32>) -> Result<(), Status> {
+        let (mut asked, began) = (Sighting::default(), Instant::now());
+        (asked.group_id, asked.nodes) = (group.0, survivors);
+        while record_of(&self.records().read(), group, self.node.about.node).is_some()
+            && self.contact_age().is_some_and(|age| age <= 2 * CURRENT)
+            && let Err(status) = self.submit(Order::CheckRecovery(asked.clone())).await
+            && status.code() == Code::FailedPrecondition
+        {
+            if began.elapsed() > REFUSAL_TIME {
+                return Err(status);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
     /// Founds the next generation of the directory on this node.
     pub async fn recover(&self, request: RecoverRequest) -> Result<Changed, Status> {
         self.cluster()?;
@@ -64,17 +88,13 @@ impl Agent {
         Ok(outcome.changed.unwrap_or_default())
     }
 
-    async fn copy_of(&self, node: &NodeRecord, claim: u64) -> Option<Records> {
+    async fn copy_of(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
         let question = DescribeRequest {
             wants_records: true,
             claim,
         };
         let (id, address) = (NodeId::new(node.node_id)?, address(&node.raft_address)?);
         let description = self.describe_peer(id, address, question).await.ok()?;
-        description.records.filter(|_| {
-            description
-                .node
-                .is_some_and(|it| it.incarnation == node.incarnation)
-        })
+        (description.node.as_ref()?.incarnation == node.incarnation).then_some(description)
     }
 }

@@ -36,6 +36,10 @@ impl Replicas for Agent {
         self.node.events.has_left(group)
     }
 
+    fn is_outcast(&self, group: GroupId) -> bool {
+        self.node.host.supervision().is_outcast(group)
+    }
+
     fn logged(&self, group: GroupId) -> Logged {
         let machine = self.node.host.machine();
         let port = machine
@@ -67,7 +71,7 @@ impl Agent {
         steward::sighting(group, membership, self.logged(group))
     }
 
-    fn decide<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
+    pub(super) fn decide<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
         // In this order, the catalog is at least as new as the leader has confirmed.
         let is_current = self.records().current_leader().is_some();
         decide(&Steward {
@@ -157,6 +161,12 @@ impl Agent {
             }
             Action::HandOver(heir) => host.transfer_leadership(group, heir),
             Action::Publish(news) => self.publish(group, news),
+            Action::Stop => host.cast_out(group),
+            Action::SetAside => {
+                self.export_outcast(group).await?;
+                host.discard(group);
+                sleep(STEP_PAUSES[1]).await; // the shard discards at its next tick
+            }
             Action::Discard => host.discard(group),
         }
         Ok(())

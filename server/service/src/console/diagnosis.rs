@@ -293,7 +293,8 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
     let id = node.node_id;
     let state = directory.and_then(|directory| directory.state(id));
     if !node.silence.is_empty() {
-        return Some(of_silent_node(node, nodes, state));
+        let healing = directory.and_then(|it| planner::healing_seat(id, it, nodes));
+        return healing.or_else(|| Some(of_silent_node(node, nodes, state)));
     }
     let found = |health, state: &str, cause: &str, remedies| {
         Some(problem(

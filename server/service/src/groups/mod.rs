@@ -16,6 +16,8 @@ pub mod outcome;
 mod parts;
 pub mod records;
 pub mod route;
+#[doc(hidden)]
+pub mod snapshot_file;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -5,14 +5,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
+use multiraft_engine::shard::Supervision;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
 use multiraft_server_cluster::internal::follow::Contact;
-use multiraft_server_cluster::internal::{is_import, names, tenant_of};
+use multiraft_server_cluster::internal::{FIRST_DIRECTORY, is_import, names, tenant_of};
 use multiraft_server_cluster::{Catalog, address, is_live};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
@@ -40,6 +41,8 @@ pub(crate) fn now() -> Duration {
 pub struct LocalRecords {
     catalog: RwLock<Catalog>,
     contact: Mutex<Option<Contact>>,
+    /// The shards may learn of a recovery before the records do.
+    shards: OnceLock<Arc<Supervision>>,
     changes: watch::Sender<()>,
     /// Only the changes that can end a tenant's right. Each of its connections waits for these.
     revocations: watch::Sender<()>,
@@ -146,6 +149,14 @@ impl LocalRecords {
         }
     }
 
+    /// Tells the shards of the directory, if this node is enrolled.
+    pub(crate) fn supervise(&self, supervision: &Arc<Supervision>) {
+        if self.is_enrolled() {
+            self.shards.get_or_init(|| Arc::clone(supervision));
+            supervision.begin(FIRST_DIRECTORY);
+        }
+    }
+
     /// Writes these records, or else the present ones, to the file.
     pub(crate) async fn save(self: Arc<Self>, records: Option<Records>) -> io::Result<()> {
         let saved = tokio::task::spawn_blocking(move || {
@@ -193,6 +204,7 @@ impl LocalRecords {
     /// Whether a replica on `node` belongs to a deleted group, or was left out by a recovery.
     pub(crate) fn is_sealed(&self, group: GroupId, node: NodeId) -> bool {
         names::is_stopped(&self.read(), group, node)
+            || self.shards.get().is_some_and(|it| it.is_outcast(group))
     }
 
     /// The ports that `node` serves, by the rules of [`names::named`]. `local` has those in the logs of its replicas.

@@ -205,7 +205,7 @@ impl Operations {
         request: RecoverQuorumRequest,
     ) -> Result<RecoverQuorumResponse, Status> {
         let group = convert::group_id(request.group_id)?;
-        let survivors = request.survivors.into_iter().map(convert::node_id);
+        let survivors = request.survivors.iter().copied().map(convert::node_id);
         let survivors = survivors.collect::<Result<BTreeSet<NodeId>, Status>>()?;
         let seen = Seen {
             membership: Index(request.membership_index),
@@ -219,6 +219,7 @@ impl Operations {
             &replica,
             &survivors,
         )?;
+        self.agent.check_recovery(group, request.survivors).await?;
         let begun = self.node.host.recover(group, survivors.clone(), seen).await;
         begun.map_err(|error| convert::recover_status(&error))?;
         let is_so = |status: &GroupStatus| {

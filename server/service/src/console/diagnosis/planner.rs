@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use multiraft_proto::cluster::r#move::Reason;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::node_state::Health as Observed;
-use multiraft_proto::cluster::{Blocked, NodeRecord, NodeState, SurveyResponse};
+use multiraft_proto::cluster::{Blocked, GroupRecord, NodeRecord, NodeState, SurveyResponse};
 use multiraft_proto::console::{Health, Node, Problem, Remedy};
 use multiraft_server_client::text::groups;
+use multiraft_server_cluster::internal::seats::share_seat;
+use multiraft_server_cluster::is_live;
 
 use super::{MOST_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
 use crate::console::directory::Directory;
@@ -31,6 +33,9 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
         ));
     }
     problems.extend(blocked(survey, nodes));
+    let live = directory.catalog.groups().filter(|group| is_live(group));
+    let weak = live.filter(|group| group.voters < group.former_voters);
+    problems.extend(weak.take(MOST_LISTED).map(|group| weakened(group, nodes)));
     problems.extend(survey.conflicts.iter().take(MOST_LISTED).map(|conflict| {
         problem(
             Health::Damaged,
@@ -142,6 +147,32 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
         ),
         command(&format!("node retire {id}"), nodes),
     )
+}
+
+/// A silent node whose seat runs under a later id.
+pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
+    let former = directory.catalog.node(id)?;
+    let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);
+    let heir = later.find(|it| share_seat(former, it) && is_up(it.node_id, nodes))?;
+    let title = format!("Node {id} lost its disk, and heals as {}", heir.node_id);
+    let cause = "Its replicas are replaced once it counts as dead. It is retired then.";
+    let remedies = vec![retirement(id, nodes)];
+    Some(problem(Health::Degraded, title, cause, remedies))
+}
+
+/// A group that a command has left with fewer voters.
+fn weakened(group: &GroupRecord, nodes: &[Node]) -> Problem {
+    let (id, now, former) = (group.group_id, group.voters, group.former_voters);
+    let title = format!("{} has fewer copies", label(id, &group.name));
+    let cause = format!("A command has lowered its voters from {former} to {now}.");
+    let restore = command(&format!("group manage {id}"), nodes);
+    let accept = if group.is_pinned {
+        command(&format!("group pin {id}"), nodes)
+    } else {
+        command(&format!("group set {id} --voters {now}"), nodes)
+    };
+    let remedies = vec![remedy("Undo it.", restore), remedy("Or accept it.", accept)];
+    problem(Health::Degraded, title, cause, remedies)
 }
 
 /// How bad it is that an enrolled node is down, and what the planner does about it.

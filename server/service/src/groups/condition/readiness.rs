@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use multiraft_engine::state_machine::GroupError;
-use multiraft_server_cluster::internal::seats::{Unhealed, check_healed};
+use multiraft_server_cluster::internal::seats::{self, Unhealed, check_healed};
 use multiraft_transport::credentials::SEAT_STRIDE;
 
 use crate::config::Identity;
@@ -16,6 +16,8 @@ use crate::groups::events::EventHub;
 use crate::groups::events::admission::Unadmitted;
 use crate::groups::events::standing::Standing;
 use crate::groups::{Backend, NodeParts};
+
+const _: () = assert!(seats::SEAT_STRIDE == SEAT_STRIDE);
 
 /// The longest wait. A group without a quorum must not keep a node from being ready for good.
 const LONGEST_WAIT: Duration = Duration::from_secs(120);
@@ -37,10 +39,12 @@ impl Readiness {
     /// Why a node that serves is not ready.
     pub fn obstacle(&self, node: &NodeParts) -> Option<String> {
         if !self.is_healed.load(Ordering::Relaxed) {
+            // The copy on an earlier disk lacks the later ids.
+            let is_current = node.gate.backend().records().current_leader().is_some();
             if let Err(unhealed) = check_seat(node) {
                 return Some(explain(unhealed));
             }
-            self.is_healed.store(true, Ordering::Relaxed);
+            self.is_healed.fetch_or(is_current, Ordering::Relaxed);
         }
         let doubts = node.events.doubts();
         if let Some(group) = doubts.uncounted.first() {
@@ -109,9 +113,8 @@ fn check_seat(node: &NodeParts) -> Result<(), Unhealed> {
         node.about.node.get(),
     );
     match settings.identity {
-        Identity::Seat(seat) if !settings.join.is_empty() || records.is_enrolled() => {
-            let former: Vec<u32> = (seat.get()..id).step_by(SEAT_STRIDE as usize).collect();
-            check_healed(&records.read(), id, &former)
+        Identity::Seat(_) if !settings.join.is_empty() || records.is_enrolled() => {
+            check_healed(&records.read(), id)
         }
         Identity::Seat(_) | Identity::Node(_) => Ok(()),
     }
@@ -124,6 +127,9 @@ fn explain(unhealed: Unhealed) -> String {
         }
         Unhealed::FormerVoter(id) => format!(
             "HEALING: groups still count on node {id}, this seat's lost disk: `multiraft node retire {id}` skips --dead-after\n"
+        ),
+        Unhealed::LaterVoter(id) => format!(
+            "HEALING: groups count on node {id}, this seat's later disk: start the seat with that disk, or with an empty one\n"
         ),
         Unhealed::MissingVoter(group) => format!(
             "HEALING: group {group} lacks a voter: `multiraft cluster plan` shows the moves, or what blocks them\n"

@@ -16,6 +16,7 @@ use multiraft_engine::shard::{FollowerStatus, GroupStatus};
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::PeerRequest;
+use multiraft_server_cluster::is_directory;
 use multiraft_transport::TcpTransport;
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -133,7 +134,8 @@ impl HostBackend {
     async fn visit_groups(&self, visited: &mut BTreeMap<GroupId, GroupStatus>) -> Vec<u32> {
         let (full, mut declined) = (self.full_nodes(), BTreeSet::new());
         if self.host.machine().lacks_room_to_share() {
-            let groups = self.events.groups();
+            let mut groups = self.events.groups();
+            groups.retain(|group| !is_directory(group.0)); // it may use the reserve
             let others = groups.iter().filter(|&&it| !self.needs_full_voter(it));
             declined.extend(others);
             if declined.len() == groups.len() {

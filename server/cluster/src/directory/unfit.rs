@@ -1,0 +1,85 @@
+//! Voters that do not work although their nodes are up: they have no usable state, or their leaders do not reach them.
+
+use std::time::Duration;
+
+use multiraft_proto::cluster::{Sighting, Voter};
+use multiraft_server_planner::Health;
+use tonic::Status;
+
+use super::Directory;
+use crate::internal::follow::UNFIT_PERIOD;
+use crate::internal::recovery::refused;
+use crate::record::label;
+use crate::{Change, list};
+
+/// A voter is fit again after so long without a report. One report may get lost.
+const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_PERIOD.as_secs() + 2);
+/// How long a group avoids a node on which it has failed.
+const AVOIDANCE: Duration = Duration::from_secs(600);
+
+/// An unbroken series of reports.
+#[derive(Debug, Default)]
+pub(super) struct Unfit {
+    first: Option<Duration>,
+    last: Duration,
+    /// The node itself has reported that the replica has no state.
+    is_stateless: bool,
+    has_failed: bool,
+}
+
+impl Directory {
+    pub(super) fn observe_unfit(&mut self, reporter: u32, voters: Vec<Voter>) {
+        let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
+        for Voter { group_id, node_id } in voters {
+            let unfit = self.unfit.entry((group_id, node_id)).or_default();
+            unfit.last = self.now.led;
+            unfit.is_stateless |= reporter == node_id;
+            unfit.has_failed |= *unfit.first.get_or_insert(unfit.last) + dead_after <= unfit.last;
+        }
+    }
+
+    /// Has a group prefer other nodes to the receiver of its stalled move.
+    pub(super) fn avoid(&mut self, group: u32, node: u32) {
+        let unfit = self.unfit.entry((group, node)).or_default();
+        (unfit.last, unfit.has_failed) = (self.now.led, true);
+    }
+
+    /// Tells the planner of the failed voters. A node that is not up is left to the rules for silence.
+    pub(super) fn describe_unfit(&mut self) {
+        let mut all = std::mem::take(&mut self.unfit);
+        all.retain(|&(group, node), unfit| {
+            let record = self.catalog.group(group);
+            let age = self.now.led.saturating_sub(unfit.last);
+            if record.is_some_and(|record| record.nodes.contains(&node)) {
+                age < REPORT_LIFETIME && self.health(node) == Health::Up
+            } else {
+                let step = record.and_then(|it| it.r#move).filter(|it| !it.is_undone);
+                age < AVOIDANCE && unfit.has_failed && step.is_none_or(|it| it.to != node)
+            }
+        });
+        let failed = all.iter().filter(|(_, unfit)| unfit.has_failed);
+        self.planner.set_failed(failed.map(|it| *it.0).collect());
+        self.unfit = all;
+    }
+
+    /// Refuses a recovery that leaves out a part of a working majority. Otherwise: 1. one member loses its links to the others;
+    /// 2. the operator recovers there; 3. the others are cast out with acknowledged writes.
+    #[doc(hidden)]
+    pub fn check_recovery(&self, survivors: &Sighting) -> Result<Change, Status> {
+        let record = self.catalog.find(&survivors.group_id.to_string())?;
+        let mut heard = record.nodes.clone();
+        heard.retain(|&node| {
+            let unfit = self.unfit.get(&(record.group_id, node));
+            self.health(node) == Health::Up && unfit.is_none_or(|it| !it.is_stateless)
+        });
+        let is_majority = 2 * heard.len() > record.nodes.len();
+        heard.retain(|node| !survivors.nodes.contains(node));
+        if !is_majority || heard.is_empty() {
+            return Ok(Change::default());
+        }
+        let (name, heard) = (label(record), list(&heard));
+        Err(refused(format!(
+            "the directory hears a majority of group {name}, so the nodes {heard} are not lost: repair the network, or stop them"
+        )))
+    }
+}
