@@ -142,9 +142,13 @@ async fn a_cluster_is_founded_and_operated_through_one_address() {
     change_settings(&shell);
     reach_other_nodes(&shell, &cluster.nodes);
     delete_and_undelete(&shell);
+    lower_redundancy(&shell).await;
     decommission(&shell);
 
     cluster.nodes[3].kill();
+    cluster.nodes[2].kill();
+    shell.awaits("node retire 3", "is retired").await;
+    shell.says("node decommission 3", 1, "cannot move");
     let disk = cluster.nodes[3].data_dir.display();
     shell.says(&format!("store downgrade {disk}"), 1, "is enrolled");
 }
@@ -254,7 +258,11 @@ fn reach_other_nodes(shell: &Shell, nodes: &[Process]) {
         "node 4 is not enrolled, and is adopted",
     );
     shell.says("group transfer far --to 3", 0, "node 3 leads");
-    shell.says("group demote far --node 4", 0, "2 3 4:observer");
+    shell.says(
+        "group demote far --node 4",
+        0,
+        "2 3 4:observer\nwarning: group far goes from 3 voters to 2",
+    );
     shell.says("group promote far --node 4", 0, "are 2 3 4");
     shell.done("group snapshot far");
     shell.done("group compact-log far --node 3");
@@ -292,6 +300,14 @@ fn delete_and_undelete(shell: &Shell) {
     assert_eq!(shell.done("kv get --group billing a"), "kept");
     shell.says("group delete billing --confirm billing --now", 0, "is gone");
     shell.says("group undelete billing", 1, "NOT_FOUND");
+}
+
+async fn lower_redundancy(shell: &Shell<'_>) {
+    for line in ["group move orders --to 1", "group set orders --voters 1"] {
+        shell.says(line, 0, "warning: group orders goes from 3 voters to 1");
+        shell.awaits("top", "lowered its voters from 3 to 1").await;
+        assert_eq!(shell.json("group manage orders")["groups"][0]["voters"], 3);
+    }
 }
 
 fn decommission(shell: &Shell) {

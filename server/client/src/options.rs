@@ -26,7 +26,8 @@ pub struct Options {
 
 impl Options {
     /// The same without warnings.
-    pub(crate) fn quiet(&self) -> Self {
+    #[doc(hidden)]
+    pub fn quiet(&self) -> Self {
         Self {
             on_warning: None,
             ..self.clone()

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Shell, api};
 use crate::support::cli::until;
-use crate::support::{Cluster, free_ports};
+use crate::support::{Cluster, free_ports, wait};
 
 impl Shell<'_> {
     pub(super) async fn awaits(&self, line: &str, words: &str) {
@@ -84,6 +84,17 @@ async fn tenants_survive_restores_and_lost_quorums() {
             )
             .await;
     }
+    let exports = cluster.nodes[3].data_dir.join("outcasts");
+    let export = wait::until("the outcast is exported", async || {
+        let files = std::fs::read_dir(&exports).into_iter().flatten();
+        let mut paths = files.map(|file| file.unwrap().path());
+        paths
+            .find(|path| path.extension().is_some_and(|it| it == "db"))
+            .ok_or("no file")
+    })
+    .await;
+    shell.done(&format!("group import former {}", export.display()));
+    assert_eq!(shell.done("kv get --group former k"), "good");
 }
 
 async fn restore(shell: &Shell<'_>) {
@@ -157,6 +168,8 @@ async fn lose_quorum(shell: &Shell<'_>) {
     );
     assert_eq!(shell.group("copy"), Value::Null);
 
+    shell.done("cluster pause");
+    shell.says("node retire 5", 0, "warning: group orders has no quorum");
     let recover = "group recover-quorum orders --survivors 1";
     shell.awaits(recover, "--confirm ").await;
     let plan = shell.done(recover);
@@ -166,4 +179,5 @@ async fn lose_quorum(shell: &Shell<'_>) {
     ));
     shell.done("kv put --group orders k recovered");
     shell.awaits_voters("orders", 1).await;
+    shell.done("cluster resume");
 }

@@ -44,7 +44,7 @@ enum Look<T> {
 }
 
 impl Directory {
-    /// Waits until a leaving node is retired.
+    /// Waits until a node is retired, and no group has it as a member.
     pub async fn wait_until_retired(
         &mut self,
         node: u32,
@@ -62,7 +62,7 @@ impl Directory {
             let record = state.record.unwrap_or_default();
             let is_off_node = |_, step: Option<Move>| step.is_some_and(|step| step.from == node);
             match record.wish() {
-                Wish::Retired => Ok(Look::Done(record)),
+                Wish::Retired if state.replicas == 0 => Ok(Look::Done(record)),
                 // A copy without a leader may be behind.
                 Wish::Active | Wish::Maintenance if directory.survey.leader != 0 => Err(directory
                     .incomplete(format!(

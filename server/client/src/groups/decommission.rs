@@ -61,7 +61,8 @@ pub async fn decommission(
 /// Adds the peers of the nodes that have responded, then their peers, and so on.
 ///
 /// A peer that cannot be asked counts as silent, unless it is the leaving node and is down.
-async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
+#[doc(hidden)]
+pub async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
     let mut tried: BTreeSet<String> = asked.silent.iter().cloned().collect();
     let mut withheld = BTreeSet::new();
     while let Some(peer) = unasked(&asked.statuses)

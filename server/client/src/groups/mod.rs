@@ -11,6 +11,8 @@ mod recover;
 mod target;
 
 pub use create::{bootstrap_each, create};
+#[doc(hidden)]
+pub use decommission::ask_peers;
 pub use decommission::{Decommissioned, decommission};
 pub use delete::delete;
 pub use invitation::Invitation;

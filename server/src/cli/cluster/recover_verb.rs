@@ -5,7 +5,7 @@ use multiraft_server_client::cluster::Directory;
 use serde_json::json;
 
 use crate::cli::record_text::{nodes_text, print_changed};
-use crate::cli::{ConnectionArgs, Failure, print_line};
+use crate::cli::{ConnectionArgs, Failure, consent, print_line};
 
 /// The arguments of `multiraft cluster recover`.
 #[derive(Debug, Args)]
@@ -43,6 +43,7 @@ pub(super) async fn recover_cluster(args: RecoverClusterArgs) -> Result<(), Fail
         );
         return print_changed(what, json, &changed, &text);
     }
+    consent::warn(&consent::retirement(&directory, &plan.lost).await?);
     if json {
         return print_line(
             &json!({"survivors": plan.survivors, "lostNodes": plan.lost, "code": plan.code})

@@ -7,7 +7,7 @@ use multiraft_server_client::text::members_text;
 use multiraft_server_client::{Client, GroupRef, groups};
 
 use crate::cli::output::print_answer;
-use crate::cli::{AddArgs, Failure, JoinArgs, LeaveArgs, MemberArgs};
+use crate::cli::{AddArgs, Failure, JoinArgs, LeaveArgs, MemberArgs, consent};
 
 pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
@@ -26,6 +26,8 @@ pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
 pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let risks = consent::removal(&client, group_id, Some(args.node)).await;
+    consent::ask("demote", &risks)?;
     let request = client.request(DemoteMemberRequest {
         group_id,
         node_id: args.node,
@@ -40,6 +42,8 @@ pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
 pub(in crate::cli) async fn remove(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
+    let risks = consent::removal(&client, group_id, Some(args.node)).await;
+    consent::ask("remove", &risks)?;
     let answer = client.remove_member("remove", group_id, args.node).await?;
     let text = members_are(&args.group, &answer.members);
     print_answer("remove", args.connection.json, &answer, &text)
@@ -79,6 +83,7 @@ pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     if !args.delete_group {
         groups::check_not_last(&client, group_id).await?;
     }
+    consent::ask("leave", &consent::removal(&client, group_id, None).await)?;
     let request = client.request(LeaveRequest { group_id });
     let answer = client.answer("leave", client.node().leave(request)).await?;
     let text = format!("left group {}", args.group);

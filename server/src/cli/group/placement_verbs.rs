@@ -13,7 +13,7 @@ use multiraft_server_service::config::values::parse_group;
 use crate::cli::output::print_answer;
 use crate::cli::progress::{WaitArgs, show_progress};
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
-use crate::cli::{ConnectionArgs, Failure};
+use crate::cli::{ConnectionArgs, Failure, consent};
 
 /// Calls of `group manage` in flight. Each one waits until all nodes have its change.
 const CALLS_AT_ONCE: usize = 32;
@@ -43,7 +43,8 @@ pub(crate) struct MoveArgs {
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "A group is pinned if it was adopted, or if an operator has chosen or changed its members. The \
-    planner neither moves nor heals a pinned group. A named group also loses the place that `group move` has given it.\n\n\
+    planner neither moves nor heals a pinned group. A named group also loses the place that `group move` has given it, \
+    and gets back the voters that a command has taken.\n\n\
     Examples:\n  multiraft group manage orders 7\n  multiraft group manage --all"
 )]
 pub(crate) struct ManageArgs {
@@ -77,6 +78,8 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
         return Err(Failure::usage("--to names a node twice"));
     }
     let mut directory = Directory::connect("move", &args.connection.options()).await?;
+    let risks = consent::placement(&directory, &args.group, args.to.len(), &args.to).await?;
+    consent::ask("move", &risks)?;
     let request = UpdateGroupRequest {
         group: args.group.to_string(),
         destination: destination.iter().copied().collect(),

@@ -11,7 +11,7 @@ use super::delete_verb::ForceArgs;
 use super::policy_args::PolicyArgs;
 use crate::cli::output::print_answer;
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, settings};
-use crate::cli::{ConnectionArgs, Failure, RenameArgs};
+use crate::cli::{ConnectionArgs, Failure, RenameArgs, consent};
 
 /// The arguments of `multiraft group set`.
 #[derive(Debug, Args)]
@@ -63,7 +63,12 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
         let text = give_port(&group, port.unwrap_or_default(), &connection).await?;
         return print_answer("set", connection.json, &SetGroupPortResponse {}, &text);
     };
-    let changed = directory.update_group(policy.update(&group, port)).await?;
+    let request = policy.update(&group, port);
+    if request.voters != 0 {
+        let risks = consent::placement(&directory, &group, request.voters as usize, &[]).await?;
+        consent::ask("set", &risks)?;
+    }
+    let changed = directory.update_group(request).await?;
     print_warnings(&changed.warnings);
     let mut text = Vec::new();
     if !policy.is_empty() {

@@ -108,7 +108,7 @@ pub(crate) struct MaintainArgs {
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "In a cluster with a directory, the planner replaces each replica of the node before it removes that \
-    replica. The subcommand waits until the node is retired. It fails if the remaining groups cannot move, for \
+    replica. The subcommand waits until the node is retired and empty. It fails if the remaining groups cannot move, for \
     example because they are pinned. The node stays leaving then, until `node activate`.\n\n\
     Without a directory, the node is removed from its groups and not replaced. It need not be running. The \
     subcommand queries the endpoints, their peers, and the peers of \

@@ -6,8 +6,8 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{Changed, NodeState, SurveyResponse, UpdateNodeRequest};
 use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::groups;
 use multiraft_server_client::text::{groups, ids_text};
+use multiraft_server_client::{Survey, groups};
 
 use super::node_args::{Decommission, WishArgs};
 use crate::cli::group::member_verbs::members_are;
@@ -15,7 +15,7 @@ use crate::cli::output::{print_answer, print_line, print_note};
 use crate::cli::progress::show_progress;
 use crate::cli::record_text::{print_changed, print_warnings, time_text, wish_text};
 use crate::cli::status_table::table;
-use crate::cli::{ConnectionArgs, DrainArgs, Failure, escape};
+use crate::cli::{ConnectionArgs, DrainArgs, Failure, consent, escape};
 
 pub(super) async fn wish(
     what: &'static str,
@@ -24,6 +24,10 @@ pub(super) async fn wish(
     maintenance_millis: u64,
 ) -> Result<(), Failure> {
     let directory = Directory::connect(what, &args.connection.options()).await?;
+    if wish == Wish::Retired {
+        let risks = consent::retirement(&directory, &[args.node()]).await?;
+        consent::ask(what, &risks)?;
+    }
     let request = UpdateNodeRequest {
         node_id: args.node(),
         wish: wish.into(),
@@ -67,10 +71,10 @@ pub(in crate::cli) async fn decommission(
         };
         changed = directory.update_node(request).await?;
         print_warnings(&changed.warnings);
-        if !wait.no_wait {
-            let progress = show_progress(format!("node {}", args.node()));
-            changed.nodes = vec![directory.wait_until_retired(args.node(), progress).await?];
-        }
+    }
+    if !wait.no_wait {
+        let progress = show_progress(format!("node {}", args.node()));
+        changed.nodes = vec![directory.wait_until_retired(args.node(), progress).await?];
     }
     print_answer(what, args.connection.json, &changed, &wishes(&changed))
 }
@@ -83,6 +87,13 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
         let printed = print_answer("decommission", connection.json, &response, &text);
         unprinted = unprinted.take().or(printed.err());
     };
+    let quiet = connection.options().quiet();
+    if let Ok(mut asked) = Survey::of(&quiet).await {
+        groups::ask_peers(&mut asked, node, &quiet).await;
+        let replicas = asked.statuses.iter().flat_map(|status| &status.groups);
+        let risks = replicas.filter_map(|group| consent::lost_vote(group, node));
+        consent::ask("decommission", &risks.collect())?;
+    }
     let outcome = groups::decommission(node, &connection.options(), on_removed).await?;
     if !connection.json {
         let text = format!("node {node} was taken out of {}", groups(outcome.removed));

@@ -1,0 +1,90 @@
+//! The warning of a verb that lowers redundancy or costs a quorum, and its question on a terminal.
+
+use std::collections::BTreeSet;
+use std::io::{IsTerminal, stderr, stdin};
+
+use multiraft_proto::admin::GroupStatus;
+use multiraft_proto::cluster::ListGroupsRequest;
+use multiraft_proto::node::member_config::Role;
+use multiraft_server_client::cluster::Directory;
+use multiraft_server_client::text::group_label;
+use multiraft_server_client::{Client, GroupRef};
+
+use super::{Failure, print_note};
+
+/// Prints the risks. Fails if there is one, and a person does not accept it.
+pub(super) fn ask(what: &'static str, risks: &BTreeSet<String>) -> Result<(), Failure> {
+    warn(risks);
+    if risks.is_empty() || !stdin().is_terminal() || !stderr().is_terminal() {
+        return Ok(());
+    }
+    print_note("Continue? [y/N]");
+    let answer = stdin().lines().next().and_then(Result::ok);
+    if answer.is_some_and(|line| matches!(line.to_lowercase().trim(), "y" | "yes")) {
+        return Ok(());
+    }
+    let message = "nothing was changed".to_owned();
+    Err(Failure::Refused { what, message })
+}
+
+pub(super) fn warn(risks: &BTreeSet<String>) {
+    for risk in risks {
+        print_note(&format!("warning: {risk}"));
+    }
+}
+
+/// A fourth or sixth voter or zone survives no further failure, so its loss is no risk.
+fn fewer(group: &str, unit: &str, before: usize, after: usize) -> Option<String> {
+    let is_weaker = after < before && (after < 3 || after.div_ceil(2) < before.div_ceil(2));
+    is_weaker.then(|| format!("group {group} goes from {before} {unit} to {after}"))
+}
+
+/// The risks of another number of voters. An empty `destination` leaves their nodes to the planner.
+pub(super) async fn placement(
+    directory: &Directory,
+    group: &GroupRef,
+    voters: usize,
+    destination: &[u32],
+) -> Result<BTreeSet<String>, Failure> {
+    let (record, name) = (directory.group(group).await?.0, group.to_string());
+    let zones = |ids: &[u32]| {
+        let nodes = directory.nodes().filter(|node| ids.contains(&node.node_id));
+        nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
+    };
+    let spread = fewer(&name, "zones", zones(&record.nodes), zones(destination));
+    let spread = spread.filter(|_| !destination.is_empty());
+    let count = fewer(&name, "voters", record.voters as usize, voters);
+    Ok(count.or(spread).into_iter().collect())
+}
+
+/// The risk of taking a node's vote in a group.
+pub(super) fn lost_vote(group: &GroupStatus, node: u32) -> Option<String> {
+    let name = group_label(group.group_id, &group.name);
+    let voters = (group.members.iter()).filter(|it| it.role() != Role::Observer);
+    let staying = voters.clone().filter(|it| it.node_id != node).count();
+    fewer(&name, "voters", voters.count(), staying).filter(|_| staying > 0)
+}
+
+/// The same at a replica, for its own node unless another is named. The change itself reports an unknown group.
+pub(super) async fn removal(client: &Client, group: u32, node: Option<u32>) -> BTreeSet<String> {
+    let status = client.status(&[group.into()]).await.unwrap_or_default();
+    let risk = |group| lost_vote(group, node.unwrap_or(status.node_id));
+    status.groups.iter().filter_map(risk).collect()
+}
+
+/// The groups of these nodes that have no quorum without them and the nodes that are down or retired.
+pub(super) async fn retirement(
+    directory: &Directory,
+    nodes: &[u32],
+) -> Result<BTreeSet<String>, Failure> {
+    let mut staying = directory.peers();
+    staying.retain(|peer| peer.connected && !nodes.contains(&peer.node_id));
+    let mut groups = directory.list(ListGroupsRequest::default()).await?.groups;
+    groups.retain(|group| {
+        let left = (staying.iter()).filter(|it| group.nodes.contains(&it.node_id));
+        nodes.iter().any(|it| group.nodes.contains(it)) && 2 * left.count() <= group.nodes.len()
+    });
+    let names = groups.iter().map(|it| group_label(it.group_id, &it.name));
+    let risk = |name| format!("group {name} has no quorum on the remaining nodes");
+    Ok(names.map(risk).collect())
+}
