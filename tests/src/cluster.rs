@@ -8,7 +8,7 @@
 //!                   └ transactions, ranges, watches, leases ─▶ history ─▶ `mixed/judge`, by revisions
 //! ```
 //! With a directory, the nodes also forward calls, and the faults include wipes, retirements and moves.
-//! `campaign` runs many tenants on such a cluster, with one sick node at a time.
+//! `campaign` runs many tenants on such a cluster, with one fault at a time.
 //! `controller` replaces the rounds of faults with the steps of a controller that uses only the Node API.
 //! After each heal every group must take a write, and serve a read, through every node that has its data, in time.
 //! A violation is shown by the smallest part of the history that no order of its operations explains.
@@ -22,6 +22,7 @@ mod directory;
 mod disk;
 mod events;
 mod faults;
+mod files;
 mod harm;
 mod history;
 mod inflict;

@@ -105,7 +105,7 @@ async fn wiped_nodes_and_moving_groups_leave_answers_right() {
 #[ignore = "takes long"]
 async fn a_sick_node_hurts_no_tenant() {
     let flags = "campaign --tenants 3 --rate 5 --hold 0 --faults hung-disk,short-pause,kill \
-                 --ledgers 1 --points 1 --mishaps outage,recover-quorum --backup-keep 3600";
+                 --healing 600 --silence 90 --ledgers 1 --points 1 --mishaps outage,recover-quorum --backup-keep 3600";
     let options = campaign::Options::parse_from(flags.split(' '));
     let report = campaign::run(1, &options, &settings("campaign"))
         .await
@@ -118,6 +118,9 @@ async fn a_sick_node_hurts_no_tenant() {
         "calls without credentials",
         "watch events",
         "watches resumed",
+        "puts through ready nodes",
+        "lease renewals",
+        "locks passed",
         "recreate",
         "rename",
         "move",

@@ -70,7 +70,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Mode {
-    /// Five nodes serve many tenants, while one node after the other is sick and an operator changes the tenants.
+    /// Five nodes serve many tenants, under one fault after the other, while an operator changes the tenants.
     Campaign(campaign::Options),
     /// A cluster is lost, and restored from a faulty bucket onto other nodes, one of which is sick.
     Disaster(disaster::Options),

@@ -1,25 +1,34 @@
-//! The campaign: five nodes with TLS and default settings serve many tenants, while one node after the other is sick.
+//! The campaign: five nodes with TLS and default settings serve many tenants, under one fault after the other.
 //!
 //! ```text
 //! round: an operation begins ─▶ a node falls sick ─▶ availability, truth ─▶ more operations ─▶ cure ─▶ all is well
-//!        (`operations`)         (`sickness`)         (`service`)
+//!        (`operations`)         (`fault`)            (`service`, `health`)
 //! always: `clients` and `watchers`, by name and by certificate, through every node ─▶ `record` ─▶ `judge`
+//!         the `canary` with its `streams`, partly through the nodes that their `pages` call ready
 //! after each round: random points are restored from the bucket (`backup`)
 //! ```
 //! `disaster` has histories of its own, in which the whole cluster is lost.
-//! A fault lasts until the checks of `service` hold. Times are reported, and only `--patience` limits them.
+//! A fault is a cell of the `table`, or a `sickness` of a whole process. It lasts until its checks hold, or `--patience` ends.
 
+mod alerts;
 mod backup;
+mod canary;
 mod clients;
 pub mod disaster;
+mod fault;
+mod health;
 mod judge;
 mod operations;
+mod pages;
+mod partial;
 mod record;
 mod report;
 mod round;
 mod service;
 mod setup;
 mod sickness;
+mod streams;
+mod table;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,34 +48,47 @@ use super::events::watch_all;
 use super::run::REST;
 use super::{Cluster, Problem, Settings, check_small_disks};
 use backup::{BackupOptions, Ledger};
+use canary::Canary;
 use clients::Tenant;
+use fault::{Fault, Selection};
 use operations::Operation;
 use record::{ClusterId, History};
 pub use report::Report;
+use round::Round;
 use setup::Program;
-use sickness::Sickness;
+use streams::Streams;
+use table::Cell;
 
 const NODES: RangeInclusive<u32> = 1..=5;
 /// The interval between two attempts, or two looks at a condition.
 const RETRY: Duration = Duration::from_millis(200);
+/// The faults that one cluster of a walk gets, at most.
+const WALK_ROUNDS: usize = 16;
 
 /// The choices of a campaign.
 #[derive(Debug, Clone, Parser)]
 pub struct Options {
-    /// Kinds of faults, separated by commas.
-    #[arg(long, value_delimiter = ',', value_enum, default_values_t = Sickness::value_variants().to_vec())]
-    faults: Vec<Sickness>,
+    /// Faults, separated by commas: cells as `WHAT:HOW:WHERE:LENGTH`, in which an empty or missing part matches each value,
+    /// or hung-disk, slow-disk, full-disk, mute, deaf, pause, short-pause, damage, no-files, kill, kill-all and lost-volume.
+    #[arg(long, value_delimiter = ',')]
+    faults: Vec<Selection>,
+    /// Play each fault once and in order, and go on with a new cluster after a failure. The defaults become 3 tenants,
+    /// a rate of 5, no operations and no ledgers.
+    #[arg(long, conflicts_with = "rounds")]
+    walk: bool,
+    #[arg(skip)]
+    lacks_small_disks: bool,
     /// Kinds of operations on tenants, separated by commas. The flag without a value selects none.
-    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = Operation::value_variants().to_vec())]
+    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = Operation::value_variants().to_vec(), default_value_if("walk", "true", None))]
     operations: Vec<Operation>,
-    /// Faults in each history. The default is one of each kind.
+    /// Faults in each history. The default is each of --faults, or else six cells and the faults outside the table.
     #[arg(long)]
     rounds: Option<usize>,
     /// Tenants. Every third one begins with etcd's authentication.
-    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u16).range(2..))]
+    #[arg(long, default_value_t = 12, default_value_if("walk", "true", "3"), value_parser = clap::value_parser!(u16).range(2..))]
     tenants: u16,
     /// Random calls per second to all nodes together, beside the probes.
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 20, default_value_if("walk", "true", "5"), value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// Seconds for which availability is measured under each fault, at least.
     #[arg(long, default_value_t = 6)]
@@ -74,7 +96,13 @@ pub struct Options {
     /// Seconds after which a condition that still does not hold is a failure.
     #[arg(long, default_value_t = 90)]
     patience: u64,
-    /// Seconds for the directory's --dead-after, in place of its default.
+    /// Seconds after the end of a fault within which everything has to return.
+    #[arg(long, default_value_t = 30)]
+    healing: u64,
+    /// Seconds for which a watch or a free lock may be silent while its group commits.
+    #[arg(long, default_value_t = 5)]
+    silence: u64,
+    /// Seconds for the directory's --dead-after. The default is 5 for long cells and lost volumes, and else the directory's.
     #[arg(long)]
     dead_after: Option<u64>,
     /// Keep the files of a sound history too.
@@ -87,10 +115,23 @@ pub struct Options {
 impl Options {
     /// Leaves out full disks if this process may mount none. The error is the reason.
     pub fn drop_impossible_faults(&mut self) -> Result<(), String> {
-        if !self.faults.contains(&Sickness::FullDisk) {
+        if !self.needs_small_disks() {
             return Ok(());
         }
-        check_small_disks().inspect_err(|_| self.faults.retain(|&it| it != Sickness::FullDisk))
+        check_small_disks().inspect_err(|_| self.lacks_small_disks = true)
+    }
+
+    fn needs_small_disks(&self) -> bool {
+        self.selected().iter().any(|it| it.is(Cell::is_of_space))
+    }
+
+    fn selected(&self) -> Vec<Fault> {
+        let mut faults: Vec<_> = self.faults.iter().flat_map(|it| it.0.clone()).collect();
+        if faults.is_empty() {
+            faults = Fault::all();
+        }
+        faults.retain(|it| !(self.lacks_small_disks && it.is(Cell::is_of_space)));
+        faults
     }
 }
 
@@ -107,6 +148,12 @@ struct Campaign {
     free_name: Mutex<String>,
     /// The revision that the watcher of a group has reached through a node.
     watched: Mutex<BTreeMap<(ClusterId, u32), i64>>,
+    canary: Canary,
+    streams: Streams,
+    /// The nodes whose last `/readyz` has passed.
+    ready: Mutex<BTreeSet<u32>>,
+    /// The round that is under way.
+    round: Mutex<Option<Round>>,
     ledgers: Vec<Arc<Ledger>>,
     /// The objects in the bucket at the last look.
     objects: Mutex<BTreeSet<PathBuf>>,
@@ -114,8 +161,44 @@ struct Campaign {
     report: Mutex<Report>,
 }
 
-/// Runs and judges one history. An error means that the nodes could not be started.
+/// Runs and judges one history, or those of a walk. An error means that the nodes could not be started.
 pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Report, Problem> {
+    let rounds = round::draw(seed, options);
+    if !options.walk {
+        return run_history(seed, &rounds, options, settings).await;
+    }
+    let (mut sum, mut left) = (Report::default(), &rounds[..]);
+    let settings = Settings {
+        out: settings.empty_dir(seed)?,
+        ..settings.clone()
+    };
+    for seed in seed.. {
+        if left.is_empty() {
+            break;
+        }
+        let report = run_history(
+            seed,
+            &left[..left.len().min(WALK_ROUNDS)],
+            options,
+            &settings,
+        )
+        .await?;
+        for problem in &report.problems {
+            println!("  {problem}");
+        }
+        // A cluster that fails before its first round costs that round, so that the walk ends.
+        left = &left[report.played.len().max(1)..];
+        sum.add(report);
+    }
+    Ok(sum)
+}
+
+async fn run_history(
+    seed: u64,
+    rounds: &[Round],
+    options: &Options,
+    settings: &Settings,
+) -> Result<Report, Problem> {
     let dir = settings.empty_dir(seed)?;
     let program = Program {
         path: settings.program.clone(),
@@ -123,13 +206,17 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
         environment: Vec::new(),
     };
     let campaign = Arc::new(Campaign {
-        cluster: Arc::new(setup::start(seed, options, &program).await?),
+        cluster: Arc::new(setup::start(seed, rounds, options, &program).await?),
         program,
         options: options.clone(),
         tenants: Mutex::default(),
         former: Mutex::default(),
         free_name: Mutex::new(format!("tenant-{}", options.tenants)),
         watched: Mutex::default(),
+        canary: Canary::default(),
+        streams: Streams::default(),
+        ready: Mutex::default(),
+        round: Mutex::default(),
         ledgers: (0..options.backup.ledgers)
             .map(|it| Ledger::new(it, seed))
             .collect(),
@@ -139,11 +226,15 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
     });
     let mut tasks = watch_all(&campaign.cluster, |_, _| ());
     let lived = tokio::select! {
-        lived = Box::pin(campaign.live(&mut tasks)) => lived,
-        ended = campaign.cluster.first_exit() => Err(ended),
+        lived = Box::pin(campaign.live(rounds, &mut tasks)) => lived,
+        ended = campaign.cluster.first_exit_of(|node| !campaign.round.lock().as_ref().is_some_and(|it| it.supervises(node))) => Err(ended),
         () = campaign.cluster.watch_machine() => unreachable!("it has no end"),
     };
     tasks.shutdown().await;
+    if let Err(Problem(text)) = lived {
+        campaign.blame(&text);
+    }
+    campaign.end_round();
     // Aborted probes drop their references a moment later.
     while Arc::strong_count(&campaign) > 1 {
         sleep(RETRY).await;
@@ -162,7 +253,6 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
     let calls = history.to_string();
     history.forget_unfinished_operation();
     report.count_calls(&history);
-    report.problems.extend(lived.err().map(|it| it.0));
     report
         .problems
         .extend(judge::judge(&history, settings.porcupine.as_ref()));
@@ -182,14 +272,21 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
 }
 
 impl Campaign {
-    async fn live(self: &Arc<Self>, tasks: &mut JoinSet<()>) -> Result<(), Problem> {
+    async fn live(
+        self: &Arc<Self>,
+        rounds: &[Round],
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), Problem> {
         let dead_after_millis = 1000 * self.options.dead_after.unwrap_or(0);
         self.cluster
             .form(dead_after_millis, self.patience())
             .await?;
         self.create_tenants().await?;
         self.open_ledgers(tasks).await?;
+        self.create_canary().await?;
+        self.open_streams(tasks);
         for node in NODES {
+            tasks.spawn(Arc::clone(self).follow_readiness(node));
             tasks.spawn(Arc::clone(self).work(node));
             for slot in self.slots() {
                 tasks.spawn(Arc::clone(self).follow(slot, node));
@@ -197,13 +294,44 @@ impl Campaign {
         }
         self.check_whole().await?;
         let rng = &mut SmallRng::seed_from_u64(self.cluster.plan.seed);
-        for round in round::draw(self.cluster.plan.seed, &self.options) {
-            self.play(round).await?;
+        // Operations and mishaps know a node by its first id, so volumes are lost last.
+        let (losses, others): (Vec<_>, Vec<_>) =
+            rounds.iter().partition(|it| it.fault == Fault::LOST_VOLUME);
+        for round in others {
+            Box::pin(self.play(round.clone())).await?;
+            if self.options.walk && !self.report.lock().problems.is_empty() {
+                return Ok(());
+            }
             self.check_points(rng).await?;
         }
         self.play_mishaps(rng).await?;
+        for round in losses {
+            Box::pin(self.play(round.clone())).await?;
+        }
         tasks.shutdown().await;
         self.cluster.comes_to_rest(REST).await
+    }
+
+    /// Notes a broken rule, and fails the present round. The round goes on, so that it shows all rules that it breaks.
+    fn blame(&self, text: &str) {
+        let text = match &mut *self.round.lock() {
+            Some(round) => {
+                round.has_failed = true;
+                format!("{round}: {text}")
+            }
+            None => text.to_owned(),
+        };
+        self.cluster.note(format!("BROKEN: {text}"));
+        let problems = &mut self.report.lock().problems;
+        if !problems.contains(&text) {
+            problems.push(text);
+        }
+    }
+
+    fn verdict(&self, rule: &str, outcome: Result<(), Problem>) {
+        if let Err(Problem(text)) = outcome {
+            self.blame(&format!("{rule}: {text}"));
+        }
     }
 
     fn now(&self) -> Duration {

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// Enough for a node that keeps 256 MiB free, as long as nobody fills it.
 const DISK_BYTES: u64 = 512 << 20;
+/// The free space of a healthy disk, about which `top` does not warn.
+pub const ROOM_BYTES: u64 = 8 << 30;
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Whether there can be small disks here.

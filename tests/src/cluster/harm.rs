@@ -1,15 +1,13 @@
 //! The effects of faults. Each runner draws its own faults, and inflicts them through this list.
 
-use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
+use super::disk::ROOM_BYTES;
+use super::files::{self, FileFault};
 use super::network::Direction;
 use super::process::Node;
 use super::{Cluster, Problem};
 
-pub const HUNG: &str = "hung";
-pub const SLOW: &str = "slow";
 /// A limit of open files that every node has reached.
 const FEW_FILES: u64 = 4;
 
@@ -18,6 +16,8 @@ const FEW_FILES: u64 = 4;
 pub enum Harm {
     /// Nothing passes.
     Cut(Vec<Direction>),
+    /// Open connections break, and new ones are closed at once.
+    Refuse(Vec<Direction>),
     /// This many bytes pass in a second.
     Throttle(Vec<Direction>, u64),
     Delay(Vec<Direction>, Duration),
@@ -28,9 +28,9 @@ pub enum Harm {
     /// The node needs a small disk. A repeated beginning takes what the node has freed.
     FullDisk(u32),
     /// The node needs the library of `campaign/machine.c`.
-    HungDisk(u32),
-    /// The node needs the same library.
-    SlowDisk(u32),
+    Files(u32, FileFault),
+    /// The node's small disk has this many free bytes, and ample room at the end.
+    Shrink(u32, u64),
     /// The node can open no file and no connection.
     NoFiles(u32),
 }
@@ -39,12 +39,15 @@ impl Harm {
     /// The links that it disturbs.
     pub fn links(&self) -> Option<&[Direction]> {
         match self {
-            Self::Cut(links) | Self::Throttle(links, _) | Self::Delay(links, _) => Some(links),
+            Self::Cut(links)
+            | Self::Refuse(links)
+            | Self::Throttle(links, _)
+            | Self::Delay(links, _) => Some(links),
             Self::Pause(_)
             | Self::Kill(_)
             | Self::FullDisk(_)
-            | Self::HungDisk(_)
-            | Self::SlowDisk(_)
+            | Self::Files(..)
+            | Self::Shrink(..)
             | Self::NoFiles(_) => None,
         }
     }
@@ -53,13 +56,14 @@ impl Harm {
     pub fn begin(&self, cluster: &Cluster) -> Result<bool, Problem> {
         match *self {
             Self::Cut(ref links) => cluster.network.cut(links),
+            Self::Refuse(ref links) => cluster.network.refuse(links),
             Self::Throttle(ref links, rate) => cluster.network.limit(links, Some(rate)),
             Self::Delay(ref links, delay) => cluster.network.delay(links, delay),
             Self::Pause(node) => return Ok(cluster.node(node).pause()),
             Self::Kill(node) => return Ok(cluster.node(node).kill()),
             Self::FullDisk(node) => cluster.disks[&node].fill()?,
-            Self::HungDisk(node) => fs::write(switch(cluster.node(node), HUNG), "")?,
-            Self::SlowDisk(node) => fs::write(switch(cluster.node(node), SLOW), "")?,
+            Self::Files(node, fault) => fault.begin(cluster.node(node))?,
+            Self::Shrink(node, bytes) => cluster.disks[&node].leave_free(bytes).map_err(Problem)?,
             Self::NoFiles(node) => limit_files(cluster.node(node), Some(FEW_FILES))?,
         }
         Ok(true)
@@ -68,13 +72,16 @@ impl Harm {
     pub fn end(&self, cluster: &Cluster) -> Result<(), Problem> {
         match *self {
             Self::Cut(ref links) => cluster.network.mend(links),
+            Self::Refuse(ref links) => cluster.network.admit(links),
             Self::Throttle(ref links, _) => cluster.network.limit(links, None),
             Self::Delay(ref links, _) => cluster.network.delay(links, Duration::ZERO),
             Self::Pause(node) => cluster.node(node).resume(),
             Self::Kill(node) => cluster.node(node).start()?,
             Self::FullDisk(node) => cluster.disks[&node].free()?,
-            Self::HungDisk(node) => fs::remove_file(switch(cluster.node(node), HUNG))?,
-            Self::SlowDisk(node) => fs::remove_file(switch(cluster.node(node), SLOW))?,
+            Self::Files(node, _) => files::mend(cluster.node(node))?,
+            Self::Shrink(node, _) => cluster.disks[&node]
+                .leave_free(ROOM_BYTES)
+                .map_err(Problem)?,
             Self::NoFiles(node) => limit_files(cluster.node(node), None)?,
         }
         Ok(())
@@ -89,11 +96,6 @@ impl Cluster {
         all.filter(|&(from, to)| from != to && is_chosen(from, to))
             .collect()
     }
-}
-
-/// The file whose existence turns on a fault of `campaign/machine.c`.
-pub fn switch(node: &Node, fault: &str) -> PathBuf {
-    node.log.with_extension(fault)
 }
 
 /// Sets the soft limit of a node's open files; `None`: to the hard limit.

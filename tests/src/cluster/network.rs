@@ -34,6 +34,11 @@ const DIALLER: std::ops::Range<usize> = 16..20;
 /// From which node to which, by id.
 pub type Direction = (u32, u32);
 
+/// The link that stands for a node's port. Each connection that a peer has dialled passes it, in both directions.
+pub fn entrance(node: u32) -> Direction {
+    (node, node)
+}
+
 /// All links.
 pub struct Network {
     links: Arc<BTreeMap<Direction, Link>>,
@@ -47,7 +52,7 @@ struct Link {
     state: watch::Sender<State>,
     /// When all that was sent so far has passed at the link's rate.
     passed: Mutex<Instant>,
-    /// Pieces that a fault has held, delayed or slowed.
+    /// Pieces that a fault has held, delayed or slowed, and connections that it has refused.
     disturbed: AtomicU64,
 }
 
@@ -56,6 +61,7 @@ struct Link {
 struct State {
     /// Faults that cut it at present.
     cuts: u32,
+    is_refusing: bool,
     delay: Duration,
     bytes_per_second: Option<u64>,
     /// Rises with each reset: connections of an earlier one are broken.
@@ -101,6 +107,16 @@ impl Network {
     /// Takes back one cut of each of these links.
     pub fn mend(&self, links: &[Direction]) {
         self.change(links, |state| state.cuts -= 1);
+    }
+
+    /// Breaks the connections over these links, and closes new ones at once.
+    pub fn refuse(&self, links: &[Direction]) {
+        self.change(links, |state| state.is_refusing = true);
+    }
+
+    /// Ends the refusal.
+    pub fn admit(&self, links: &[Direction]) {
+        self.change(links, |state| state.is_refusing = false);
     }
 
     /// All that passes takes so much longer; zero: no longer than the machine needs.
@@ -170,6 +186,17 @@ impl Link {
         drop(state.wait_for(|state| state.cuts == 0).await); // the sender lives as long as the link
     }
 
+    /// Waits for a refusal.
+    async fn refused(&self) {
+        drop(
+            self.state
+                .subscribe()
+                .wait_for(|state| state.is_refusing)
+                .await,
+        );
+        self.disturbed.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Waits for a reset.
     async fn broken(&self) {
         let mut state = self.state.subscribe();
@@ -220,34 +247,55 @@ async fn carry(
     let (Some(there), Some(back)) = (links.get(&(from, to)), links.get(&(to, from))) else {
         panic!("a connection to node {to} does not begin with the transport's hello");
     };
+    let port = &links[&entrance(to)];
+    tokio::select! {
+        biased;
+        () = there.refused() => {}
+        () = port.refused() => {}
+        () = relay(dialler, &hello, address, [there, back, port]) => {}
+    }
+}
+
+/// Dials the node, and passes the bytes of both sides on.
+async fn relay(
+    dialler: TcpStream,
+    hello: &[u8],
+    address: SocketAddr,
+    [there, back, port]: [&Link; 3],
+) {
     let mut next = [0];
     tokio::select! {
-        () = there.open() => {}
+        () = both_open(there, port) => {}
         _ = dialler.peek(&mut next) => return, // it has given up, or speaks before it was answered
     }
     let Ok(mut acceptor) = TcpStream::connect(address).await else {
         return; // the node is down
     };
     let quick = (dialler.set_nodelay(true), acceptor.set_nodelay(true));
-    if quick.0.and(quick.1).is_err() || acceptor.write_all(&hello).await.is_err() {
+    if quick.0.and(quick.1).is_err() || acceptor.write_all(hello).await.is_err() {
         return;
     }
     let ((asks, hears), (answers, takes)) = (dialler.into_split(), acceptor.into_split());
     tokio::select! {
-        () = pass(asks, takes, there, back) => {}
-        () = pass(answers, hears, back, there) => {}
+        () = pass(asks, takes, [there, back, port]) => {}
+        () = pass(answers, hears, [back, there, port]) => {}
         () = there.broken() => {}
         () = back.broken() => {}
     }
 }
 
+async fn both_open(link: &Link, port: &Link) {
+    link.open().await;
+    port.open().await;
+}
+
 /// Passes bytes on until one side has ended *and* the other may hear of it.
-async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, there: &Link, back: &Link) {
+async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, [there, back, port]: [&Link; 3]) {
     let (sender, mut under_way) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES_UNDER_WAY);
     let read = async move {
         let mut piece = vec![0; PIECE_BYTES];
         while let Ok(bytes @ 1..) = from.read(&mut piece).await {
-            let arrives = there.arrival(bytes);
+            let arrives = there.arrival(bytes).max(port.arrival(bytes));
             if sender
                 .send((arrives, piece[..bytes].to_vec()))
                 .await
@@ -262,12 +310,12 @@ async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, there: &Link, bac
     let write = async move {
         while let Some((arrives, piece)) = under_way.recv().await {
             tokio::time::sleep_until(arrives).await;
-            there.open().await;
+            both_open(there, port).await;
             if to.write_all(&piece).await.is_err() {
-                return back.open().await;
+                return both_open(back, port).await;
             }
         }
-        there.open().await;
+        both_open(there, port).await;
     };
     tokio::select! {
         () = read => {}

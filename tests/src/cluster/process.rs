@@ -42,6 +42,8 @@ pub struct Node {
     pub advertised: SocketAddr,
     /// Its zone, if the cluster has a directory.
     pub zone: u32,
+    /// Whether it starts with `--seat`, and gets its id from the directory.
+    pub is_seat: bool,
     /// The flags of `serve` beside its identity, addresses and log level.
     pub flags: Vec<OsString>,
     /// Additions to its environment.
@@ -114,6 +116,7 @@ impl Node {
             host,
             advertised,
             zone: id % 3,
+            is_seat: false,
             flags: SMALL_LOG.map(OsString::from).into(),
             environment: Vec::new(),
             data_dir: dir.join(format!("node-{id}")),
@@ -197,10 +200,15 @@ impl Node {
 
     fn command(&self, log: File) -> Command {
         let host = self.host.to_string();
+        let (flag, id) = if self.is_seat {
+            ("--seat", self.id)
+        } else {
+            ("--node", self.node_id())
+        };
         let mut command = Command::new(&self.program);
         command
             .arg("serve")
-            .args(["--node", &self.node_id().to_string()])
+            .args([flag, &id.to_string()])
             .args(["--api-host", &host, "--api-port", &API_PORT.to_string()])
             .args(["--raft-host", &host, "--raft-port", &RAFT_PORT.to_string()])
             .args(["--raft-advertise", &self.advertised.to_string()])
@@ -216,6 +224,7 @@ impl Node {
             command.args(["--zone", &format!("zone-{}", self.zone)]);
             if joins.load(Ordering::Relaxed) {
                 command.args(["--join", peers]);
+                command.args(self.is_seat.then_some("--wait-for-cluster"));
             }
         }
         command

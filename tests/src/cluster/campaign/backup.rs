@@ -39,7 +39,7 @@ const CONFIG: &str = "backup.toml";
 #[derive(Debug, Clone, Args)]
 pub struct BackupOptions {
     /// Further tenants, whose past is restored from the bucket. With 0, the nodes have no bucket.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, default_value_if("walk", "true", "0"))]
     pub ledgers: u32,
     /// Points of each ledger that are restored after each fault and mishap.
     #[arg(long, default_value_t = 2)]

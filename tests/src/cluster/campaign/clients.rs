@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
-use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader};
+use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use multiraft_proto::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest, ResponseHeader};
 use multiraft_proto::mvccpb::KeyValue;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -103,7 +104,14 @@ impl Client {
         Ok(reply(response.header, &response.kvs))
     }
 
-    async fn put(&self, key: u32, serial: usize) -> Result<Reply, Status> {
+    pub async fn defragment(&self) -> Result<(), Status> {
+        let mut maintenance = MaintenanceClient::new(self.channel.clone());
+        in_time(maintenance.defragment(self.request(DefragmentRequest {})))
+            .await
+            .map(drop)
+    }
+
+    pub async fn put(&self, key: u32, serial: usize) -> Result<Reply, Status> {
         let width = if serial.is_multiple_of(4) {
             LONG_BYTES
         } else {

@@ -30,6 +30,7 @@ use super::clients::Client;
 use super::setup::{self, Program};
 use super::{Report, name_of};
 use crate::cluster::directory::{Directory, persist, require};
+use crate::cluster::files::FileFault;
 use crate::cluster::harm::Harm;
 use crate::cluster::{Cluster, Problem, Settings};
 use bucket::{Bucket, Mood};
@@ -210,7 +211,8 @@ impl Disaster {
         let dir = self.program.dir.join(name);
         std::fs::create_dir(&dir)?;
         let plan = setup::plan(self.seed, nodes, false);
-        let cluster = setup::start_nodes(plan, &self.program, &dir, &flags).await?;
+        let cluster =
+            setup::start_nodes(plan, setup::Ids::Nodes, &self.program, &dir, &flags).await?;
         let site = Site { cluster, entry: 1 };
         match nodes {
             1 => drop(self.insist(&site, "cluster init").await?),
@@ -370,7 +372,7 @@ impl Disaster {
         let harm = match fault {
             Some(SiteFault::Kill) => Harm::Kill(sick),
             Some(SiteFault::Pause) => Harm::Pause(sick),
-            Some(SiteFault::HungDisk) => Harm::HungDisk(sick),
+            Some(SiteFault::HungDisk) => Harm::Files(sick, FileFault::HUNG_DISK),
             Some(SiteFault::PausedPlanner) => {
                 return self
                     .insist(&site, "cluster pause")

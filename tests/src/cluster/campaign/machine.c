@@ -2,34 +2,67 @@
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <errno.h>
+#include <limits.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
-enum { POLL_MICROS = 20000, SLOW_MICROS = 200000 };
+enum { POLL_MICROS = 20000 };
+// The kinds of calls, and the effects beside a delay in milliseconds. `files.rs` has the same numbers.
+enum { READ = 1, BUFFERED_WRITE = 2, DURABLE_WRITE = 4 };
+enum { NONE = 0, FAILS = -1, HANGS = -2 };
 
-// The disk hangs, or is slow, while the file that the variable names exists.
-static void wait_for_disk(void) {
-    int before = errno;
-    while (access(getenv("CAMPAIGN_HUNG"), F_OK) == 0) usleep(POLL_MICROS);
-    if (access(getenv("CAMPAIGN_SLOW"), F_OK) == 0) usleep(SLOW_MICROS);
-    errno = before;
+// The fault is the target of a symbolic link, "KINDS EFFECT FOLDER", so a look at it needs no descriptor.
+static int effect_on(int file, int kind) {
+    char fault[PATH_MAX], path[PATH_MAX], name[32];
+    int kinds, effect, folder;
+    ssize_t end = readlink(getenv("CAMPAIGN_FAULT"), fault, sizeof fault - 1);
+    if (end < 0) return NONE;
+    fault[end] = 0;
+    if (sscanf(fault, "%d %d %n", &kinds, &effect, &folder) != 2 || !(kinds & kind)) return NONE;
+    snprintf(name, sizeof name, "/proc/self/fd/%d", file);
+    ssize_t length = readlink(name, path, sizeof path - 1);
+    if (length < 0) return NONE;
+    path[length++] = '/';
+    return length >= end - folder && memcmp(path, fault + folder, end - folder) == 0 ? effect : NONE;
+}
+
+// A call that meets the fault leaves a mark, and then waits or fails.
+static int fails(int file, int kind) {
+    int before = errno, effect = effect_on(file, kind);
+    if (effect != NONE) mkdir(getenv("CAMPAIGN_MARK"), 0700);
+    for (; effect == HANGS; effect = effect_on(file, kind)) usleep(POLL_MICROS);
+    if (effect > 0 && kind != BUFFERED_WRITE) usleep(1000 * effect);
+    errno = effect == FAILS ? EIO : before;
+    return effect == FAILS;
 }
 
 int fsync(int file) {
-    wait_for_disk();
-    return syscall(SYS_fsync, file);
+    return fails(file, DURABLE_WRITE) ? -1 : syscall(SYS_fsync, file);
 }
 
 int fdatasync(int file) {
-    wait_for_disk();
-    return syscall(SYS_fdatasync, file);
+    return fails(file, DURABLE_WRITE) ? -1 : syscall(SYS_fdatasync, file);
 }
 
 // The log's direct writes are durable without a sync.
 ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
-    wait_for_disk();
-    return syscall(SYS_pwrite64, file, bytes, count, offset);
+    return fails(file, DURABLE_WRITE) ? -1 : syscall(SYS_pwrite64, file, bytes, count, offset);
+}
+
+ssize_t write(int file, const void *bytes, size_t count) {
+    return fails(file, BUFFERED_WRITE) ? -1 : syscall(SYS_write, file, bytes, count);
+}
+
+ssize_t pread64(int file, void *bytes, size_t count, off64_t offset) {
+    return fails(file, READ) ? -1 : syscall(SYS_pread64, file, bytes, count, offset);
+}
+
+ssize_t read(int file, void *bytes, size_t count) {
+    return fails(file, READ) ? -1 : syscall(SYS_read, file, bytes, count);
 }
 
 // The proxies know the dialler of a TLS connection by its source address.

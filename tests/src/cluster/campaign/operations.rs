@@ -63,6 +63,22 @@ impl Campaign {
         Ok(())
     }
 
+    /// Returns the id of the group, which may exist already.
+    pub async fn create_group(&self, name: &str, node: u32) -> Result<u32, Status> {
+        let request = CreateGroupsRequest {
+            names: vec![name.to_owned()],
+            ..CreateGroupsRequest::default()
+        };
+        let mut directory = Directory::new(self.cluster.node(node).channel.clone());
+        let record = directory
+            .create_groups(request)
+            .await?
+            .into_inner()
+            .groups
+            .pop();
+        Ok(record.ok_or_else(|| Status::unknown("no record"))?.group_id)
+    }
+
     /// Changes the tenant of a slot, through a node.
     pub async fn operate(
         &self,
@@ -207,18 +223,8 @@ impl Operator<'_> {
 
     async fn create(&self, name: String) -> Result<Tenant, Problem> {
         let since = self.campaign.now();
-        let create = || async {
-            let request = CreateGroupsRequest {
-                names: vec![name.clone()],
-                ..CreateGroupsRequest::default()
-            };
-            let mut changed = self.directory().create_groups(request).await?.into_inner();
-            changed
-                .groups
-                .pop()
-                .ok_or_else(|| Status::unknown("no record"))
-        };
-        let id = self.step("the creation", create).await?.group_id;
+        let create = || self.campaign.create_group(&name, self.node);
+        let id = self.step("the creation", create).await?;
         let dir = format!("credentials/{id}");
         self.command(&format!("group credentials {id} --out {dir} --force"))
             .await?;

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::cluster::history::Serial;
+use crate::cluster::process::machine_of;
 
 /// A violation shows no more events of a watch. The whole history shows all.
 const SHOWN_EVENTS: usize = 12;
@@ -104,6 +105,13 @@ pub struct Value {
     pub key: u32,
     pub serial: Serial,
     pub revision: i64,
+}
+
+impl Reply {
+    /// The machine whose replica answered.
+    pub fn machine(&self) -> u32 {
+        u32::try_from(self.member).map_or(0, machine_of)
+    }
 }
 
 impl History {

@@ -1,15 +1,15 @@
 //! The counts and times of one history, or of several.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
 
-use super::name_of;
+use super::fault::Fault;
 use super::record::{Ask, Binding, History, Selector};
-use super::sickness::Sickness;
+use super::table::Cell;
 
 /// A measured time. The first four are of tenants with a replica on the sick node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,15 +20,17 @@ pub enum Wait {
     ForwardedWatch,
     Bystander,
     Top,
+    Healed,
 }
 
-const COLUMNS: [(Wait, &str); 6] = [
+const COLUMNS: [(Wait, &str); 7] = [
     (Wait::Member, "Calls, member"),
     (Wait::Forwarded, "Calls, non-member"),
     (Wait::MemberWatch, "Watch, member"),
     (Wait::ForwardedWatch, "Watch, non-member"),
     (Wait::Bystander, "Other tenants"),
     (Wait::Top, "Named by top"),
+    (Wait::Healed, "Healed"),
 ];
 
 /// The outcome of a campaign.
@@ -40,19 +42,22 @@ pub struct Report {
     pub counts: BTreeMap<String, usize>,
     /// The longest time for which the machine kept the runner waiting.
     pub(super) stall: Duration,
-    times: BTreeMap<Sickness, Vec<(Wait, Duration)>>,
+    /// The fault of each round, and whether it took effect and broke no rule.
+    pub(super) played: Vec<(Fault, bool)>,
+    times: BTreeMap<Fault, Vec<(Wait, Duration)>>,
 }
 
 impl Report {
     /// Adds another history.
     pub fn add(&mut self, other: Self) {
         self.problems.extend(other.problems);
+        self.played.extend(other.played);
         self.stall = self.stall.max(other.stall);
         for (kind, count) in other.counts {
             self.count(&kind, count);
         }
-        for (sickness, times) in other.times {
-            self.times.entry(sickness).or_default().extend(times);
+        for (fault, times) in other.times {
+            self.times.entry(fault).or_default().extend(times);
         }
     }
 
@@ -60,8 +65,32 @@ impl Report {
         *self.counts.entry(kind.to_owned()).or_default() += count;
     }
 
-    pub(super) fn time(&mut self, sickness: Sickness, wait: Wait, time: Duration) {
-        self.times.entry(sickness).or_default().push((wait, time));
+    pub(super) fn time(&mut self, fault: Fault, wait: Wait, time: Duration) {
+        self.times.entry(fault).or_default().push((wait, time));
+    }
+
+    /// A cell that has failed once does not count as passed.
+    fn write_cells(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cells = |has_passed| -> BTreeSet<Cell> {
+            let rounds = self.played.iter().filter(|it| it.1 == has_passed);
+            rounds.filter_map(|it| it.0.cell()).collect()
+        };
+        for (verdict, cells) in [
+            ("passed", &cells(true) - &cells(false)),
+            ("failed", cells(false)),
+        ] {
+            let names: Vec<_> = cells.iter().map(Cell::to_string).collect();
+            if !names.is_empty() {
+                writeln!(
+                    f,
+                    "{} of {} cells {verdict}: {}",
+                    names.len(),
+                    Cell::all().len(),
+                    names.join(",")
+                )?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn count_calls(&mut self, history: &History) {
@@ -102,13 +131,14 @@ impl fmt::Display for Report {
             .map(|(kind, count)| format!("{kind} {count}"))
             .collect();
         writeln!(f, "{}", counts.join(", "))?;
+        self.write_cells(f)?;
         if self.times.is_empty() {
             return Ok(());
         }
         let mut table = Table::new();
         table.load_style(ASCII_MARKDOWN);
         table.set_header(["Fault"].into_iter().chain(COLUMNS.map(|(_, title)| title)));
-        for (sickness, times) in &self.times {
+        for (fault, times) in &self.times {
             let cells = COLUMNS.map(|(wait, _)| {
                 let mut times: Vec<_> = times
                     .iter()
@@ -120,7 +150,7 @@ impl fmt::Display for Report {
                     format!("{:.1} / {longest:.1}", times[times.len() / 2])
                 })
             });
-            table.add_row([name_of(sickness)].into_iter().chain(cells));
+            table.add_row([fault.to_string()].into_iter().chain(cells));
         }
         writeln!(
             f,

@@ -1,8 +1,9 @@
-//! The checks that run beside the cluster: the availability of each tenant, and the truth of `top`.
+//! The checks that run beside the cluster: the availability of each tenant, and the wait for `top`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use multiraft_proto::cluster::GroupRecord;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -14,8 +15,9 @@ use super::round::Round;
 use super::{Campaign, NODES, RETRY};
 use crate::cluster::Problem;
 use crate::cluster::directory::{persist, require};
+use crate::cluster::process::machine_of;
 
-const ALL_IS_WELL: &str = "All is well";
+pub const ALL_IS_WELL: &str = "All is well";
 /// The interval between two probes of a tenant through a node. Some faults take effect late.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The time before the second attempt of a probe: one election timeout.
@@ -30,36 +32,32 @@ struct Waits {
     watch: Duration,
 }
 
+/// The machines of a group's recorded nodes.
+pub fn machines(records: &[GroupRecord], group_id: u32) -> Result<Vec<u32>, Status> {
+    let record = records.iter().find(|it| it.group_id == group_id);
+    let record = record.ok_or_else(|| Status::not_found(format!("group {group_id}")))?;
+    Ok(record.nodes.iter().copied().map(machine_of).collect())
+}
+
 impl Campaign {
     /// The nodes that the directory records for each slot.
     pub async fn members(&self) -> Result<Vec<Vec<u32>>, Status> {
         let records = self.cluster.group_records().await?;
-        let nodes = |slot| {
-            let tenant = self.tenant(slot);
-            let record = records.iter().find(|it| it.group_id == tenant.group_id);
-            record
-                .map(|it| it.nodes.clone())
-                .ok_or_else(|| Status::not_found(tenant.name))
-        };
+        let nodes = |slot| machines(&records, self.tenant(slot).group_id);
         self.slots().map(nodes).collect()
     }
 
-    /// Checks availability and truth while a node is sick, and reports the times.
-    pub async fn observe(
+    /// Checks availability while a node is sick, and reports the times.
+    pub async fn check_available(
         self: &Arc<Self>,
         round: &Round,
         slots: &[usize],
         members: &[Vec<u32>],
     ) -> Result<(), Problem> {
-        let hold = Duration::from_secs(self.options.hold);
-        let (served, truth) = tokio::join!(
-            self.probe_all(slots.iter().copied(), round.healthy(), hold),
-            self.check_truth(round, slots)
-        );
+        let served = self
+            .probe_all(slots.iter().copied(), round.healthy(), self.hold(round))
+            .await;
         let mut report = self.report.lock();
-        if let Err(Problem(text)) = truth {
-            report.problems.push(format!("{round}: truth: {text}"));
-        }
         for (slot, node, waits) in served? {
             let (call, watch) = match (
                 members[slot].contains(&round.node),
@@ -68,12 +66,12 @@ impl Campaign {
                 (true, true) => (Wait::Member, Wait::MemberWatch),
                 (true, false) => (Wait::Forwarded, Wait::ForwardedWatch),
                 (false, _) => {
-                    report.time(round.sickness, Wait::Bystander, waits.watch);
+                    report.time(round.fault, Wait::Bystander, waits.watch);
                     continue;
                 }
             };
-            report.time(round.sickness, call, waits.call);
-            report.time(round.sickness, watch, waits.watch);
+            report.time(round.fault, call, waits.call);
+            report.time(round.fault, watch, waits.watch);
         }
         Ok(())
     }
@@ -108,37 +106,11 @@ impl Campaign {
 
     async fn check_replica(&self, slot: usize, node: u32) -> Result<(), Status> {
         let client = self.client(&self.tenant(slot), node, By::Name);
-        let member = self.ask(&client, Ask::SerializableGet(node)).await?.member;
-        require(
-            member == u64::from(node),
-            &format!("node {node} forwards to {member}"),
-        )
-    }
-
-    /// `top` at each healthy node has to name the sick one, unless that node can and does serve all tenants.
-    async fn check_truth(self: &Arc<Self>, round: &Round, slots: &[usize]) -> Result<(), Problem> {
-        let (began, name) = (Instant::now(), format!("node {}", round.node));
-        let is_named = |problems: &str| problems.to_lowercase().contains(&name);
-        let naming = async {
-            for (turn, node) in round.healthy().enumerate() {
-                self.await_top(node, &name, is_named).await?;
-                if turn == 0 {
-                    self.report
-                        .lock()
-                        .time(round.sickness, Wait::Top, began.elapsed());
-                }
-            }
-            Ok(())
-        };
-        let serving = async {
-            sleep(Duration::from_secs(self.options.hold)).await;
-            self.check_served(slots.iter().copied(), std::iter::once(round.node))
-                .await
-        };
-        tokio::select! {
-            named = naming => named,
-            Ok(()) = serving, if !round.sickness.disables_replicas() => Ok(()),
-        }
+        let member = self
+            .ask(&client, Ask::SerializableGet(node))
+            .await?
+            .machine();
+        require(member == node, &format!("node {node} forwards to {member}"))
     }
 
     /// Runs `top` until its first paragraph, which lists the problems, is right.
@@ -178,8 +150,10 @@ impl Campaign {
                     let waits = campaign.probe(slot, node, hold).await.map_err(|cause| {
                         let tenant = campaign.tenant(slot);
                         Problem(format!(
-                            "availability: {} (group {}) is not served through node {node} within {:?}: {cause}",
-                            tenant.name, tenant.group_id, campaign.patience()
+                            "{} (group {}) is not served through node {node} within {:?}: {cause}",
+                            tenant.name,
+                            tenant.group_id,
+                            campaign.patience()
                         ))
                     })?;
                     Ok((slot, node, waits))

@@ -8,17 +8,26 @@ use std::time::Duration;
 use tonic::Status;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-use super::sickness::{ROOM_BYTES, Sickness};
+use super::fault::Fault;
+use super::pages::METRICS_PORT;
+use super::round::Round;
 use super::{Campaign, NODES, Options};
-use crate::cluster::harm::{HUNG, SLOW, switch};
+use crate::cluster::disk::ROOM_BYTES;
 use crate::cluster::process::Node;
-use crate::cluster::{Cluster, Plan, Problem};
+use crate::cluster::{Cluster, Plan, Problem, files};
 
 const CA: &str = "certs/ca.pem";
 const OPERATOR_CERT: &str = "certs/client-multiraft-operator.pem";
 const OPERATOR_KEY: &str = "certs/client-multiraft-operator.key";
 const LIBRARY: &str = "machine.so";
 const POLL: Duration = Duration::from_millis(10);
+
+/// The source of the nodes' ids.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Ids {
+    Nodes,
+    Seats,
+}
 
 /// A program, and the directory of the history in which it runs.
 pub struct Program {
@@ -88,12 +97,21 @@ impl Campaign {
     }
 }
 
-pub async fn start(seed: u64, options: &Options, program: &Program) -> Result<Cluster, Problem> {
-    let has_tmpfs = options.faults.contains(&Sickness::FullDisk);
+/// The nodes are seats if the seed is even, or a volume is to be lost.
+pub async fn start(
+    seed: u64,
+    rounds: &[Round],
+    options: &Options,
+    program: &Program,
+) -> Result<Cluster, Problem> {
+    let has_seats =
+        seed.is_multiple_of(2) || rounds.iter().any(|it| it.fault == Fault::LOST_VOLUME);
+    let ids = if has_seats { Ids::Seats } else { Ids::Nodes };
     prepare(program).await?;
-    let backup = options.backup.prepare(program).await?;
-    let plan = plan(seed, *NODES.end(), has_tmpfs);
-    start_nodes(plan, program, &program.dir, &backup).await
+    let mut flags = options.backup.prepare(program).await?;
+    flags.push(format!("--metrics-port={METRICS_PORT}").into());
+    let plan = plan(seed, *NODES.end(), options.needs_small_disks());
+    start_nodes(plan, ids, program, &program.dir, &flags).await
 }
 
 pub fn plan(seed: u64, members: u32, has_tmpfs: bool) -> Plan {
@@ -122,6 +140,7 @@ pub async fn prepare(program: &Program) -> Result<(), Problem> {
 /// Starts the nodes below `dir`, each in a zone of its own.
 pub async fn start_nodes(
     plan: Plan,
+    ids: Ids,
     program: &Program,
     dir: &Path,
     flags: &[OsString],
@@ -129,22 +148,24 @@ pub async fn start_nodes(
     let mut cluster = Cluster::prepare(plan, &program.path, dir).await?;
     let peers: Vec<_> = cluster.nodes.values().map(|it| it.advertised).collect();
     for (&id, node) in &mut cluster.nodes {
+        node.is_seat = ids == Ids::Seats;
+        let kind = if node.is_seat { "seat" } else { "node" };
         // An earlier cluster of the history may have had a node with this id.
         for ending in [".pem", ".key", "-peer.pem", "-peer.key"] {
-            let path = program.dir.join(format!("certs/node-{id}{ending}"));
+            let path = program.dir.join(format!("certs/{kind}-{id}{ending}"));
             if path.exists() {
                 std::fs::remove_file(path)?;
             }
         }
         program
-            .run(&format!("certs node --node {id} --host {}", node.host))
+            .run(&format!("certs node --{kind} {id} --host {}", node.host))
             .await?;
         let files = [
-            ("--cert-file", format!("certs/node-{id}.pem")),
-            ("--key-file", format!("certs/node-{id}.key")),
+            ("--cert-file", format!("certs/{kind}-{id}.pem")),
+            ("--key-file", format!("certs/{kind}-{id}.key")),
             ("--trusted-ca-file", CA.to_owned()),
-            ("--peer-cert-file", format!("certs/node-{id}-peer.pem")),
-            ("--peer-key-file", format!("certs/node-{id}-peer.key")),
+            ("--peer-cert-file", format!("certs/{kind}-{id}-peer.pem")),
+            ("--peer-key-file", format!("certs/{kind}-{id}-peer.key")),
             ("--peer-trusted-ca-file", "certs/peer-ca.pem".to_owned()),
         ];
         node.flags = files
@@ -154,9 +175,8 @@ pub async fn start_nodes(
         node.environment = vec![
             ("LD_PRELOAD", program.dir.join(LIBRARY).into()),
             ("CAMPAIGN_HOST", node.host.to_string().into()),
-            ("CAMPAIGN_HUNG", switch(node, HUNG).into()),
-            ("CAMPAIGN_SLOW", switch(node, SLOW).into()),
         ];
+        node.environment.extend(files::environment(node));
         node.environment.extend_from_slice(&program.environment);
         node.zone = id;
         node.join(peers.iter(), id == 1);

@@ -1,4 +1,4 @@
-//! The faults of a campaign, and their cures.
+//! The beginning and the cure of each fault, and the faults of a whole process.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -9,15 +9,14 @@ use std::time::Duration;
 use clap::ValueEnum;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
-use multiraft_proto::etcdserverpb::DefragmentRequest;
-use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::clients::{By, in_time};
+use super::clients::By;
+use super::fault::Fault;
 use super::round::Round;
 use super::{Campaign, RETRY};
 use crate::cluster::directory::persist;
@@ -25,10 +24,6 @@ use crate::cluster::harm::Harm;
 use crate::cluster::process::{Node, Stopped};
 use crate::cluster::{Cluster, Problem};
 
-/// The free space of a healthy disk, about which `top` does not warn.
-pub const ROOM_BYTES: u64 = 8 << 30;
-/// The free space of a disk before it is filled. The node may write a segment while the disk shrinks.
-const BALLAST_BYTES: u64 = 48 << 20;
 /// The time for which a restarted node has clients and no peers.
 const ALONE: Duration = Duration::from_secs(1);
 /// The groups that one fault damages, at most.
@@ -36,20 +31,10 @@ const DAMAGED_GROUPS: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Sickness {
-    /// Syncs and log writes do not return.
-    HungDisk,
-    /// Each sync and log write takes 200 ms.
-    SlowDisk,
-    /// The disk has no free byte. The fault needs the right to mount a tmpfs.
-    FullDisk,
     /// SIGSTOP, until the cluster has noticed it.
     Pause,
     /// SIGSTOP, only while tenants are changed.
     ShortPause,
-    /// A one-way partition: nothing from the node reaches its peers.
-    Mute,
-    /// A one-way partition: nothing from its peers reaches the node.
-    Deaf,
     /// Store files are emptied, halved or get a flipped bit, before or after a restart.
     Damage,
     /// The node can open no file and no connection.
@@ -58,36 +43,23 @@ pub enum Sickness {
     Kill,
     /// SIGKILL of all nodes. One restarts before the others.
     KillAll,
+    /// A seat restarts with an empty disk. The fault lasts beyond `--dead-after`.
+    LostVolume,
 }
 
-impl Sickness {
-    /// Whether the node's groups certainly lack a working replica while it lasts.
-    pub fn disables_replicas(self) -> bool {
-        match self {
-            Self::HungDisk
-            | Self::FullDisk
-            | Self::Pause
-            | Self::ShortPause
-            | Self::Mute
-            | Self::Deaf
-            | Self::Kill => true,
-            Self::SlowDisk | Self::Damage | Self::NoFiles | Self::KillAll => false,
-        }
-    }
-
-    /// Its lasting effect on a node. The cluster heals the other faults by itself.
-    fn harm(self, cluster: &Cluster, node: u32) -> Option<Harm> {
-        Some(match self {
-            Self::HungDisk => Harm::HungDisk(node),
-            Self::SlowDisk => Harm::SlowDisk(node),
-            Self::FullDisk => Harm::FullDisk(node),
-            Self::Pause | Self::ShortPause => Harm::Pause(node),
-            Self::Mute => Harm::Cut(cluster.links(|from, _| from == node)),
-            Self::Deaf => Harm::Cut(cluster.links(|_, to| to == node)),
-            Self::NoFiles => Harm::NoFiles(node),
-            Self::Kill => Harm::Kill(node),
-            Self::Damage | Self::KillAll => return None,
-        })
+impl Round {
+    /// The lasting effects of its fault. The cluster heals the other faults by itself.
+    pub fn harms(&self, cluster: &Cluster) -> Vec<Harm> {
+        let of_node = |node| match self.fault {
+            Fault::Cell(cell) => cell.harms(cluster, node, self.peer),
+            Fault::Sickness(Sickness::Pause | Sickness::ShortPause) => vec![Harm::Pause(node)],
+            Fault::Sickness(Sickness::NoFiles) => vec![Harm::NoFiles(node)],
+            Fault::Sickness(Sickness::Kill) => vec![Harm::Kill(node)],
+            Fault::Sickness(Sickness::Damage | Sickness::KillAll | Sickness::LostVolume) => {
+                Vec::new()
+            }
+        };
+        self.sick().flat_map(of_node).collect()
     }
 }
 
@@ -100,23 +72,23 @@ impl Campaign {
         calls: &mut JoinSet<()>,
     ) -> Result<(), Problem> {
         let (cluster, node) = (&self.cluster, self.cluster.node(round.node));
-        if round.sickness == Sickness::FullDisk {
-            let disk = &cluster.disks[&node.id];
-            disk.leave_free(BALLAST_BYTES).map_err(Problem)?;
-        }
-        if let Some(harm) = round.sickness.harm(cluster, node.id) {
+        for harm in round.harms(cluster) {
             harm.begin(cluster)?;
         }
-        match round.sickness {
+        for node in round.sick().filter(|&it| round.supervises(it)) {
+            calls.spawn(Arc::clone(self).supervise(node));
+        }
+        let Fault::Sickness(sickness) = round.fault else {
+            return Ok(());
+        };
+        match sickness {
+            Sickness::LostVolume => node.wipe(true)?,
             Sickness::Damage => self.damage(round, hosted, calls).await?,
             Sickness::NoFiles => {
                 // A light load opens no file for minutes, but a defragmentation does.
                 for &slot in hosted {
                     let client = self.client(&self.tenant(slot), node.id, By::Name);
-                    let request = client.request(DefragmentRequest {});
-                    let mut maintenance = MaintenanceClient::new(client.channel);
-                    calls
-                        .spawn(async move { drop(in_time(maintenance.defragment(request)).await) });
+                    calls.spawn(async move { drop(client.defragment().await) });
                 }
             }
             Sickness::KillAll => {
@@ -128,7 +100,7 @@ impl Campaign {
                     self.restart(cluster.node(other))?;
                 }
             }
-            _ => {}
+            Sickness::Pause | Sickness::ShortPause | Sickness::Kill => {}
         }
         Ok(())
     }
@@ -142,19 +114,17 @@ impl Campaign {
         let (cluster, node) = (&self.cluster, self.cluster.node(round.node));
         self.visit(node.id, calls);
         sleep(RETRY).await;
-        match round.sickness.harm(cluster, node.id) {
-            Some(Harm::Kill(_)) => self.restart_alone(node, calls).await?,
-            Some(harm) => harm.end(cluster)?,
-            None => {}
-        }
-        if round.sickness == Sickness::FullDisk {
-            let disk = &cluster.disks[&node.id];
-            disk.leave_free(ROOM_BYTES).map_err(Problem)?;
+        for harm in round.harms(cluster) {
+            if let Harm::Kill(_) = harm {
+                self.restart_alone(node, calls).await?;
+            } else {
+                harm.end(cluster)?;
+            }
         }
         Ok(())
     }
 
-    fn restart(&self, node: &Node) -> std::io::Result<()> {
+    pub fn restart(&self, node: &Node) -> std::io::Result<()> {
         self.cluster.note(format!("node {} starts", node.id));
         self.history.lock().starts.push((node.id, self.now()));
         node.start()

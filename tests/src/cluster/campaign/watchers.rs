@@ -80,7 +80,8 @@ async fn open(client: &Client, from: i64) -> Result<(Reply, Watch), Status> {
     Ok((next(&mut watch).await?, watch))
 }
 
-async fn next(watch: &mut Watch) -> Result<Reply, Status> {
+/// The next response. A cancellation is an error.
+pub async fn next(watch: &mut Watch) -> Result<Reply, Status> {
     let response = watch.next().await?;
     if response.canceled {
         return Err(Status::cancelled(response.cancel_reason));
