@@ -17,7 +17,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Called with one of these first, the program is `multiraft` itself, so that the nodes are always of the same build.
-const MULTIRAFT: [&str; 6] = ["serve", "certs", "group", "top", "backup", "cluster"];
+const MULTIRAFT: [&str; 7] = [
+    "serve", "node", "certs", "group", "top", "backup", "cluster",
+];
 /// Registers of which a judge may be unable to decide, of a hundred.
 const UNDECIDED_PERCENT: u64 = 1;
 /// How late the machine may wake this process before it is said: a third of an election timeout.

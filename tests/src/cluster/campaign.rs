@@ -22,6 +22,7 @@ mod operations;
 mod pages;
 mod partial;
 mod record;
+mod relief;
 mod report;
 mod round;
 mod service;

@@ -154,7 +154,7 @@ impl Campaign {
     }
 
     /// Repeats a command until it succeeds.
-    async fn insist(&self, line: &str) -> Result<String, Problem> {
+    pub(super) async fn insist(&self, line: &str) -> Result<String, Problem> {
         persist(line, self.patience(), || {
             self.command(self.any_node(), line)
         })

@@ -20,10 +20,10 @@ use crate::cluster::directory::{persist, require};
 
 /// The time within which a useful node answers.
 const ANSWER: Duration = Duration::from_secs(4);
+/// The conditions in which a sick node may leave the clients to its healthy peers, although it forwards.
+const STEPS_ASIDE: [&str; 2] = ["STUCK", "FAILED"];
 /// Kubernetes drops an endpoint after so many failed probes in a row.
 const READINESS_FAILURES: u32 = 3;
-/// The tenant that the operator deletes while all disks are full.
-const SPARE: &str = "spare";
 
 impl Campaign {
     /// The fault has to be reported, unless the sick node can and does serve all tenants, or the planner has replaced it.
@@ -114,7 +114,7 @@ impl Campaign {
         };
         let ready = async {
             for node in NODES.filter(|_| !cell.is_shared()) {
-                let look = || self.compare_readiness(node);
+                let look = || self.compare_readiness(node, round.node);
                 self.verdict(
                     "readiness",
                     persist("ready means useful", self.patience(), look).await,
@@ -122,12 +122,10 @@ impl Campaign {
             }
         };
         let managed = async {
-            if cell.is_shared() {
-                // The directory can log nothing on a disk without a free byte.
-                if matches!(cell.what, What::Headroom | What::Reserve) {
-                    self.verdict("full disks", self.delete_spare(round.node).await);
-                }
-            } else if cell.length == Length::Long && cell.how != How::Slow {
+            if cell.needs_relief() {
+                self.verdict("full disks", self.delete_spare().await);
+                self.verdict("full disks", self.add_node().await);
+            } else if !cell.is_shared() && cell.length == Length::Long && cell.how != How::Slow {
                 self.verdict("replacement", self.check_canary_whole().await);
             }
         };
@@ -141,11 +139,16 @@ impl Campaign {
         )
     }
 
-    async fn compare_readiness(&self, node: u32) -> Result<(), Status> {
+    async fn compare_readiness(&self, node: u32, sick: u32) -> Result<(), Status> {
         match tokio::join!(self.page(node, "/readyz"), self.answers(node)) {
             (Ok(_), false) => Err(Status::unavailable(format!(
                 "node {node} is ready, and serves no read"
             ))),
+            (Err(cause), true)
+                if node == sick && STEPS_ASIDE.iter().any(|it| cause.message().contains(it)) =>
+            {
+                Ok(())
+            }
             (Err(cause), true) => Err(Status::unavailable(format!(
                 "a read succeeds, despite {}",
                 cause.message()
@@ -168,22 +171,6 @@ impl Campaign {
             }
             sleep(INTERVAL).await;
         }
-    }
-
-    pub async fn create_spare(&self) -> Result<(), Status> {
-        self.create_group(SPARE, 1).await?;
-        let channel = self.cluster.node(1).channel.clone();
-        super::clients::Client::plain(channel, Some(SPARE.to_owned()))
-            .put(PROBE, 1)
-            .await
-            .map(drop)
-    }
-
-    async fn delete_spare(&self, node: u32) -> Result<(), Problem> {
-        let line = format!("group delete {SPARE} --confirm {SPARE} --now --force");
-        persist(&line, self.patience(), || self.command(node, &line))
-            .await
-            .map(drop)
     }
 
     /// Everything returns within `--healing`. The wait goes on beyond it, which tells a late cluster from a stuck one.

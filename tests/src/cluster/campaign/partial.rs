@@ -101,7 +101,7 @@ impl Campaign {
                 } else {
                     outsider
                 }];
-            } else if cell.is_of_space() && cell.is_shared() {
+            } else if cell.needs_relief() {
                 self.create_spare().await?;
             }
             Ok((leader, nodes))
@@ -162,7 +162,7 @@ impl Campaign {
         links.map(|it| self.cluster.network.disturbed(it)).sum()
     }
 
-    /// Waits until the fault has met a call or a connection. A shared fault of files has to meet a quorum's worth of nodes.
+    /// Waits until the fault has met a call or a connection. A shared fault of files has to meet at least two nodes.
     /// The effect of a full disk is its report, which `check_truth` awaits.
     pub async fn check_effect(
         &self,

@@ -36,7 +36,9 @@ struct Waits {
 pub fn machines(records: &[GroupRecord], group_id: u32) -> Result<Vec<u32>, Status> {
     let record = records.iter().find(|it| it.group_id == group_id);
     let record = record.ok_or_else(|| Status::not_found(format!("group {group_id}")))?;
-    Ok(record.nodes.iter().copied().map(machine_of).collect())
+    let machines: Vec<_> = record.nodes.iter().copied().map(machine_of).collect();
+    require(machines.iter().all(|it| NODES.contains(it)), record)?;
+    Ok(machines)
 }
 
 impl Campaign {

@@ -20,6 +20,8 @@ const CA: &str = "certs/ca.pem";
 const OPERATOR_CERT: &str = "certs/client-multiraft-operator.pem";
 const OPERATOR_KEY: &str = "certs/client-multiraft-operator.key";
 const LIBRARY: &str = "machine.so";
+/// The variable with the source address of a node's connections.
+pub const SOURCE: &str = "CAMPAIGN_HOST";
 const POLL: Duration = Duration::from_millis(10);
 
 /// The source of the nodes' ids.
@@ -149,44 +151,51 @@ pub async fn start_nodes(
     let peers: Vec<_> = cluster.nodes.values().map(|it| it.advertised).collect();
     for (&id, node) in &mut cluster.nodes {
         node.is_seat = ids == Ids::Seats;
-        let kind = if node.is_seat { "seat" } else { "node" };
-        // An earlier cluster of the history may have had a node with this id.
-        for ending in [".pem", ".key", "-peer.pem", "-peer.key"] {
-            let path = program.dir.join(format!("certs/{kind}-{id}{ending}"));
-            if path.exists() {
-                std::fs::remove_file(path)?;
-            }
-        }
-        program
-            .run(&format!("certs node --{kind} {id} --host {}", node.host))
-            .await?;
-        let files = [
-            ("--cert-file", format!("certs/{kind}-{id}.pem")),
-            ("--key-file", format!("certs/{kind}-{id}.key")),
-            ("--trusted-ca-file", CA.to_owned()),
-            ("--peer-cert-file", format!("certs/{kind}-{id}-peer.pem")),
-            ("--peer-key-file", format!("certs/{kind}-{id}-peer.key")),
-            ("--peer-trusted-ca-file", "certs/peer-ca.pem".to_owned()),
-        ];
-        node.flags = files
-            .map(|(flag, file)| [flag.into(), program.dir.join(file).into()])
-            .concat();
-        node.flags.extend_from_slice(flags);
-        node.environment = vec![
-            ("LD_PRELOAD", program.dir.join(LIBRARY).into()),
-            ("CAMPAIGN_HOST", node.host.to_string().into()),
-        ];
-        node.environment.extend(files::environment(node));
-        node.environment.extend_from_slice(&program.environment);
-        node.zone = id;
+        equip(node, program, flags).await?;
         node.join(peers.iter(), id == 1);
-        node.channel = node.connect(program.tls(OPERATOR_CERT, OPERATOR_KEY)?)?;
     }
     for disk in cluster.disks.values() {
         disk.leave_free(ROOM_BYTES).map_err(Problem)?;
     }
     cluster.start_nodes()?;
     Ok(cluster)
+}
+
+/// Gives a node its certificates, its library and its zone.
+pub async fn equip(node: &mut Node, program: &Program, flags: &[OsString]) -> Result<(), Problem> {
+    let id = node.id;
+    let kind = if node.is_seat { "seat" } else { "node" };
+    // An earlier cluster of the history may have had a node with this id.
+    for ending in [".pem", ".key", "-peer.pem", "-peer.key"] {
+        let path = program.dir.join(format!("certs/{kind}-{id}{ending}"));
+        if path.exists() {
+            std::fs::remove_file(path)?;
+        }
+    }
+    program
+        .run(&format!("certs node --{kind} {id} --host {}", node.host))
+        .await?;
+    let files = [
+        ("--cert-file", format!("certs/{kind}-{id}.pem")),
+        ("--key-file", format!("certs/{kind}-{id}.key")),
+        ("--trusted-ca-file", CA.to_owned()),
+        ("--peer-cert-file", format!("certs/{kind}-{id}-peer.pem")),
+        ("--peer-key-file", format!("certs/{kind}-{id}-peer.key")),
+        ("--peer-trusted-ca-file", "certs/peer-ca.pem".to_owned()),
+    ];
+    node.flags = files
+        .map(|(flag, file)| [flag.into(), program.dir.join(file).into()])
+        .concat();
+    node.flags.extend_from_slice(flags);
+    node.environment = vec![
+        ("LD_PRELOAD", program.dir.join(LIBRARY).into()),
+        (SOURCE, node.host.to_string().into()),
+    ];
+    node.environment.extend(files::environment(node));
+    node.environment.extend_from_slice(&program.environment);
+    node.zone = id;
+    node.channel = node.connect(program.tls(OPERATOR_CERT, OPERATOR_KEY)?)?;
+    Ok(())
 }
 
 async fn build_library(dir: &Path) -> Result<(), Problem> {

@@ -126,6 +126,11 @@ impl Cell {
         self.scope == Scope::All && !self.is_of_links()
     }
 
+    /// Whether an operator has to be able to make room. The directory can log nothing on a disk without a free byte.
+    pub fn needs_relief(self) -> bool {
+        self.is_shared() && matches!(self.what, What::Headroom | What::Reserve)
+    }
+
     /// Whether the tenants may be without service while it lasts.
     pub fn may_stop_service(self) -> bool {
         self.is_shared() && self.how != How::Slow && self.what != What::Snapshots
