@@ -228,7 +228,7 @@ async fn run_history(
     let mut tasks = watch_all(&campaign.cluster, |_, _| ());
     let lived = tokio::select! {
         lived = Box::pin(campaign.live(rounds, &mut tasks)) => lived,
-        ended = campaign.cluster.first_exit_of(|node| !campaign.round.lock().as_ref().is_some_and(|it| it.supervises(node))) => Err(ended),
+        ended = campaign.cluster.first_exit() => Err(ended),
         () = campaign.cluster.watch_machine() => unreachable!("it has no end"),
     };
     tasks.shutdown().await;

@@ -40,13 +40,8 @@ impl Cluster {
 
     /// Waits until a process ends by itself.
     pub async fn first_exit(&self) -> Problem {
-        self.first_exit_of(|_| true).await
-    }
-
-    /// Waits until the process of a chosen node ends by itself.
-    pub async fn first_exit_of(&self, is_chosen: impl Fn(u32) -> bool) -> Problem {
         loop {
-            for node in self.nodes.values().filter(|it| is_chosen(it.id)) {
+            for node in self.nodes.values() {
                 if let Some(status) = node.take_end() {
                     let log = std::fs::read_to_string(&node.log).unwrap_or_default();
                     let last = log.lines().last().unwrap_or_default();

@@ -62,9 +62,6 @@ impl Campaign {
         if round.fault.is(Cell::is_of_space) {
             name += " has a full disk";
         } else if round.fault.is(Cell::is_shared) {
-            if round.fault.is(Cell::may_fence) {
-                return Ok(()); // no node may be running
-            }
             return self
                 .await_top(round.node, "a problem", |it| it != ALL_IS_WELL)
                 .await;

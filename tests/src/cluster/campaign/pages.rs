@@ -1,4 +1,4 @@
-//! The health pages as Kubernetes uses them: the Service follows `/readyz`, and the supervisor follows `/healthz`.
+//! The pages of the metrics port, and a Service that follows `/readyz`, as in Kubernetes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::Campaign;
 use super::clients::Client;
@@ -15,16 +15,11 @@ use crate::cluster::directory::require;
 pub const METRICS_PORT: u16 = 7601;
 /// The interval between two probes. The chart's is 10 s.
 pub const INTERVAL: Duration = Duration::from_millis(500);
-/// The chart's `timeoutSeconds`, and the `failureThreshold` of its liveness probe.
+/// The chart's `timeoutSeconds`.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const LIVENESS_FAILURES: u32 = 6;
-/// The time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(3);
-/// The `RestartSec` of the systemd unit.
-const RESTART: Duration = Duration::from_secs(2);
 
 impl Campaign {
-    /// The body of a page of the metrics port. A response other than 200 is `FAILED_PRECONDITION`.
+    /// The body of a page of the metrics port. A response other than 200 is an error.
     pub async fn page(&self, node: u32, path: &str) -> Result<String, Status> {
         let mut response = String::new();
         let get = async {
@@ -41,7 +36,7 @@ impl Campaign {
         if head.split(' ').nth(1) == Some("200") {
             Ok(body.to_owned())
         } else {
-            Err(Status::failed_precondition(format!(
+            Err(Status::unavailable(format!(
                 "{path} of node {node}: {}",
                 body.trim()
             )))
@@ -69,30 +64,5 @@ impl Campaign {
         let ready = self.ready.lock();
         require(!ready.is_empty(), &"no node is ready")?;
         Ok(self.canary_at(self.cluster.choose(ready.iter().copied())))
-    }
-
-    /// Restarts a node that has exited, or that keeps asking for a restart, for ever.
-    pub async fn supervise(self: Arc<Self>, id: u32) {
-        let (node, mut failures) = (self.cluster.node(id), 0);
-        loop {
-            sleep(INTERVAL).await;
-            match self.page(id, "/healthz").await {
-                Err(status) if status.code() == Code::FailedPrecondition => failures += 1,
-                _ => failures = 0,
-            }
-            if failures == LIVENESS_FAILURES {
-                node.stop(GRACE).await;
-            } else if let Some(status) = node.take_end() {
-                if status.code() != Some(1) {
-                    self.blame(&format!("healing: node {id} has crashed, {status}"));
-                }
-                sleep(RESTART).await;
-            } else {
-                continue;
-            }
-            failures = 0;
-            self.report.lock().count("restarts by the supervisor", 1);
-            self.verdict("the supervisor", self.restart(node).map_err(Into::into));
-        }
     }
 }

@@ -92,11 +92,6 @@ impl Round {
         NODES.filter(|&node| node == self.node || self.fault.is(Cell::is_shared))
     }
 
-    /// Whether a supervisor may restart this node. No other node may exit, or need a restart.
-    pub fn supervises(&self, node: u32) -> bool {
-        self.fault.is(Cell::may_fence) && self.sick().any(|it| it == node)
-    }
-
     /// Whether this node's process is stopped, so that it can end no stream.
     pub fn silences(&self, node: u32) -> bool {
         node == self.node

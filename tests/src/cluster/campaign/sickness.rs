@@ -75,9 +75,6 @@ impl Campaign {
         for harm in round.harms(cluster) {
             harm.begin(cluster)?;
         }
-        for node in round.sick().filter(|&it| round.supervises(it)) {
-            calls.spawn(Arc::clone(self).supervise(node));
-        }
         let Fault::Sickness(sickness) = round.fault else {
             return Ok(());
         };
@@ -124,7 +121,7 @@ impl Campaign {
         Ok(())
     }
 
-    pub fn restart(&self, node: &Node) -> std::io::Result<()> {
+    fn restart(&self, node: &Node) -> std::io::Result<()> {
         self.cluster.note(format!("node {} starts", node.id));
         self.history.lock().starts.push((node.id, self.now()));
         node.start()

@@ -145,11 +145,6 @@ impl Cell {
                 What::StoreWrites | What::Snapshots | What::Incoming
             )
     }
-
-    /// Whether a sick node may need a restart. A failed sync may have dropped pages, so the node fences itself.
-    pub fn may_fence(self) -> bool {
-        self.how == How::Fails && matches!(self.what, What::LogWrites | What::StoreWrites)
-    }
 }
 
 impl fmt::Display for Cell {
