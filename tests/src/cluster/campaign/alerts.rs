@@ -1,12 +1,31 @@
 //! The conditions of the shipped alerts that compare one series with a number. Their `for` clauses are ignored.
 
+use super::pages::INTERVAL;
 use super::{Campaign, NODES};
+use crate::cluster::Problem;
+use crate::cluster::directory::{persist, require};
 
 const RULES: &str = include_str!("../../../../server/deploy/monitoring/alerts.yml");
 
 impl Campaign {
+    /// Scrapes all nodes until their alerts are right.
+    pub async fn await_alerts(
+        &self,
+        wanted: &str,
+        is_right: impl Fn(&[String]) -> bool,
+    ) -> Result<(), Problem> {
+        let look = || async {
+            let alerts = self.alerts().await;
+            if !is_right(&alerts) {
+                tokio::time::sleep(INTERVAL).await;
+            }
+            require(is_right(&alerts), &alerts)
+        };
+        persist(wanted, self.patience(), look).await
+    }
+
     /// The alerts whose conditions hold, each with its node and sample.
-    pub async fn alerts(&self) -> Vec<String> {
+    async fn alerts(&self) -> Vec<String> {
         let mut alerts = Vec::new();
         for node in NODES {
             let page = self.page(node, "/metrics").await;

@@ -16,7 +16,7 @@ use super::service::ALL_IS_WELL;
 use super::table::{Cell, How, Length, What};
 use super::{Campaign, NODES};
 use crate::cluster::Problem;
-use crate::cluster::directory::{persist, require};
+use crate::cluster::directory::persist;
 
 /// The time within which a useful node answers.
 const ANSWER: Duration = Duration::from_secs(4);
@@ -91,12 +91,9 @@ impl Campaign {
             Some(cell) if cell.how != How::Slow => String::new(),
             _ => return Ok(()),
         };
-        let look = || async {
-            sleep(2 * INTERVAL).await;
-            let alerts = self.alerts().await;
-            require(alerts.iter().any(|it| it.contains(&wanted)), &alerts)
-        };
-        persist(&format!("an alert {wanted}"), self.patience(), look).await
+        let is_raised = |alerts: &[String]| alerts.iter().any(|it| it.contains(&wanted));
+        self.await_alerts(&format!("an alert {wanted}"), is_raised)
+            .await
     }
 
     /// The checks of a cell that has lasted for its time.
@@ -179,23 +176,12 @@ impl Campaign {
         self.check_whole().await?;
         self.check_canary(NODES).await?;
         self.check_canary_whole().await?;
-        let is_calm = || async {
-            for node in NODES {
-                self.page(node, "/healthz").await?;
-                self.page(node, "/readyz").await?;
+        for node in NODES {
+            for path in ["/healthz", "/readyz"] {
+                persist(path, self.patience(), || self.page(node, path)).await?;
             }
-            let alerts = self.alerts().await;
-            if !alerts.is_empty() {
-                sleep(INTERVAL).await;
-            }
-            require(alerts.is_empty(), &alerts)
-        };
-        persist(
-            "all nodes are ready, without an alert",
-            self.patience(),
-            is_calm,
-        )
-        .await?;
+        }
+        self.await_alerts("no alert", <[String]>::is_empty).await?;
         let time = cured.elapsed();
         self.report.lock().time(round.fault, Wait::Healed, time);
         if time > Duration::from_secs(self.options.healing) {
