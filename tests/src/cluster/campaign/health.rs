@@ -119,7 +119,7 @@ impl Campaign {
             if cell.needs_relief() {
                 self.verdict("full disks", self.delete_spare().await);
                 self.verdict("full disks", self.add_node().await);
-            } else if !cell.is_shared() && cell.length == Length::Long && cell.how != How::Slow {
+            } else if cell.needs_replacement() {
                 self.verdict("replacement", self.check_canary_whole().await);
             }
         };

@@ -131,6 +131,15 @@ impl Cell {
         self.is_shared() && matches!(self.what, What::Headroom | What::Reserve)
     }
 
+    /// Whether the planner has to replace a replica that does not work. Sick snapshots stop no voter. They hold up a move that
+    /// the operator has ordered, whose leaving member forwards its calls meanwhile.
+    pub fn needs_replacement(self) -> bool {
+        self.length == Length::Long
+            && self.how != How::Slow
+            && !self.is_shared()
+            && self.what != What::Snapshots
+    }
+
     /// Whether the tenants may be without service while it lasts.
     pub fn may_stop_service(self) -> bool {
         self.is_shared() && self.how != How::Slow && self.what != What::Snapshots
