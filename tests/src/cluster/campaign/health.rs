@@ -181,6 +181,10 @@ impl Campaign {
                 persist(path, self.patience(), || self.page(node, path)).await?;
             }
         }
+        persist("the directory has all nodes up", self.patience(), || {
+            self.cluster.is_staffed()
+        })
+        .await?;
         self.await_alerts("no alert", <[String]>::is_empty).await?;
         let time = cured.elapsed();
         self.report.lock().time(round.fault, Wait::Healed, time);
