@@ -17,7 +17,9 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Called with one of these first, the program is `multiraft` itself, so that the nodes are always of the same build.
-const MULTIRAFT: [&str; 6] = ["serve", "certs", "group", "top", "backup", "cluster"];
+const MULTIRAFT: [&str; 7] = [
+    "serve", "node", "certs", "group", "top", "backup", "cluster",
+];
 /// Registers of which a judge may be unable to decide, of a hundred.
 const UNDECIDED_PERCENT: u64 = 1;
 /// How late the machine may wake this process before it is said: a third of an election timeout.
@@ -70,7 +72,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Mode {
-    /// Five nodes serve many tenants, while one node after the other is sick and an operator changes the tenants.
+    /// Five nodes serve many tenants, under one fault after the other, while an operator changes the tenants.
     Campaign(campaign::Options),
     /// A cluster is lost, and restored from a faulty bucket onto other nodes, one of which is sick.
     Disaster(disaster::Options),
