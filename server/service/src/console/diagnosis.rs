@@ -194,7 +194,11 @@ pub(super) fn of_cluster(
             "It serves, with fewer copies than it should have.",
         ),
     ] {
-        if health == Health::Degraded && nodes.iter().any(is_down) {
+        // A node's own problem explains these.
+        let has_full_disk = |node: &Node| node.condition() == NodeCondition::DiskFull;
+        if (health == Health::Degraded && nodes.iter().any(is_down))
+            || (health == Health::Quota && nodes.iter().any(has_full_disk))
+        {
             continue;
         }
         let these = groups
@@ -312,7 +316,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
     };
     let restart = || {
         vec![remedy(
-            "Look for errors of the disk in the node's log, then restart it.",
+            "Look for errors of the disk in the node's log. Restart the node if it stays so after the repair.",
             "journalctl -u multiraft -n 50",
         )]
     };
@@ -324,13 +328,13 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
         (NodeCondition::Failed, ..) => found(
             Health::Damaged,
             "has failed",
-            "Its log or its store has failed. It serves nothing until it is restarted.",
+            "Its log or its store has failed. It serves nothing until it restarts. `serve` does so once the disk works.",
             restart(),
         ),
         (NodeCondition::Stuck, ..) => found(
             Health::Damaged,
             "is stuck",
-            "Its disk hangs, or is too slow. It hands over its groups, and forwards their calls.",
+            "Its disk hangs, fails or is too slow. It hands over its groups until the disk works again.",
             restart(),
         ),
         (NodeCondition::DiskFull, ..) => found(

@@ -198,10 +198,7 @@ impl<B: Backend> Gate<B> {
         {
             return Err(BackendError::Elsewhere(group).into());
         }
-        if needs_leader(metadata)
-            && !self.backend.has_leader(group)
-            && self.backend.check_local(group).is_ok()
-        {
+        if self.lacks_leader(group, metadata) && self.backend.check_local(group).is_ok() {
             return Err(BackendError::NoLeader.into());
         }
         Ok(())

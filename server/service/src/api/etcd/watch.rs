@@ -81,9 +81,10 @@ impl<B: Backend> WatchService<B> {
         let needs_leader = needs_leader(request.metadata());
         let opened = tokio::select! {
             biased;
-            opened = binding.gate.barrier(group, true) => opened,
+            opened = binding.gate.barrier_if_led(group, true) => opened,
             status = binding.gate.evicted(group) => Err(status),
         };
+        let opened = opened.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         opened.map_err(|status| {
             // etcd's client takes that text for final, also without having asked for a leader.
             if !needs_leader && status.message() == BackendError::NoLeader.to_string() {

@@ -174,7 +174,9 @@ pub fn retired_but_running(id: u32, address: &str, replicas: u32) -> Problem {
         groups(replicas as usize)
     );
     let stop = remedy(
-        "Stop it for good on its machine, and delete its data directory once its groups are healed.",
+        format!(
+            "Wait until `multiraft node decommission {id}` succeeds. Then stop it for good, and delete its data directory."
+        ),
         "systemctl disable --now multiraft",
     );
     about(

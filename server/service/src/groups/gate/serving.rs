@@ -6,14 +6,15 @@ use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::Credentials;
 use multiraft_kv::auth::Need;
 use multiraft_proto::admin::NodeCondition;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-use super::Gate;
+use super::{Gate, needs_leader};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::outage::Outage;
 
-/// How long a copy waits for an election.
+/// How long a copy or a new watch waits for an election.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The entry that a copy of a group must have applied.
@@ -61,6 +62,25 @@ impl<B: Backend> Gate<B> {
         Err(BackendError::Unavailable(why).into())
     }
 
+    /// Whether a call requires a leader, and the replica here knows none.
+    pub(crate) fn lacks_leader(&self, group: GroupId, metadata: &MetadataMap) -> bool {
+        needs_leader(metadata) && !self.backend.has_leader(group)
+    }
+
+    /// A read barrier that waits for one election only. `None`: the replica still has no leader.
+    pub(crate) async fn barrier_if_led(
+        &self,
+        group: GroupId,
+        is_serializable: bool,
+    ) -> Result<Option<Index>, Status> {
+        let barrier = || self.barrier(group, is_serializable);
+        match tokio::time::timeout(ELECTION_PATIENCE, barrier()).await {
+            Ok(index) => index.map(Some),
+            Err(_) if self.backend.has_leader(group) => barrier().await.map(Some),
+            Err(_) => Ok(None),
+        }
+    }
+
     /// Returns when a stream is to move to another member.
     pub(crate) async fn evicted(&self, group: GroupId) -> Status {
         let (alarm, mut outage) = (self.alarm(group), Outage::default());
@@ -83,22 +103,14 @@ impl<B: Backend> Gate<B> {
 
     /// The read barrier of a copy for an operator. The applied state stands in if the group elects no leader.
     pub(crate) async fn copy_point(&self, group: GroupId) -> Result<CopyPoint, Status> {
-        let index = match tokio::time::timeout(ELECTION_PATIENCE, self.barrier(group, false)).await
-        {
-            Ok(index) => index?,
-            Err(_) if self.backend.has_leader(group) => self.barrier(group, false).await?,
-            Err(_) => {
-                let index = self.backend.check_local(group)?;
-                tracing::warn!(%group, "a group without a leader is copied: the copy may lack acknowledged writes");
-                return Ok(CopyPoint {
-                    index,
-                    is_confirmed: false,
-                });
-            }
-        };
+        let confirmed = self.barrier_if_led(group, false).await?;
+        let index = confirmed.map_or_else(|| self.backend.check_local(group), Ok)?;
+        if confirmed.is_none() {
+            tracing::warn!(%group, "a group without a leader is copied: the copy may lack acknowledged writes");
+        }
         Ok(CopyPoint {
             index,
-            is_confirmed: true,
+            is_confirmed: confirmed.is_some(),
         })
     }
 

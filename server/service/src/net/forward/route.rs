@@ -133,7 +133,17 @@ impl Forwarder {
         let record = id
             .and_then(|id| catalog.group(id.0))
             .filter(|record| is_live(record));
-        let own = id.map_or(Fitness::Unable, |id| self.fitness_for(method, id, record));
+        let own = id.map_or(Fitness::Unable, |id| {
+            match self.fitness_for(method, id, record) {
+                // This replica would refuse the call, and may be the only one without a leader.
+                Fitness::Fit
+                    if method.is_forwardable() && self.node.gate.lacks_leader(id, metadata) =>
+                {
+                    Fitness::Waiting
+                }
+                fitness => fitness,
+            }
+        });
         if serves_here(self.node.about.node, own, record) {
             return None;
         }
