@@ -1,6 +1,7 @@
 //! The append workload: threads that append to their groups in turn, each waiting until its append
 //! is durable. All concurrency comes from their number.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -45,7 +46,8 @@ pub(super) enum Compaction {
 
 /// What was seen in the time that counts.
 pub(super) struct Seen {
-    pub(super) appends: u64,
+    /// Bytes written, as the store counts them.
+    pub(super) log_bytes: u64,
     /// Nanoseconds of an append.
     pub(super) latency: Histogram<u64>,
     pub(super) spent: Spent,
@@ -83,20 +85,13 @@ impl Own {
     }
 }
 
-/// When what is measured begins and ends.
-#[derive(Clone, Copy)]
-struct Window {
-    from: Instant,
-    to: Instant,
-}
-
-/// Runs the workload. `spent` is asked twice, when the time that counts begins and ends.
+/// Runs the workload. The costs on the disk of `dir` are sampled when the time that counts begins and ends.
 pub(super) fn run(
     store: &impl Store,
     plan: &Plan,
     stop: &Stop,
     bar: &ProgressBar,
-    spent: impl Fn() -> Spent,
+    dir: &Path,
 ) -> Result<Seen, BenchError> {
     let start = Instant::now() + START_DELAY + THREAD_DELAY * plan.writers;
     let from = start + plan.warmup;
@@ -108,7 +103,7 @@ pub(super) fn run(
             let work = move || {
                 std::thread::sleep(start.saturating_duration_since(Instant::now()));
                 let mut out = store.writer(number);
-                let ended = append_until(&mut out, plan, number, Window { from, to }, stop);
+                let ended = append_until(&mut out, plan, number, (from, to), stop);
                 if ended.is_err() {
                     stop.set();
                 }
@@ -127,15 +122,16 @@ pub(super) fn run(
             store.check()
         };
         let ended = stop.sleep_until(from, watch).and_then(|()| {
-            let before = spent();
+            let (bytes, before) = (store.written_bytes(), Spent::now(dir, store.syncs()));
             stop.sleep_until(to, watch)?;
-            Ok(spent().since(&before))
+            let bytes = store.written_bytes() - bytes;
+            Ok((bytes, Spent::now(dir, store.syncs()).since(&before)))
         });
         if ended.is_err() {
             stop.set();
         }
         let mut seen = Seen {
-            appends: 0,
+            log_bytes: 0,
             latency: new_histogram(),
             spent: Spent::default(),
             bounds: Vec::new(),
@@ -155,8 +151,7 @@ pub(super) fn run(
             }
         }
         failed.map_or(Ok(()), Err)?;
-        seen.spent = ended?;
-        seen.appends = seen.latency.len();
+        (seen.log_bytes, seen.spent) = ended?;
         Ok(seen)
     })
 }
@@ -166,7 +161,7 @@ fn append_until(
     out: &mut impl Writer,
     plan: &Plan,
     number: u32,
-    window: Window,
+    (from, to): (Instant, Instant),
     stop: &Stop,
 ) -> Result<(Histogram<u64>, Vec<Own>), BenchError> {
     let groups = (1..=plan.groups).filter(|group| (group - 1) % plan.writers == number);
@@ -190,12 +185,12 @@ fn append_until(
         let start = Instant::now();
         out.append(&round)?;
         let end = Instant::now();
-        if window.from < end && end <= window.to {
+        if from < end && end <= to {
             let nanoseconds = u64::try_from((end - start).as_nanos()).unwrap_or(u64::MAX);
             let counted = latency.record_n(nanoseconds, plan.depth.into());
             counted.expect("it grows as needed");
         }
-        if window.to < end {
+        if to < end {
             return Ok((latency, own));
         }
     }

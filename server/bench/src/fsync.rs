@@ -16,11 +16,10 @@ use crate::append::{self, Compaction, Plan};
 use crate::args::{MAX_WRITERS, seconds};
 use crate::groups::readable;
 use crate::internal::{Error, Running};
-use crate::measure::{Spent, count_f64};
+use crate::measure::count_f64;
 use crate::page::{self, Axis, Curve};
 use crate::plot::figure_table;
 use crate::stop::Signals;
-use crate::store::Store;
 use crate::sweep::progress_bar;
 use crate::work_dir::{MARGIN_BYTES, WorkDir, check_disk};
 use crate::{
@@ -125,8 +124,7 @@ fn measure(
     };
     let (log, _) = append_to_log(Writes::Direct, args.payload, &plan, &work, stop, bar)?;
     let files = Files::create(work.path(), groups, args.payload)?;
-    let spent = || Spent::now(work.path(), files.syncs());
-    let seen = append::run(&files, &plan, stop, bar, spent)?;
+    let seen = append::run(&files, &plan, stop, bar, work.path())?;
     Ok(Row {
         groups,
         batched: Figures {
@@ -136,7 +134,7 @@ fn measure(
         },
         unbatched: Figures {
             appends_per_fsync: Figure(1.0),
-            appends_per_s: Figure(count_f64(seen.appends) / args.seconds.as_secs_f64()),
+            appends_per_s: Figure(count_f64(seen.latency.len()) / args.seconds.as_secs_f64()),
             latency_us: Latency::of(&seen.latency),
         },
     })

@@ -57,12 +57,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use internal::Error;
 use log_store::LogStore;
 pub use measure::{Figure, Latency};
-use measure::{Spent, disk_usage, max_rss_mib};
 use multiraft::Authentication;
 use multiraft_logdb::Writes;
 pub use payload::MAX_PAYLOAD_BYTES;
 use raw::Raw;
-use report::Process;
 pub use report::{
     AppendReport, CompactReport, LoadFields, RawAppend, RawRecovery, ReadReport, RecoverReport,
 };
@@ -164,7 +162,10 @@ async fn run_groups(
                 eprintln!("{error}");
             }
         };
-        groups::sweep(workload, &args, stop, &tell)
+        let runs = Vec::new();
+        let mut cells = groups::Cells { workload, runs };
+        let done = groups::sweep(&mut cells, &args, stop, &tell);
+        (cells, done)
     });
     let (cells, done) = work.await;
     if form == Form::Text && !cells.runs.is_empty() {
@@ -313,9 +314,7 @@ fn append_once(args: &AppendBenchArgs, stop: &Stop) -> Result<AppendReport, Benc
     if !args.no_raw {
         let path = work.path().join("raw.log");
         let raw = Raw::create(&path, raw_bytes, args.payload, stop)?;
-        let seen = append::run(&raw, &plan, stop, &bar, || {
-            Spent::now(work.path(), raw.syncs())
-        })?;
+        let seen = append::run(&raw, &plan, stop, &bar, work.path())?;
         report.compare(&seen);
         syncs += raw.syncs();
     }
@@ -357,16 +356,10 @@ fn append_to_log(
     bar: &ProgressBar,
 ) -> Result<(AppendReport, u64), BenchError> {
     let store = LogStore::open(&work.path().join("log"), writes, payload, stop)?;
-    let log_bytes = std::cell::Cell::new((0, 0));
-    let spent = || {
-        let (_, last) = log_bytes.get();
-        log_bytes.set((last, store.metrics().written_bytes.get()));
-        Spent::now(work.path(), store.syncs())
-    };
     let seen = if plan.is_asynchronous {
-        append::run(&Shards::new(&store), plan, stop, bar, spent)?
+        append::run(&Shards::new(&store), plan, stop, bar, work.path())?
     } else {
-        append::run(&store, plan, stop, bar, spent)?
+        append::run(&store, plan, stop, bar, work.path())?
     };
     let wrong = seen.bounds.iter();
     let wrong = wrong.filter(|(group, first, last)| !store.has_bounds(*group, *first, *last));
@@ -378,22 +371,19 @@ fn append_to_log(
             of: seen.bounds.len() as u64,
         });
     }
-    let process = Process {
-        max_rss_mib: max_rss_mib(),
-        file_bytes: disk_usage(work.path()),
-        log_bytes: log_bytes.get().1 - log_bytes.get().0,
-    };
+    let report = AppendReport::new(plan, payload, &seen, work.path());
     store.close();
-    let report = AppendReport::new(plan, payload, &seen, &process);
     Ok((report, store.syncs() + NEW_LOG_SYNCS))
 }
 
 /// Shows on a terminal that it works, and on what.
 fn spinner(message: &str) -> ProgressBar {
-    let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed} {msg}") {
-        bar.set_style(style);
-    }
+    let bar = styled(ProgressBar::new_spinner(), "{spinner} {elapsed} {msg}");
     bar.set_message(message.to_owned());
     bar
+}
+
+fn styled(bar: ProgressBar, template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template);
+    bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::traits::{GroupWrite, Log, LogError, WriteBatch};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
-use multiraft_logdb::{Identity, LogDb, Metrics, Options, Writes};
+use multiraft_logdb::{Identity, LogDb, Options, Writes};
 
 use super::payload::payload;
 use super::store::{Append, Store, Writer};
@@ -56,11 +56,6 @@ impl LogStore {
             payload_bytes,
             stop: stop.clone(),
         })
-    }
-
-    /// What the log counts itself.
-    pub(super) fn metrics(&self) -> Metrics {
-        self.log.metrics()
     }
 
     /// Whether the segments in use exceed the size that the log promises for its live bytes.
@@ -180,11 +175,15 @@ impl LogStore {
 
 impl Store for LogStore {
     fn writer(&self, _: u32) -> impl Writer {
-        LogWriter { store: self }
+        self
     }
 
     fn syncs(&self) -> u64 {
         self.syncs.get()
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.log.metrics().written_bytes.get()
     }
 
     fn check(&self) -> Result<(), BenchError> {
@@ -196,13 +195,9 @@ impl Store for LogStore {
     }
 }
 
-struct LogWriter<'a> {
-    store: &'a LogStore,
-}
-
-impl Writer for LogWriter<'_> {
+impl Writer for &LogStore {
     fn append(&mut self, round: &[Append]) -> Result<(), BenchError> {
-        let writes = self.store.encode(round);
-        Ok(self.store.log.append_durable(&writes)?)
+        let writes = self.encode(round);
+        Ok(self.log.append_durable(&writes)?)
     }
 }

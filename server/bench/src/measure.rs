@@ -20,8 +20,8 @@ pub(super) struct Spent {
     /// `write_bytes` of /proc/self/io; zero where it cannot be read.
     pub(super) write_bytes: u64,
     /// Bytes and flushes of the whole block device, all processes and the journal included.
-    device_bytes: u64,
-    device_flushes: u64,
+    pub(super) device_bytes: u64,
+    pub(super) device_flushes: u64,
     /// Of the store.
     pub(super) syncs: u64,
 }
@@ -47,10 +47,6 @@ impl Spent {
             device_flushes: self.device_flushes - before.device_flushes,
             syncs: self.syncs - before.syncs,
         }
-    }
-
-    pub(super) fn device(&self) -> (u64, u64) {
-        (self.device_bytes, self.device_flushes)
     }
 }
 

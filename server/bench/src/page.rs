@@ -1,7 +1,5 @@
 //! A sweep as one page for a browser: curves, a table and the data; nothing is loaded from anywhere.
 
-use std::fmt::Write as _;
-
 use plotters::coord::Shift;
 use plotters::prelude::*;
 use serde::Serialize;
@@ -46,44 +44,35 @@ pub(super) fn figures(
     table: &str,
     data: &impl Serialize,
 ) -> Result<String, BenchError> {
-    let mut page = head(title);
+    let mut body = Vec::new();
     for (name, curves) in charts {
-        let svg = svg(name, axis, SeriesLabelPosition::UpperLeft, &curves);
-        let svg = svg.map_err(BenchError::Drawing)?;
-        append(&mut page, format_args!("<figure>{svg}</figure>\n"));
+        body.push(figure(name, axis, SeriesLabelPosition::UpperLeft, &curves)?);
     }
-    append(&mut page, format_args!("<pre>{table}</pre>\n"));
-    end(&mut page, data)?;
-    Ok(page)
+    body.push(format!("<pre>{table}</pre>"));
+    document(title, &body, data)
 }
 
-fn head(title: &str) -> String {
-    format!(
-        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
-         <title>{title}</title><style>{STYLE}</style></head><body>\n<h1>{title}</h1>\n"
-    )
-}
-
-/// The data, for whoever wants to draw something else.
-fn end(page: &mut String, data: &impl Serialize) -> Result<(), BenchError> {
-    let data = serde_json::to_string(data);
+/// The lines of the body, followed by the data, for whoever wants to draw something else.
+fn document(title: &str, body: &[String], data: &impl Serialize) -> Result<String, BenchError> {
+    let (body, data) = (body.join("\n"), serde_json::to_string(data));
     let data = data.map_err(|error| BenchError::Drawing(error.to_string()))?;
-    let script = format!("<script type=\"application/json\" id=\"data\">{data}</script>");
-    append(page, format_args!("{script}\n</body></html>\n"));
-    Ok(())
+    Ok(format!(
+        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
+         <title>{title}</title><style>{STYLE}</style></head><body>\n<h1>{title}</h1>\n{body}\n\
+         <script type=\"application/json\" id=\"data\">{data}</script>\n</body></html>\n"
+    ))
 }
 
 /// The page.
 pub(super) fn page(sweep: &Sweep) -> Result<String, BenchError> {
-    let mut page = head("multiraft bench log append");
-    append(&mut page, format_args!("<p>{}</p>\n", description(sweep)));
+    let mut body = vec![format!("<p>{}</p>", description(sweep))];
     let mut rates = curves(sweep, |cell| cell.appends_per_s.0);
     if !sweep.raw.is_empty() {
         let raw = sweep.raw.iter();
         rates.push(Curve {
             name: "a bare file".to_owned(),
             points: raw
-                .map(|raw| (f64::from(raw.writers), raw.appends_per_s))
+                .map(|(&writers, &rate)| (writers.into(), rate))
                 .collect(),
         });
     }
@@ -110,16 +99,10 @@ pub(super) fn page(sweep: &Sweep) -> Result<String, BenchError> {
             curves(sweep, |cell| cell.log_bytes_per_append.0),
         ),
     ] {
-        let svg = svg(title, Axis("writers"), legend, &curves).map_err(BenchError::Drawing)?;
-        append(&mut page, format_args!("<figure>{svg}</figure>\n"));
+        body.push(figure(title, Axis("writers"), legend, &curves)?);
     }
-    append_table(&mut page, sweep);
-    end(&mut page, &sweep.cells)?;
-    Ok(page)
-}
-
-fn append(page: &mut String, text: std::fmt::Arguments<'_>) {
-    page.write_fmt(text).expect("a String takes all");
+    body.push(table(sweep));
+    document("multiraft bench log append", &body, &sweep.cells)
 }
 
 fn description(sweep: &Sweep) -> String {
@@ -150,17 +133,18 @@ fn curves(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> Vec<Curve> {
     sweep.groups().into_iter().map(curve).collect()
 }
 
-fn svg(
+fn figure(
     title: &str,
     axis: Axis,
     legend: SeriesLabelPosition,
     curves: &[Curve],
-) -> Result<String, String> {
+) -> Result<String, BenchError> {
     let mut svg = String::new();
     let area = SVGBackend::with_string(&mut svg, CHART_PIXELS).into_drawing_area();
-    draw(&area, title, axis, legend, curves).map_err(|error| error.to_string())?;
+    let drawn = draw(&area, title, axis, legend, curves);
+    drawn.map_err(|error| BenchError::Drawing(error.to_string()))?;
     drop(area); // ends the document
-    Ok(svg)
+    Ok(format!("<figure>{svg}</figure>"))
 }
 
 /// An SVG image of three charts side by side.
@@ -244,33 +228,26 @@ fn range(figures: impl Iterator<Item = f64>) -> (f64, f64) {
     }
 }
 
-fn append_table(page: &mut String, sweep: &Sweep) {
-    append(
-        page,
-        format_args!(
-            "<table><tr><th>writers<th>groups<th>appends/s<th>appends/fsync<th>p50 µs<th>p99 µs\
-             <th>p99.9 µs<th>max µs<th>bytes/append<th>CPU s/million</tr>\n"
-        ),
-    );
-    for cell in &sweep.cells {
+fn table(sweep: &Sweep) -> String {
+    let head = "<table><tr><th>writers<th>groups<th>appends/s<th>appends/fsync<th>p50 µs<th>p99 µs\
+             <th>p99.9 µs<th>max µs<th>bytes/append<th>CPU s/million</tr>\n";
+    let row = |cell: &AppendReport| {
         let latency = &cell.latency_us;
-        append(
-            page,
-            format_args!(
-                "<tr><td>{}<td>{}<td>{:.0}<td>{:.1}<td>{:.0}<td>{:.0}<td>{:.0}<td>{:.0}<td>{:.0}\
+        format!(
+            "<tr><td>{}<td>{}<td>{:.0}<td>{:.1}<td>{:.0}<td>{:.0}<td>{:.0}<td>{:.0}<td>{:.0}\
                  <td>{:.1}</tr>\n",
-                cell.writers,
-                cell.groups,
-                cell.appends_per_s.0,
-                cell.appends_per_fsync.0,
-                latency.p50.0,
-                latency.p99.0,
-                latency.p999.0,
-                latency.max.0,
-                cell.log_bytes_per_append.0,
-                cell.cpu_s_per_million_appends.0
-            ),
-        );
-    }
-    append(page, format_args!("</table>\n"));
+            cell.writers,
+            cell.groups,
+            cell.appends_per_s.0,
+            cell.appends_per_fsync.0,
+            latency.p50.0,
+            latency.p99.0,
+            latency.p999.0,
+            latency.max.0,
+            cell.log_bytes_per_append.0,
+            cell.cpu_s_per_million_appends.0
+        )
+    };
+    let rows: String = sweep.cells.iter().map(row).collect();
+    format!("{head}{rows}</table>")
 }

@@ -63,10 +63,12 @@ fn table(sweep: &Sweep) -> Table {
         "BYTES/APPEND",
     ]);
     for cell in &sweep.cells {
-        let raw = sweep.raw.iter().find(|raw| raw.writers == cell.writers);
-        let share = raw.map_or_else(String::new, |raw| {
-            format!("{:.0} %", cell.appends_per_s.0 / raw.appends_per_s * 100.0)
-        });
+        let share = sweep
+            .raw
+            .get(&cell.writers)
+            .map_or_else(String::new, |raw| {
+                format!("{:.0} %", cell.appends_per_s.0 / raw * 100.0)
+            });
         table.add_row([
             cell.writers.to_string(),
             cell.groups.to_string(),

@@ -1,10 +1,12 @@
 //! What the benchmarks print: one JSON object a run, with the same fields for every store that is
 //! compared.
 
+use std::path::Path;
+
 use serde::Serialize;
 
 use super::append::{Compaction, Plan, Seen};
-use super::measure::{Figure, Latency, MIB, count_f64};
+use super::measure::{Figure, Latency, MIB, count_f64, disk_usage, max_rss_mib};
 
 /// The name of this log among those it is compared with.
 pub(super) const BACKEND: &str = "multiraft";
@@ -65,22 +67,15 @@ pub struct RawAppend {
     pub log_per_raw: Figure,
 }
 
-/// Of the files and the whole process.
-pub(super) struct Process {
-    pub(super) max_rss_mib: f64,
-    pub(super) file_bytes: (u64, u64),
-    /// That the log wrote in the time that counts.
-    pub(super) log_bytes: u64,
-}
-
 impl AppendReport {
-    pub(super) fn new(plan: &Plan, payload: u32, seen: &Seen, process: &Process) -> Self {
+    pub(super) fn new(plan: &Plan, payload: u32, seen: &Seen, dir: &Path) -> Self {
         let seconds = plan.seconds.as_secs_f64();
-        let appends = count_f64(seen.appends);
+        let appends = count_f64(seen.latency.len());
         let entries = appends * count_f64(plan.batch);
         let bytes = entries * f64::from(payload);
         let syncs = count_f64(seen.spent.syncs);
-        let (device_bytes, device_flushes) = seen.spent.device();
+        let (device_bytes, device_flushes) = (seen.spent.device_bytes, seen.spent.device_flushes);
+        let (file_bytes_on_disk, file_bytes_apparent) = disk_usage(dir);
         Self {
             bench: "append",
             backend: BACKEND,
@@ -108,12 +103,12 @@ impl AppendReport {
             disk_bytes_written_per_payload_byte: Figure(count_f64(seen.spent.write_bytes) / bytes),
             cpu_s_per_million_appends: Figure(seen.spent.cpu_s / appends * 1e6),
             cpu_cores_used: Figure(seen.spent.cpu_s / seconds),
-            max_rss_mib: Figure(process.max_rss_mib),
-            file_bytes_on_disk: process.file_bytes.0,
-            file_bytes_apparent: process.file_bytes.1,
+            max_rss_mib: Figure(max_rss_mib()),
+            file_bytes_on_disk,
+            file_bytes_apparent,
             device_bytes_written_per_payload_byte: Figure(count_f64(device_bytes) / bytes),
             device_flushes_per_s: Figure(count_f64(device_flushes) / seconds),
-            log_bytes_per_append: Figure(count_f64(process.log_bytes) / appends),
+            log_bytes_per_append: Figure(count_f64(seen.log_bytes) / appends),
             fsyncs_of_run: 0,
             raw: None,
         }
@@ -121,7 +116,7 @@ impl AppendReport {
 
     /// Puts the ceiling beside it.
     pub(super) fn compare(&mut self, raw: &Seen) {
-        let appends = count_f64(raw.appends);
+        let appends = count_f64(raw.latency.len());
         let per_s = appends / self.seconds.0;
         self.raw = Some(RawAppend {
             appends_per_s: Figure(per_s),

@@ -70,6 +70,10 @@ impl Store for Shards<'_> {
         self.store.syncs()
     }
 
+    fn written_bytes(&self) -> u64 {
+        self.store.written_bytes()
+    }
+
     fn check(&self) -> Result<(), BenchError> {
         self.store.check()
     }

@@ -34,6 +34,11 @@ pub(super) trait Store: Sync {
     /// Sync calls so far.
     fn syncs(&self) -> u64;
 
+    /// Bytes written so far, if the store counts them.
+    fn written_bytes(&self) -> u64 {
+        0
+    }
+
     /// Refuses when it cannot go on.
     fn check(&self) -> Result<(), BenchError>;
 }

@@ -3,7 +3,7 @@
 //! The data is loaded by a child process, so that the one that measures starts out empty.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -72,18 +72,13 @@ fn payload_bytes(args: &LoadArgs) -> f64 {
 
 /// Writes all entries; durable when it returns. Prints the seconds that it took.
 pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> {
-    let own = match &args.into {
-        Some(_) => None,
-        None => Some(WorkDir::create(
-            &args.place.dir,
-            needed_bytes(&args.load),
-            true,
-        )?),
+    let own;
+    let dir = if let Some(dir) = &args.into {
+        dir
+    } else {
+        own = WorkDir::create(&args.place.dir, needed_bytes(&args.load), true)?;
+        own.path()
     };
-    let dir = args.into.as_deref();
-    let dir = dir
-        .or(own.as_ref().map(WorkDir::path))
-        .expect("one is there");
     let started = Instant::now();
     let bar = ProgressBar::new(args.load.entries);
     let store = LogStore::open(&dir.join(LOG), Writes::default(), args.load.payload, stop)?;
@@ -102,25 +97,11 @@ pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> 
     Ok(())
 }
 
-/// What a child loads beside the log.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Beside {
-    Nothing,
-    RawFile,
-}
-
-/// How a child ends.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
-    Closed,
-    Crashed,
-}
-
 /// Loads in a child process; returns the seconds that it took.
 fn load_in_child(
     args: &LoadArgs,
     dir: &Path,
-    (beside, end): (Beside, End),
+    switches: &[&str],
     stop: &Stop,
 ) -> Result<f64, BenchError> {
     let program = std::env::current_exe().map_err(BenchError::io("finding this program"))?;
@@ -136,17 +117,20 @@ fn load_in_child(
     ] {
         command.args([flag, &value.to_string()]);
     }
-    command.args((beside == Beside::RawFile).then_some("--with-raw"));
-    command.args((end == End::Crashed).then_some("--crash"));
-    let child = command.stdout(Stdio::piped()).spawn();
-    let child = child.map_err(BenchError::io("starting the child that loads"))?;
-    let output = wait_for(child, stop)?;
+    command.args(switches);
+    let output = run_child(command, "starting the child that loads", stop)?;
     sync_file_system(dir)?;
     Ok(output.trim().parse().unwrap_or(f64::NAN))
 }
 
-/// What a child printed. It ends when everything is to stop.
-pub(super) fn wait_for(mut child: Child, stop: &Stop) -> Result<String, BenchError> {
+/// Runs a child, and returns what it printed. It ends when everything is to stop.
+pub(super) fn run_child(
+    mut command: Command,
+    what: &'static str,
+    stop: &Stop,
+) -> Result<String, BenchError> {
+    let child = command.stdout(Stdio::piped()).spawn();
+    let mut child = child.map_err(BenchError::io(what))?;
     let waiting = BenchError::io("waiting for a child");
     let status = loop {
         match child.try_wait() {
@@ -188,19 +172,11 @@ fn fields(args: &LoadArgs, bench: &'static str, is_cold: bool, load_s: f64) -> L
 /// Opens the log again and asks it for the last index of each group.
 pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverReport, BenchError> {
     let load = &args.load;
-    let beside = if args.no_raw {
-        Beside::Nothing
-    } else {
-        Beside::RawFile
-    };
     let needed = needed_bytes(load) * if args.no_raw { 1 } else { 2 };
     let work = WorkDir::create(&args.place.dir, needed, args.place.keep)?;
-    let end = if args.crash {
-        End::Crashed
-    } else {
-        End::Closed
-    };
-    let load_s = load_in_child(load, work.path(), (beside, end), stop)?;
+    let mut switches = Vec::from_iter((!args.no_raw).then_some("--with-raw"));
+    switches.extend(args.crash.then_some("--crash"));
+    let load_s = load_in_child(load, work.path(), &switches, stop)?;
     if args.cold {
         drop_cache(work.path())?;
     }
@@ -219,10 +195,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     let spent = Spent::now(work.path(), 0).since(&before);
     let max_rss_mib = max_rss_mib();
     store.close();
-    let raw = match beside {
-        Beside::Nothing => None,
-        Beside::RawFile => Some(recover_raw(load, &work, seconds)?),
-    };
+    let raw = (!args.no_raw).then(|| recover_raw(load, &work, seconds));
     Ok(RecoverReport {
         load: fields(load, "recover", args.cold, load_s),
         crash: args.crash,
@@ -236,7 +209,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
         file_bytes_apparent: apparent,
         groups_wrong,
         ok: groups_wrong == 0,
-        raw,
+        raw: raw.transpose()?,
     })
 }
 
@@ -271,7 +244,7 @@ struct Read {
 pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, BenchError> {
     let load = &args.load;
     let work = WorkDir::create(&args.place.dir, needed_bytes(load), args.place.keep)?;
-    let load_s = load_in_child(load, work.path(), (Beside::Nothing, End::Closed), stop)?;
+    let load_s = load_in_child(load, work.path(), &[], stop)?;
     if args.cold {
         drop_cache(work.path())?;
     }
@@ -341,7 +314,7 @@ fn read_until(
 pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactReport, BenchError> {
     let load = &args.load;
     let work = WorkDir::create(&args.place.dir, needed_bytes(load), args.place.keep)?;
-    let load_s = load_in_child(load, work.path(), (Beside::Nothing, End::Closed), stop)?;
+    let load_s = load_in_child(load, work.path(), &[], stop)?;
     let log = work.path().join(LOG);
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     let before_files = disk_usage(&log);

@@ -1,29 +1,24 @@
 //! The append workload for many numbers of threads and groups, a short time each.
 
-use indicatif::{ProgressBar, ProgressStyle};
+use std::collections::{BTreeMap, BTreeSet};
+
+use indicatif::ProgressBar;
 
 use super::append::{self, Plan};
-use super::measure::{Spent, count_f64};
+use super::measure::count_f64;
 use super::raw::Raw;
 use super::report::AppendReport;
-use super::store::Store;
 use super::work_dir::{MARGIN_BYTES, WorkDir};
 use super::{BenchError, Stop, append_to_log};
 use crate::args::AppendBenchArgs;
 
-/// What a bare file takes from so many threads.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RawCell {
-    pub(super) writers: u32,
-    pub(super) appends_per_s: f64,
-}
-
 /// All that was measured.
+#[derive(Default)]
 pub(super) struct Sweep {
     /// By groups, then by threads.
     pub(super) cells: Vec<AppendReport>,
-    /// By threads; empty if it was not measured.
-    pub(super) raw: Vec<RawCell>,
+    /// The appends per second that a bare file takes, by threads; empty if it was not measured.
+    pub(super) raw: BTreeMap<u32, f64>,
 }
 
 impl Sweep {
@@ -32,14 +27,6 @@ impl Sweep {
         let mut groups: Vec<u32> = self.cells.iter().map(|cell| cell.groups).collect();
         groups.dedup();
         groups
-    }
-
-    /// The numbers of threads, rising.
-    pub(super) fn writers(&self) -> Vec<u32> {
-        let mut writers: Vec<u32> = self.cells.iter().map(|cell| cell.writers).collect();
-        writers.sort_unstable();
-        writers.dedup();
-        writers
     }
 
     /// The cells with so many groups, by threads.
@@ -51,12 +38,7 @@ impl Sweep {
 /// The numbers of groups and threads to measure: a group always has the same thread, so there are
 /// never more threads than groups.
 pub(super) fn cells(args: &AppendBenchArgs) -> Vec<(u32, u32)> {
-    let rising = |numbers: &[u32]| {
-        let mut numbers = numbers.to_vec();
-        numbers.sort_unstable();
-        numbers.dedup();
-        numbers
-    };
+    let rising = |numbers: &[u32]| numbers.iter().copied().collect::<BTreeSet<_>>();
     let (groups, writers) = (rising(&args.sweep_groups), rising(&args.sweep_writers));
     let all = groups
         .iter()
@@ -73,10 +55,7 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
     let raw_bytes = args.raw_file_mib << 20;
     let work = WorkDir::create(&args.place.dir, raw_bytes + MARGIN_BYTES, args.place.keep)?;
     let bar = progress_bar(cells.len());
-    let mut sweep = Sweep {
-        cells: Vec::new(),
-        raw: Vec::new(),
-    };
+    let mut sweep = Sweep::default();
     for (groups, writers) in cells {
         bar.set_message(format!("{writers} writers, {groups} groups"));
         let plan = Plan {
@@ -93,20 +72,17 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
     if !args.no_raw {
         let path = work.path().join("raw.log");
         let raw = Raw::create(&path, raw_bytes, args.payload, stop)?;
-        for writers in sweep.writers() {
+        let counts: BTreeSet<u32> = sweep.cells.iter().map(|cell| cell.writers).collect();
+        for writers in counts {
             bar.set_message(format!("{writers} writers, a bare file"));
             let plan = Plan {
                 groups: most_groups,
                 writers,
                 ..*plan
             };
-            let seen = append::run(&raw, &plan, stop, &bar, || {
-                Spent::now(work.path(), raw.syncs())
-            })?;
-            sweep.raw.push(RawCell {
-                writers,
-                appends_per_s: count_f64(seen.appends) / plan.seconds.as_secs_f64(),
-            });
+            let seen = append::run(&raw, &plan, stop, &bar, work.path())?;
+            let rate = count_f64(seen.latency.len()) / plan.seconds.as_secs_f64();
+            sweep.raw.insert(writers, rate);
         }
     }
     bar.finish_and_clear();
@@ -115,8 +91,5 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
 
 pub(super) fn progress_bar(cells: usize) -> ProgressBar {
     let bar = ProgressBar::new(cells as u64);
-    if let Ok(style) = ProgressStyle::with_template("{bar:40} {pos}/{len} {msg} {eta}") {
-        bar.set_style(style);
-    }
-    bar
+    crate::styled(bar, "{bar:40} {pos}/{len} {msg} {eta}")
 }

@@ -11,7 +11,7 @@ use args::Isolation;
 pub use args::TenantsArgs;
 use capacity::Search;
 use groups::Scratch;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use multiraft_server_client::Options;
 use report::{Report, Tally};
 use tenant::{Call, Tenant};
@@ -154,9 +154,5 @@ async fn measure(
 }
 
 fn progress(message: &'static str, length: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len}");
-    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(length)
-        .with_style(style)
-        .with_message(message)
+    crate::styled(ProgressBar::new(length), "{msg} {wide_bar} {pos}/{len}").with_message(message)
 }

@@ -99,7 +99,15 @@ impl Load {
         });
         let mut clients = JoinSet::new();
         for (at, (groups, window)) in deal(plan).into_iter().enumerate() {
-            clients.spawn(Client::new(Arc::clone(&shared), at % PARTS, groups, window).run());
+            let client = Client {
+                shared: Arc::clone(&shared),
+                part: at % PARTS,
+                groups: groups.into_iter().cycle(),
+                window,
+                in_flight: VecDeque::with_capacity(window),
+                again: Vec::new(),
+            };
+            clients.spawn(client.run());
         }
         Self {
             shared,
@@ -188,9 +196,7 @@ struct Operation {
 struct Client {
     shared: Arc<Shared>,
     part: usize,
-    groups: Vec<u32>,
-    /// The place in `groups` of the next operation.
-    next: usize,
+    groups: std::iter::Cycle<std::vec::IntoIter<u32>>,
     window: usize,
     /// Oldest first.
     in_flight: VecDeque<Operation>,
@@ -199,18 +205,6 @@ struct Client {
 }
 
 impl Client {
-    fn new(shared: Arc<Shared>, part: usize, groups: Vec<u32>, window: usize) -> Self {
-        Self {
-            shared,
-            part,
-            groups,
-            next: 0,
-            window,
-            in_flight: VecDeque::with_capacity(window),
-            again: Vec::new(),
-        }
-    }
-
     async fn run(mut self) {
         loop {
             if !self.shared.is_in(Phase::Stop) {
@@ -230,11 +224,8 @@ impl Client {
     fn fill(&mut self) {
         let now = Instant::now();
         while self.in_flight.len() < self.window {
-            let (group, begin) = self.again.pop().unwrap_or_else(|| {
-                let group = self.groups[self.next];
-                self.next = (self.next + 1) % self.groups.len();
-                (group, now)
-            });
+            let next = || (self.groups.next().expect("a client has a group"), now);
+            let (group, begin) = self.again.pop().unwrap_or_else(next);
             let Some(leader) = self.shared.cluster.leader(group) else {
                 self.again.push((group, begin));
                 return;
@@ -263,7 +254,8 @@ impl Client {
             match result {
                 Ok(()) => self.shared.note(self.part, oldest),
                 Err(error) => {
-                    self.shared.note_error(self.part, error);
+                    let mut part = self.shared.parts[self.part].lock();
+                    *part.errors.entry(error).or_default() += 1;
                     self.again.push((group, begin));
                 }
             }
@@ -318,9 +310,5 @@ impl Shared {
             let nanos = (end - operation.begin).as_nanos();
             self.parts[part].lock().latency += u64::try_from(nanos).unwrap_or(u64::MAX); // grows as it has to
         }
-    }
-
-    fn note_error(&self, part: usize, error: String) {
-        *self.parts[part].lock().errors.entry(error).or_default() += 1;
     }
 }

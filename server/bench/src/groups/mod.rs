@@ -45,7 +45,7 @@ const LOOK_PERIOD: Duration = Duration::from_millis(1);
 /// The fields of one run, in their order.
 type Fields = Map<String, Value>;
 
-pub(super) use self::sweep::{readable, sweep};
+pub(super) use self::sweep::{Cells, readable, sweep};
 
 /// One run.
 #[derive(Debug, Clone)]

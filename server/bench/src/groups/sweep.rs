@@ -2,7 +2,7 @@
 //!
 //! Each cell is a process of its own, so that none inherits memory from the one before.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::Value;
 
@@ -17,25 +17,13 @@ type Column = (&'static str, &'static str, f64);
 
 /// What was measured, by groups, then by operations in flight.
 pub(crate) struct Cells {
-    workload: GroupsWorkload,
+    pub workload: GroupsWorkload,
     pub runs: Vec<Value>,
 }
 
 /// Runs the workload for each number of groups with each number of operations in flight, and tells each run. What was measured
-/// before a failure is given with it.
+/// before a failure stays in `cells`.
 pub(crate) fn sweep(
-    workload: GroupsWorkload,
-    args: &GroupsBenchArgs,
-    stop: &Stop,
-    tell: &dyn Fn(&Value),
-) -> (Cells, Result<(), BenchError>) {
-    let runs = Vec::new();
-    let mut cells = Cells { workload, runs };
-    let done = fill(&mut cells, args, stop, tell);
-    (cells, done)
-}
-
-fn fill(
     cells: &mut Cells,
     args: &GroupsBenchArgs,
     stop: &Stop,
@@ -69,9 +57,7 @@ fn fill(
             command.args(args.allow_tmpfs.then_some("--allow-tmpfs"));
             command.args(args.keep.then_some("--keep"));
             command.args(args.tls.then_some("--tls"));
-            let child = command.stdout(Stdio::piped()).spawn();
-            let child = child.map_err(BenchError::io("starting a child that measures"))?;
-            let output = stored::wait_for(child, stop)?;
+            let output = stored::run_child(command, "starting a child that measures", stop)?;
             let run = serde_json::from_str(&output);
             let run = run.map_err(|error| BenchError::Node(error.to_string()))?;
             tell(&run);
@@ -145,23 +131,13 @@ impl Cells {
             all.dedup();
             all
         };
-        let (groups, inflight) = (of("/config/groups"), of("/config/inflight"));
-        let (axis, over, by, names) = if inflight.len() > 1 {
-            let axis = Axis("operations in flight");
-            (axis, "/config/inflight", "/config/groups", groups)
+        let (groups, inflight) = ("/config/groups", "/config/inflight");
+        let (axis, over, by, unit) = if of(inflight).len() > 1 {
+            (Axis("operations in flight"), inflight, groups, "groups")
         } else {
-            (
-                Axis("groups"),
-                "/config/groups",
-                "/config/inflight",
-                inflight,
-            )
+            (Axis("groups"), groups, inflight, "in flight")
         };
-        let unit = if by == "/config/groups" {
-            "groups"
-        } else {
-            "in flight"
-        };
+        let names = of(by);
         let curve = |name: &f64, (_, at, scale): &Column| {
             let runs = self.runs.iter();
             let runs = runs.filter(|run| (number(run, by, 1.0) - name).abs() < 0.5);

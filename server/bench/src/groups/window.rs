@@ -98,7 +98,7 @@ impl Window {
         put(fields, "disk_bytes_written", &self.spent.write_bytes);
         put(fields, "max_rss_mib", &Figure(max_rss_mib()));
         put(fields, "fsync_source", &"the logs' own counters");
-        put(fields, "device_flushes", &self.spent.device().1);
+        put(fields, "device_flushes", &self.spent.device_flushes);
         let packets = |per: f64| Figure(self.packets / per);
         put(fields, "loopback_packets_per_s", &packets(self.seconds));
         self.tell_processor(fields);

@@ -157,18 +157,12 @@ impl Report {
             ),
         ];
         lines.extend((problems.first_error.iter()).map(|error| format!("First failure: {error}")));
-        lines.extend(self.servers.map(
-            |Servers {
-                 cores,
-                 written_mib_per_s,
-                 pss_mib,
-             }| {
-                format!(
-                    "Servers: {:.2} cores, {:.1} MiB/s written, {pss_mib} MiB of memory (PSS).",
-                    cores.0, written_mib_per_s.0
-                )
-            },
-        ));
+        if let Some(servers) = self.servers {
+            lines.push(format!(
+                "Servers: {:.2} cores, {:.1} MiB/s written, {} MiB of memory (PSS).",
+                servers.cores.0, servers.written_mib_per_s.0, servers.pss_mib
+            ));
+        }
         lines.join("\n")
     }
 
