@@ -70,6 +70,8 @@ const MOST_DEFERRED: usize = 16;
 type Proposal<M> = requests::Client<<M as StateMachine>::Output>;
 type Read = oneshot::Sender<Result<Index, ReadError>>;
 type ShardBox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
+/// Answers a request about one group.
+type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 /// A request to a shard that has no response and can wait for a tick.
 enum Chore {
@@ -254,12 +256,9 @@ impl<M: StateMachine> Host<M> {
         group: GroupId,
         change: ConfChange,
     ) -> Result<Membership, ChangeMembershipError> {
-        let (sender, receiver) = oneshot::channel();
-        let reply = Box::new(move |result| drop(sender.send(result)));
-        let input = ShardInput::ChangeMembership(group, change, reply);
-        let stopped = ChangeMembershipError::Stopped;
-        (self.inner.push(group, input)).map_err(|()| stopped.clone())?;
-        receiver.await.unwrap_or(Err(stopped))
+        let input = |reply| ShardInput::ChangeMembership(group, change, reply);
+        let answer = self.inner.ask(group, input).await;
+        answer.unwrap_or(Err(ChangeMembershipError::Stopped))
     }
 
     /// Asks the leader of a group to hand over to `to`, which must be a voter. Whether it does
@@ -420,6 +419,18 @@ impl<M: StateMachine> Inner<M> {
         self.places.with(group, self.shards.len(), push)
     }
 
+    /// Sends a request to the shard of a group, and waits for its reply. `None` if the shard has stopped.
+    async fn ask<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        request: impl FnOnce(Reply<T>) -> ShardInput<Proposal<M>, Read>,
+    ) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        let reply = Box::new(move |result| drop(sender.send(result)));
+        self.push(group, request(reply)).ok()?;
+        receiver.await.ok()
+    }
+
     /// Puts an input into the mailbox of each shard.
     fn broadcast(&self, input: impl Fn() -> ShardInput<Proposal<M>, Read>) {
         for shard in &self.shards {
@@ -501,22 +512,15 @@ impl<M: StateMachine> Inner<M> {
             }
         }
         if !effects.events.is_empty() {
-            let count = |is: fn(&GroupEvent) -> bool| {
-                let these = effects.events.iter().filter(|event| is(event));
-                these.count() as u64
-            };
-            let leads = |event: &GroupEvent| {
-                matches!(
-                    event,
-                    GroupEvent::LeaderUpdated {
-                        leader: Some(_),
-                        ..
+            for event in &effects.events {
+                match event {
+                    GroupEvent::LeaderUpdated { leader, .. } if leader.is_some() => {
+                        self.metrics.leader_changes.inc();
                     }
-                )
-            };
-            let halted = |event: &GroupEvent| matches!(event, GroupEvent::Halted { .. });
-            self.metrics.leader_changes.inc_by(count(leads));
-            self.metrics.halted.inc_by(count(halted));
+                    GroupEvent::Halted { .. } => drop(self.metrics.halted.inc()),
+                    _ => {}
+                }
+            }
             self.leading.follow(&effects.events, self.config.node);
             self.parts.events.on_events(effects.events);
         }

@@ -3,8 +3,6 @@
 use std::io;
 use std::sync::Arc;
 
-use tokio::sync::oneshot;
-
 use super::{Host, Inner};
 use crate::error::{BootstrapError, ExportError, ImportError};
 use crate::raft::effects::Snapshot;
@@ -104,13 +102,10 @@ impl<M: StateMachine> Inner<M> {
             let what = "an earlier import has left it, and the next start of this node deletes it";
             return Err(SnapshotError::Damaged { group, index, what }.into());
         }
-        let (sender, receiver) = oneshot::channel();
-        let reply = Box::new(move |result| drop(sender.send(result)));
-        let pushed = self.push(group, ShardInput::Import(group, snapshot, reply));
-        pushed.map_err(|()| BootstrapError::Stopped)?;
+        let asked = self.ask(group, |reply| ShardInput::Import(group, snapshot, reply));
         // Without an answer the host is stopping. The group may have begun with the file, and the next start deletes the
         // file if it has not.
-        let started = receiver.await.map_err(|_| BootstrapError::Stopped)?;
+        let started = asked.await.ok_or(BootstrapError::Stopped)?;
         // Where the group is in the way, or was, the file is of no use; else it is the group's beginning.
         if started.is_err() && self.lacks(group).await {
             let removed = tokio::task::spawn_blocking(move || store.remove(group, index));
@@ -123,11 +118,9 @@ impl<M: StateMachine> Inner<M> {
 
     /// Whether the group is not here, for certain.
     async fn lacks(&self, group: GroupId) -> bool {
-        let (sender, receiver) = oneshot::channel();
-        let reply = Box::new(move |status| drop(sender.send(status)));
         let moves = self.places.moves();
-        let asked = self.push(group, ShardInput::Status(vec![group], reply));
-        let is_gone = asked.is_ok() && receiver.await.is_ok_and(|status| status.is_empty());
+        let asked = self.ask(group, |reply| ShardInput::Status(vec![group], reply));
+        let is_gone = asked.await.is_some_and(|status| status.is_empty());
         is_gone && moves == self.places.moves()
     }
 }

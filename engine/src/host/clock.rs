@@ -110,7 +110,7 @@ impl<M: StateMachine> Inner<M> {
     }
 
     fn push_own(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) {
-        if self.push_request(group, input).is_err() {
+        if self.push_request(group, input, ReadError::Stopped).is_err() {
             tracing::debug!(%group, "a busy node takes no command of its state machine");
         }
     }

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use super::patience::after;
-use super::{Host, Inner, Proposal, Read};
+use super::{Host, Inner, Proposal, Read, Reply};
 use crate::error::{BootstrapError, JoinError, LeaveError, RecoverError};
 use crate::raft::membership::Membership;
 use crate::raft::recovery::Seen;
@@ -27,10 +27,6 @@ impl<'a, M: StateMachine> Waiting<'a, M> {
         *inner.waiting.lock().entry(group).or_default() += 1;
         Self { inner, group }
     }
-
-    fn push(&self, input: ShardInput<Proposal<M>, Read>) -> Result<(), ()> {
-        self.inner.push(self.group, input)
-    }
 }
 
 impl<M: StateMachine> Drop for Waiting<'_, M> {
@@ -42,14 +38,12 @@ impl<M: StateMachine> Drop for Waiting<'_, M> {
             return;
         }
         waiting.remove(&self.group);
-        if self.push(ShardInput::GiveUp(self.group)).is_err() {
+        let input = ShardInput::GiveUp(self.group);
+        if self.inner.push(self.group, input).is_err() {
             tracing::debug!(group = %self.group, "a request ended while stopping");
         }
     }
 }
-
-/// Answers a request about one group.
-type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 impl<M: StateMachine> Host<M> {
     /// Starts a new group here. Every member's node gets the same call. Returns when this node would remember it after a crash.
@@ -95,12 +89,10 @@ impl<M: StateMachine> Host<M> {
     /// # Errors
     /// See [`JoinError`]. As long as nobody is reached there is no answer: bound the time.
     pub async fn join(&self, group: GroupId, membership: Membership) -> Result<(), JoinError> {
-        let (sender, receiver) = oneshot::channel();
-        let waiting = Waiting::new(&self.inner, group);
-        let reply = Box::new(move |result| drop(sender.send(result)));
-        let input = ShardInput::Join(group, membership, reply);
-        waiting.push(input).map_err(|()| JoinError::Stopped)?;
-        receiver.await.unwrap_or(Err(JoinError::Stopped))
+        let _waiting = Waiting::new(&self.inner, group);
+        let input = |reply| ShardInput::Join(group, membership, reply);
+        let answer = self.inner.ask(group, input).await;
+        answer.unwrap_or(Err(JoinError::Stopped))
     }
 
     /// The same for many groups at once, which share their syncs of the log. Waits for at most `patience`, so that one group
@@ -154,12 +146,10 @@ impl<M: StateMachine> Host<M> {
     /// # Errors
     /// See [`LeaveError`]. Without a quorum there is no answer: bound the time.
     pub async fn leave(&self, group: GroupId) -> Result<(), LeaveError> {
-        let (sender, receiver) = oneshot::channel();
-        let waiting = Waiting::new(&self.inner, group);
-        let reply = Box::new(move |result| drop(sender.send(result)));
-        let input = ShardInput::Leave(group, reply);
-        waiting.push(input).map_err(|()| LeaveError::Stopped)?;
-        receiver.await.unwrap_or(Err(LeaveError::Stopped))
+        let _waiting = Waiting::new(&self.inner, group);
+        let input = |reply| ShardInput::Leave(group, reply);
+        let answer = self.inner.ask(group, input).await;
+        answer.unwrap_or(Err(LeaveError::Stopped))
     }
 
     /// Makes this node the leader of what is left of a group that has lost its quorum for good, and removes
@@ -176,10 +166,8 @@ impl<M: StateMachine> Host<M> {
         survivors: BTreeSet<NodeId>,
         seen: Seen,
     ) -> Result<(), RecoverError> {
-        let (sender, receiver) = oneshot::channel();
-        let reply = Box::new(move |result| drop(sender.send(result)));
-        let input = ShardInput::Recover(group, survivors, seen, reply);
-        (self.inner.push(group, input)).map_err(|()| RecoverError::Stopped)?;
-        receiver.await.unwrap_or(Err(RecoverError::Stopped))
+        let input = |reply| ShardInput::Recover(group, survivors, seen, reply);
+        let answer = self.inner.ask(group, input).await;
+        answer.unwrap_or(Err(RecoverError::Stopped))
     }
 }

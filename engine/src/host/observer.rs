@@ -3,7 +3,7 @@
 use std::sync::{Weak, mpsc};
 use std::time::Duration;
 
-use super::Inner;
+use super::{Inner, Proposal, Read};
 use crate::mailbox::{Lane, Weight};
 use crate::raft::message::Envelope;
 use crate::shard::ShardInput;
@@ -22,6 +22,16 @@ const MOST_RUN_MESSAGES: usize = 32;
 /// What log and transport tell goes to the shards' mailboxes. Weak, so that they do not keep a host
 /// alive that they belong to.
 pub(super) struct Observer<M: StateMachine>(pub Weak<Inner<M>>);
+
+impl<M: StateMachine> Observer<M> {
+    fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>, what: &str) {
+        if let Some(inner) = self.0.upgrade()
+            && inner.push(group, input).is_err()
+        {
+            tracing::debug!(%group, "{what} while stopping");
+        }
+    }
+}
 
 impl<M: StateMachine> LogObserver for Observer<M> {
     fn on_durable(&self, shard: u32, ticket: u64) {
@@ -47,23 +57,13 @@ impl<M: StateMachine> LogObserver for Observer<M> {
     }
 
     fn on_reclaimed(&self, group: GroupId, index: Index) {
-        if let Some(inner) = self.0.upgrade()
-            && inner
-                .push(group, ShardInput::Reclaimed(group, index))
-                .is_err()
-        {
-            tracing::debug!(%group, "space reclaimed while stopping");
-        }
+        let input = ShardInput::Reclaimed(group, index);
+        self.push(group, input, "space reclaimed");
     }
 
     fn on_unreadable(&self, group: GroupId, index: Index) {
-        if let Some(inner) = self.0.upgrade()
-            && inner
-                .push(group, ShardInput::Unreadable(group, index))
-                .is_err()
-        {
-            tracing::debug!(%group, "entries found unreadable while stopping");
-        }
+        let input = ShardInput::Unreadable(group, index);
+        self.push(group, input, "entries found unreadable");
     }
 }
 
@@ -131,12 +131,8 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
     }
 
     fn on_snapshot_sending(&self, snapshot: Travelling, sending: SnapshotSending) {
-        if let Some(inner) = self.0.upgrade() {
-            let input = ShardInput::SnapshotSending(snapshot, sending);
-            if inner.push(snapshot.group, input).is_err() {
-                tracing::debug!(group = %snapshot.group, "a snapshot sent while stopping");
-            }
-        }
+        let input = ShardInput::SnapshotSending(snapshot, sending);
+        self.push(snapshot.group, input, "a snapshot sent");
     }
 
     /// Only members and the replica's leader may. Else: 1. a stranger stores a file under the index and term of a true
@@ -159,12 +155,8 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
     }
 
     fn on_snapshot_received(&self, envelope: Envelope) {
-        if let Some(inner) = self.0.upgrade() {
-            let group = envelope.group;
-            if (inner.push(group, ShardInput::SnapshotReceived(envelope))).is_err() {
-                tracing::debug!(%group, "a snapshot received while stopping");
-            }
-        }
+        let (group, input) = (envelope.group, ShardInput::SnapshotReceived(envelope));
+        self.push(group, input, "a snapshot received");
     }
 
     fn on_peer_down(&self, node: NodeId) {

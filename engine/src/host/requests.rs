@@ -132,7 +132,7 @@ impl<M: StateMachine> Host<M> {
                 timeline,
             },
         );
-        inner.push_request(group, input)?;
+        inner.push_request(group, input, ProposeError::Stopped)?;
         inner.metrics.proposals.inc();
         Ok(Pending::new(receiver, ProposeError::Stopped, Some(charge)))
     }
@@ -142,12 +142,10 @@ impl<M: StateMachine> Host<M> {
     /// index. A view that has not is of a replica that was removed meanwhile, and lacks data.
     pub fn read_index(&self, group: GroupId) -> Pending<Index, ReadError> {
         let (sender, receiver) = oneshot::channel();
-        let pushed = self
-            .inner
-            .push_request(group, ShardInput::Read(group, sender));
-        match pushed {
+        let input = ShardInput::Read(group, sender);
+        match self.inner.push_request(group, input, ReadError::Stopped) {
             Ok(()) => Pending::new(receiver, ReadError::Stopped, None),
-            Err(error) => Pending::refused(error.into()),
+            Err(error) => Pending::refused(error),
         }
     }
 }
@@ -173,12 +171,13 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Puts a request into the mailbox of its shard.
-    pub(super) fn push_request(
+    /// Puts a request into the mailbox of its shard. Fails with `stopped` if the mailbox is closed.
+    pub(super) fn push_request<E: From<Refusal>>(
         &self,
         group: GroupId,
         input: ShardInput<Proposal<M>, Read>,
-    ) -> Result<(), NotTaken> {
+        stopped: E,
+    ) -> Result<(), E> {
         let limit = Weight {
             count: self.config.inbox_requests,
             bytes: self.config.queue_bytes, // the node's budget does not count those whose clients have gone
@@ -196,34 +195,10 @@ impl<M: StateMachine> Inner<M> {
         let pushed = self.places.with(group, self.shards.len(), push);
         pushed.map_err(|is_closed| {
             if is_closed {
-                NotTaken::Stopped
+                stopped
             } else {
-                NotTaken::Busy
+                Refusal::Busy.into()
             }
         })
-    }
-}
-
-/// Why a mailbox did not take a request.
-pub(super) enum NotTaken {
-    Busy,
-    Stopped,
-}
-
-impl From<NotTaken> for ProposeError {
-    fn from(why: NotTaken) -> Self {
-        match why {
-            NotTaken::Busy => Refusal::Busy.into(),
-            NotTaken::Stopped => Self::Stopped,
-        }
-    }
-}
-
-impl From<NotTaken> for ReadError {
-    fn from(why: NotTaken) -> Self {
-        match why {
-            NotTaken::Busy => Refusal::Busy.into(),
-            NotTaken::Stopped => Self::Stopped,
-        }
     }
 }

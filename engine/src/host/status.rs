@@ -2,12 +2,10 @@
 
 use tokio::sync::oneshot;
 
-use super::{Host, Proposal, Read};
+use super::{Host, Proposal, Read, Reply};
 use crate::shard::{GroupStatus, GroupSummary, ShardInput};
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
-
-type Reply<T> = Box<dyn FnOnce(Vec<T>) + Send>;
 
 impl<M: StateMachine> Host<M> {
     /// The state of these groups, or of all if none is named, by id.
@@ -36,7 +34,7 @@ impl<M: StateMachine> Host<M> {
     /// Asks the shards, and again if a group has moved between them meanwhile.
     async fn gather<T: Send + 'static>(
         &self,
-        question: impl Fn(usize, Reply<T>) -> Option<ShardInput<Proposal<M>, Read>>,
+        question: impl Fn(usize, Reply<Vec<T>>) -> Option<ShardInput<Proposal<M>, Read>>,
     ) -> Vec<T> {
         loop {
             let moves = self.inner.places.moves();
