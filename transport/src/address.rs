@@ -54,13 +54,16 @@ impl Addresses {
         self.next = new.or_else(same).unwrap_or(0);
         self.named = addresses;
         if let Some(introduced) = self.introduced.take() {
-            self.prefer(introduced);
+            self.introduce(introduced);
         }
     }
 
     /// The peer introduces itself.
     pub fn introduce(&mut self, address: PeerAddress) {
-        self.prefer(address);
+        // An address that a group names is not kept a second time.
+        let place = self.named.iter().position(|named| *named == address);
+        self.next = place.unwrap_or(self.next);
+        self.introduced = place.is_none().then_some(address);
     }
 
     /// Nobody answered there, or another node.
@@ -74,14 +77,7 @@ impl Addresses {
 
     /// The peer answered there: what was introduced meanwhile is forgotten.
     pub fn on_success(&mut self, address: &PeerAddress) {
-        self.prefer(address.clone());
-    }
-
-    /// An address that a group names is not kept a second time.
-    fn prefer(&mut self, address: PeerAddress) {
-        let place = self.named.iter().position(|named| *named == address);
-        self.next = place.unwrap_or(self.next);
-        self.introduced = place.is_none().then_some(address);
+        self.introduce(address.clone());
     }
 }
 

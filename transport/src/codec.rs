@@ -118,27 +118,22 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
             commit,
             blocks: sent,
         } => {
-            meta.put_u8(APPEND);
-            put_numbers(meta, &[prev_index.0, prev_term.0, commit.0]);
+            put_kind(meta, APPEND, &[prev_index.0, prev_term.0, commit.0]);
             put_blocks(meta, sent, blocks);
         }
         Message::AppendEntriesResponse(response) => put_append_response(meta, *response),
         Message::Heartbeat { commit, read_round } => {
-            meta.put_u8(HEARTBEAT);
-            put_numbers(meta, &[commit.0, *read_round]);
+            put_kind(meta, HEARTBEAT, &[commit.0, *read_round]);
         }
         Message::Rest { commit, ticks } => {
-            meta.put_u8(REST);
-            put_numbers(meta, &[commit.0]);
+            put_kind(meta, REST, &[commit.0]);
             meta.put_u32_le(*ticks);
         }
         Message::HeartbeatResponse { read_round } => {
-            meta.put_u8(HEARTBEAT_RESPONSE);
-            put_numbers(meta, &[*read_round]);
+            put_kind(meta, HEARTBEAT_RESPONSE, &[*read_round]);
         }
         Message::InstallSnapshot { snapshot } => {
-            meta.put_u8(INSTALL_SNAPSHOT);
-            put_numbers(meta, &[snapshot.index.0, snapshot.term.0]);
+            put_kind(meta, INSTALL_SNAPSHOT, &[snapshot.index.0, snapshot.term.0]);
             put_bytes(meta, &snapshot.membership.encode());
         }
         Message::TimeoutNow => meta.put_u8(TIMEOUT_NOW),
@@ -148,8 +143,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
             meta.put_u32_le(to.get());
         }
         Message::ProposeConfChange { request, change } => {
-            meta.put_u8(PROPOSE_CONF_CHANGE);
-            put_numbers(meta, &[*request]);
+            put_kind(meta, PROPOSE_CONF_CHANGE, &[*request]);
             put_bytes(meta, &change.encode());
         }
         Message::Propose {
@@ -161,14 +155,10 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
             count,
             outcome,
         } => {
-            meta.put_u8(PROPOSE_RESPONSE);
-            put_numbers(meta, &[*first_request, u64::from(*count)]);
+            put_kind(meta, PROPOSE_RESPONSE, &[*first_request, u64::from(*count)]);
             put_numbers(meta, &[outcome.unwrap_or_default().0]);
         }
-        Message::ReadIndex { request } => {
-            meta.put_u8(READ_INDEX);
-            put_numbers(meta, &[*request]);
-        }
+        Message::ReadIndex { request } => put_kind(meta, READ_INDEX, &[*request]),
         Message::ReadIndexResponse { request, index } => {
             meta.put_u8(READ_INDEX_RESPONSE);
             meta.put_u8(u8::from(index.is_some()));
@@ -185,20 +175,17 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
 }
 
 fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
-    let mut put = |kind, numbers: &[u64]| {
-        meta.put_u8(kind);
-        put_numbers(meta, numbers);
-    };
     match response {
-        AppendResponse::Accepted { last } => put(APPEND_ACCEPTED, &[last.0]),
-        AppendResponse::NoRoom { last } => put(APPEND_NO_ROOM, &[last.0]),
-        AppendResponse::StateMissing { from } => put(APPEND_STATE_MISSING, &[from.0]),
+        AppendResponse::Accepted { last } => put_kind(meta, APPEND_ACCEPTED, &[last.0]),
+        AppendResponse::NoRoom { last } => put_kind(meta, APPEND_NO_ROOM, &[last.0]),
+        AppendResponse::StateMissing { from } => put_kind(meta, APPEND_STATE_MISSING, &[from.0]),
         AppendResponse::Rejected {
             prev,
             hint_index,
             hint_term,
             last,
-        } => put(
+        } => put_kind(
+            meta,
             APPEND_REJECTED,
             &[prev.0, hint_index.0, hint_term.0, last.0],
         ),
@@ -345,12 +332,10 @@ pub fn weight(message: &Message) -> usize {
 }
 
 fn put_propose(meta: &mut BytesMut, first_request: u64, payloads: &[Bytes]) {
-    meta.put_u8(PROPOSE);
-    put_numbers(meta, &[first_request]);
+    put_kind(meta, PROPOSE, &[first_request]);
     meta.put_u32_le(length(payloads.len()));
     for payload in payloads {
-        meta.put_u32_le(length(payload.len()));
-        meta.put_slice(payload);
+        put_bytes(meta, payload);
     }
 }
 
@@ -398,8 +383,7 @@ fn reason(place: Term) -> Refusal {
 
 /// The incarnation, then the one who joins as a membership of its own.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
-    meta.put_u8(JOIN);
-    put_numbers(meta, &[request.incarnation]);
+    put_kind(meta, JOIN, &[request.incarnation]);
     let alone = [(request.node, request.member.clone())];
     put_bytes(meta, &Membership::new(alone.into()).encode());
 }
@@ -418,8 +402,7 @@ fn join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
 }
 
 fn put_membership(meta: &mut BytesMut, kind: u8, at: Index, membership: &Membership) {
-    meta.put_u8(kind);
-    put_numbers(meta, &[at.0]);
+    put_kind(meta, kind, &[at.0]);
     put_bytes(meta, &membership.encode());
 }
 
@@ -448,6 +431,11 @@ fn refusal(meta: &mut Bytes) -> Result<JoinRefusal, Error> {
 fn membership(meta: &mut Bytes) -> Result<Membership, Error> {
     let membership = Membership::decode(&take_bytes(meta)?);
     membership.map_err(|_| Error::Malformed("membership"))
+}
+
+fn put_kind(meta: &mut BytesMut, kind: u8, numbers: &[u64]) {
+    meta.put_u8(kind);
+    put_numbers(meta, numbers);
 }
 
 fn put_flag(meta: &mut BytesMut, kind: u8, flag: bool) {

@@ -55,11 +55,9 @@ pub struct FrameFull;
 #[derive(Debug, Default)]
 pub struct FrameBuilder {
     heartbeats: BytesMut,
-    heartbeat_count: u32,
     responses: BytesMut,
-    response_count: u32,
     messages: BytesMut,
-    message_count: u32,
+    message_count: usize,
     blocks: Vec<Bytes>,
     block_bytes: usize,
 }
@@ -73,32 +71,20 @@ impl FrameBuilder {
     /// # Errors
     /// The frame is as it was.
     pub fn push(&mut self, item: &Item) -> Result<(), FrameFull> {
-        let (lists, messages) = (self.lists(), self.messages.len());
+        let (heartbeats, responses) = (self.heartbeats.len(), self.responses.len());
+        let (messages, message_count) = (self.messages.len(), self.message_count);
         let (blocks, block_bytes) = (self.blocks.len(), self.block_bytes);
         self.put(item);
         if self.meta_bytes() <= MAX_META_BYTES && self.block_bytes <= MAX_BLOCKS_BYTES {
             return Ok(());
         }
-        (
-            self.heartbeat_count,
-            self.response_count,
-            self.message_count,
-        ) = lists;
-        self.heartbeats.truncate(lists.0 as usize * HEARTBEAT_BYTES);
-        self.responses.truncate(lists.1 as usize * RESPONSE_BYTES);
+        self.heartbeats.truncate(heartbeats);
+        self.responses.truncate(responses);
+        self.message_count = message_count;
         self.messages.truncate(messages);
         self.blocks.truncate(blocks);
         self.block_bytes = block_bytes;
         Err(FrameFull)
-    }
-
-    /// How many of each list.
-    fn lists(&self) -> (u32, u32, u32) {
-        (
-            self.heartbeat_count,
-            self.response_count,
-            self.message_count,
-        )
     }
 
     #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
@@ -109,14 +95,12 @@ impl FrameBuilder {
                 for number in [item.term.0, commit.0, read_round] {
                     self.heartbeats.put_u64_le(number);
                 }
-                self.heartbeat_count += 1;
             }
             Message::HeartbeatResponse { read_round } => {
                 self.responses.put_u32_le(item.group.0);
                 for number in [item.term.0, read_round] {
                     self.responses.put_u64_le(number);
                 }
-                self.response_count += 1;
             }
             _ => {
                 let before = self.blocks.len();
@@ -130,7 +114,7 @@ impl FrameBuilder {
 
     /// Whether there is nothing in it.
     pub fn is_empty(&self) -> bool {
-        self.lists() == (0, 0, 0)
+        self.meta_bytes() == COUNTS_BYTES
     }
 
     fn meta_bytes(&self) -> usize {
@@ -151,11 +135,11 @@ impl FrameBuilder {
         frame.put_u32_le(0);
         frame.put_u32_le(VERSION);
         for (count, list) in [
-            (self.heartbeat_count, self.heartbeats),
-            (self.response_count, self.responses),
+            (self.heartbeats.len() / HEARTBEAT_BYTES, self.heartbeats),
+            (self.responses.len() / RESPONSE_BYTES, self.responses),
             (self.message_count, self.messages),
         ] {
-            frame.put_u32_le(count);
+            frame.put_u32_le(u32::try_from(count).expect("bounded by MAX_META_BYTES"));
             frame.put_slice(&list);
         }
         let crc = checksum(&frame[0..8], &frame[HEADER_BYTES..]);
@@ -200,33 +184,22 @@ pub fn decode_body(header: Header, mut body: Bytes) -> Result<Vec<Item>, Error> 
     }
     let mut items = Vec::new();
     for _ in 0..codec::counted(&mut meta, HEARTBEAT_BYTES)? {
-        let (group, term) = (
-            GroupId(codec::u32(&mut meta)?),
-            Term(codec::u64(&mut meta)?),
-        );
-        let commit = Index(codec::u64(&mut meta)?);
-        let message = Message::Heartbeat {
-            commit,
-            read_round: codec::u64(&mut meta)?,
-        };
         items.push(Item {
-            group,
-            term,
-            message,
+            group: GroupId(codec::u32(&mut meta)?),
+            term: Term(codec::u64(&mut meta)?),
+            message: Message::Heartbeat {
+                commit: Index(codec::u64(&mut meta)?),
+                read_round: codec::u64(&mut meta)?,
+            },
         });
     }
     for _ in 0..codec::counted(&mut meta, RESPONSE_BYTES)? {
-        let (group, term) = (
-            GroupId(codec::u32(&mut meta)?),
-            Term(codec::u64(&mut meta)?),
-        );
-        let message = Message::HeartbeatResponse {
-            read_round: codec::u64(&mut meta)?,
-        };
         items.push(Item {
-            group,
-            term,
-            message,
+            group: GroupId(codec::u32(&mut meta)?),
+            term: Term(codec::u64(&mut meta)?),
+            message: Message::HeartbeatResponse {
+                read_round: codec::u64(&mut meta)?,
+            },
         });
     }
     for _ in 0..codec::counted(&mut meta, 13)? {

@@ -47,13 +47,13 @@ pub async fn introduce_forever(link: &Link) {
         link.disconnected().await;
         let mut backoff = config.backoff();
         // By itself the lower id dials again soon.
-        let mut news = wait(link, tokio::time::sleep(config.introduce_after)).await;
-        while news == News::None {
+        let mut is_connected = wait(link, tokio::time::sleep(config.introduce_after)).await;
+        while !is_connected {
             let Some(address) = link.next_address() else {
                 return;
             };
             introduce_once(link, &address).await;
-            news = wait(link, backoff.pause()).await;
+            is_connected = wait(link, backoff.pause()).await;
         }
     }
 }
@@ -71,18 +71,12 @@ async fn introduce_once(link: &Link, address: &PeerAddress) {
     }
 }
 
-/// Whether the connection came while something else was waited for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum News {
-    None,
-    Connected,
-}
-
-async fn wait(link: &Link, pause: impl Future<Output = ()>) -> News {
+/// Returns whether the link is connected.
+async fn wait(link: &Link, pause: impl Future<Output = ()>) -> bool {
     tokio::select! {
         biased;
-        () = link.connected() => News::Connected,
-        () = pause => News::None,
+        () = link.connected() => true,
+        () = pause => false,
     }
 }
 

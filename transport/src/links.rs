@@ -93,12 +93,6 @@ impl Links {
         unsent
     }
 
-    fn new_link(&self, node: NodeId) -> Link {
-        let mut link = Link::new(node, Arc::clone(&self.common));
-        link.traffic = Arc::clone(&self.traffic);
-        link
-    }
-
     /// The groups of this node name a peer at these addresses.
     pub fn name(self: &Arc<Self>, node: NodeId, addresses: Vec<PeerAddress>) {
         if node != self.common.config.node {
@@ -144,7 +138,11 @@ impl Links {
     }
 
     fn known_or_new(&self, links: &mut BTreeMap<NodeId, Arc<Link>>, node: NodeId) -> Arc<Link> {
-        let new = || Arc::new(self.new_link(node));
+        let new = || {
+            let mut link = Link::new(node, Arc::clone(&self.common));
+            link.traffic = Arc::clone(&self.traffic);
+            Arc::new(link)
+        };
         Arc::clone(links.entry(node).or_insert_with(new))
     }
 
@@ -233,10 +231,7 @@ impl Links {
 async fn dial_forever(link: &Link) {
     let common = &link.common;
     let mut backoff = common.config.backoff();
-    loop {
-        let Some(address) = link.next_address() else {
-            return;
-        };
+    while let Some(address) = link.next_address() {
         match handshake::connect_for_messages(common, link.node, &address).await {
             Ok(connection) => {
                 backoff.reset();

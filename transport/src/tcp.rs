@@ -426,30 +426,17 @@ impl Shared {
             peer,
             purpose,
         } = accepted;
-        let connection = (stream, peer);
+        let sender = (node, peer.incarnation);
         match purpose {
-            Purpose::Messages(Some(address)) => {
-                let reached = Reached::Told(address);
-                self.links.serve(node, reached, connection).await?;
+            Purpose::Messages(told) => {
+                let (host, port) = (from.ip().to_canonical().to_string(), from.port());
+                let end = Reached::Unknown(PeerAddress { host, port });
+                let reached = told.map_or(end, Reached::Told);
+                self.links.serve(node, reached, (stream, peer)).await?;
             }
-            Purpose::Messages(None) => {
-                let reached = Reached::Unknown(PeerAddress {
-                    host: from.ip().to_canonical().to_string(),
-                    port: from.port(),
-                });
-                self.links.serve(node, reached, connection).await?;
-            }
-            Purpose::Snapshots => {
-                let (stream, peer) = connection;
-                let sender = (node, peer.incarnation);
-                self.snapshots.receive(stream, sender).await;
-            }
+            Purpose::Snapshots => self.snapshots.receive(stream, sender).await,
             Purpose::Inquiry => {
-                let (stream, peer) = connection;
-                let served = self
-                    .inquiries
-                    .serve(&self.common, (node, peer.incarnation), stream);
-                if let Some(stream) = served.await? {
+                if let Some(stream) = self.inquiries.serve(&self.common, sender, stream).await? {
                     self.tunnels
                         .serve(&self.common, (node, from), stream)
                         .await?;

@@ -36,7 +36,7 @@ pub struct SendingSnapshot {
     travelling: Travelling,
     offer: Bytes,
     file: Arc<dyn SnapshotFile>,
-    limits: Limits,
+    limits: SnapshotLimits,
     link: Link,
     /// Bytes that the receiver has.
     acked: u64,
@@ -53,15 +53,6 @@ pub struct SendingSnapshot {
     started: bool,
     ended: bool,
     events: Vec<SnapshotSending>,
-}
-
-/// What of the configuration counts here.
-#[derive(Clone, Copy)]
-struct Limits {
-    chunk_bytes: usize,
-    window_bytes: u64,
-    stall_timeout: Duration,
-    finish_timeout: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,16 +130,14 @@ impl SendingSnapshot {
         if offer.len() > wire::HEADER_BYTES + MAX_OFFER_BYTES {
             return Err(Error::Malformed("a membership beyond the limits"));
         }
-        let chunk_bytes = limits.chunk_bytes.clamp(1, MAX_CHUNK_BYTES);
         Ok(Self {
             travelling,
             offer,
             file: file.into(),
-            limits: Limits {
-                chunk_bytes,
-                window_bytes: chunk_bytes as u64 * limits.window_chunks.max(1) as u64,
-                stall_timeout: limits.stall_timeout,
-                finish_timeout: limits.finish_timeout,
+            limits: SnapshotLimits {
+                chunk_bytes: limits.chunk_bytes.clamp(1, MAX_CHUNK_BYTES),
+                window_chunks: limits.window_chunks.max(1),
+                ..*limits
             },
             link: Link::Down,
             acked: 0,
@@ -187,8 +176,9 @@ impl SendingSnapshot {
             return None;
         };
         let left = self.file.bytes() - next;
-        let window = self.limits.window_bytes - (next - self.acked);
-        let bytes = left.min(self.limits.chunk_bytes as u64);
+        let chunk_bytes = self.limits.chunk_bytes as u64;
+        let window = chunk_bytes * self.limits.window_chunks as u64 - (next - self.acked);
+        let bytes = left.min(chunk_bytes);
         if self.ended || bytes == 0 || bytes > window {
             return None;
         }

@@ -13,7 +13,8 @@ pub struct Line<T> {
     /// How many may wait for one peer.
     most: usize,
     waiting: BTreeMap<NodeId, VecDeque<T>>,
-    running: BTreeMap<NodeId, usize>,
+    /// The peer of each running job.
+    running: Vec<NodeId>,
     /// Who had the last turn.
     last: Option<NodeId>,
 }
@@ -24,7 +25,7 @@ impl<T> Line<T> {
             places,
             most,
             waiting: BTreeMap::new(),
-            running: BTreeMap::new(),
+            running: Vec::new(),
             last: None,
         }
     }
@@ -41,12 +42,11 @@ impl<T> Line<T> {
 
     /// The next one, if there is a place for it: [`Line::end`] gives that back.
     pub fn next(&mut self) -> Option<T> {
-        let running: usize = self.running.values().sum();
-        if running >= self.places {
+        if self.running.len() >= self.places {
             return None;
         }
         let share = (self.places - 1).max(1); // one place is left for the others
-        let count = |to: &NodeId| self.running.get(to).copied().unwrap_or_default();
+        let count = |to: &NodeId| self.running.iter().filter(|peer| *peer == to).count();
         let may_go = |to: &&NodeId| count(to) < share;
         let peers = || self.waiting.keys().filter(may_go).copied();
         let next = peers().find(|&to| Some(to) > self.last);
@@ -56,18 +56,15 @@ impl<T> Line<T> {
         if waiting.is_empty() {
             self.waiting.remove(&to);
         }
-        *self.running.entry(to).or_default() += 1;
+        self.running.push(to);
         self.last = Some(to);
         job
     }
 
     /// One that ran to this peer has ended.
     pub fn end(&mut self, to: NodeId) {
-        if let Some(running) = self.running.get_mut(&to) {
-            *running -= 1;
-            if *running == 0 {
-                self.running.remove(&to);
-            }
+        if let Some(at) = self.running.iter().position(|peer| *peer == to) {
+            self.running.swap_remove(at);
         }
     }
 

@@ -55,17 +55,6 @@ struct Connection<'a> {
     end: ConnectionState,
 }
 
-impl<'a> Connection<'a> {
-    fn new(transfer: &'a Transfer, address: &'a PeerAddress) -> Self {
-        transfer.tell_connection(address, ConnectionState::Established);
-        Self {
-            transfer,
-            address,
-            end: ConnectionState::Broken,
-        }
-    }
-}
-
 impl Drop for Connection<'_> {
     fn drop(&mut self) {
         self.transfer.tell_connection(self.address, self.end);
@@ -146,7 +135,7 @@ impl Transfer {
             let Some(address) = addresses.iter().cycle().nth(failures) else {
                 return self.sender.lock().abort();
             };
-            match self.connect(address).await {
+            match handshake::connect_for_snapshot(&self.shared.common, self.node(), address).await {
                 Err(error) => {
                     failures = (failures + 1) % addresses.len();
                     self.on_failure(address, &error);
@@ -169,14 +158,15 @@ impl Transfer {
         }
     }
 
-    async fn connect(&self, address: &PeerAddress) -> Result<Stream, Error> {
-        handshake::connect_for_snapshot(&self.shared.common, self.node(), address).await
-    }
-
     /// Until the transfer ends, or the connection does: an error.
     async fn use_connection(&self, stream: Stream, address: &PeerAddress) -> Result<(), Error> {
         *self.contact.lock() = Contact::Made;
-        let mut connection = Connection::new(self, address);
+        self.tell_connection(address, ConnectionState::Established);
+        let mut connection = Connection {
+            transfer: self,
+            address,
+            end: ConnectionState::Broken,
+        };
         let Stream {
             reader,
             mut writer,

@@ -236,11 +236,6 @@ impl Sends {
         given_up.is_some_and(|given_up| job.queued < given_up)
     }
 
-    /// A peer was given up because it could not be reached.
-    pub fn on_unreachable(&self, node: NodeId) {
-        self.unreachable.lock().insert(node, self.shared.now());
-    }
-
     /// Aborts all.
     pub fn shut_down(&self) {
         let mut open = self.open.lock();
@@ -268,6 +263,7 @@ impl Drop for Place {
 impl Ticket {
     /// The peer cannot be reached: others that wait for it need not try.
     pub fn on_unreachable(&self) {
-        self.sends.on_unreachable(self.report.travelling.to);
+        let (sends, to) = (&self.sends, self.report.travelling.to);
+        sends.unreachable.lock().insert(to, sends.shared.now());
     }
 }
