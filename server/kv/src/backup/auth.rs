@@ -30,18 +30,11 @@ pub(super) fn save(
     settings: &BTreeMap<Vec<u8>, Vec<u8>>,
     file: &mut Buckets<'_>,
 ) -> io::Result<()> {
-    let rows = settings.iter().filter_map(|(key, value)| {
-        let row = match Setting::decode(key, value)? {
-            Setting::Auth(row) => row,
-            Setting::Lease { .. }
-            | Setting::Name(_)
-            | Setting::Corrupt(_)
-            | Setting::Options(_) => return None,
-        };
-        Some(row)
-    });
     let (mut state, mut users, mut roles) = (None, Vec::new(), Vec::new());
-    for row in rows {
+    for (key, value) in settings {
+        let Some(Setting::Auth(row)) = Setting::decode(key, value) else {
+            continue;
+        };
         match row {
             AuthRow::Rules { revision, key } => state = Some((revision, key.is_some())),
             AuthRow::User { account, .. } => users.push(account),

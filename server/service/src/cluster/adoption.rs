@@ -76,18 +76,14 @@ impl Agent {
             own.directory_id == new.directory_id && own.generation < new.generation
         };
         if self.records().cluster().is_none_or(is_recovery) {
-            self.store(&records).await?;
+            let saved = Arc::clone(self.records()).save(Some(records.clone())).await;
+            saved.map_err(|error| {
+                Status::unavailable(format!("the enrolment cannot be stored: {error}"))
+            })?;
             tracing::info!(target: "audit", generation = new.generation, "this node is enrolled in a directory");
         }
         self.absorb(records);
         Ok(())
-    }
-
-    async fn store(&self, records: &Records) -> Result<(), Status> {
-        let saved = Arc::clone(self.records()).save(Some(records.clone())).await;
-        saved.map_err(|error| {
-            Status::unavailable(format!("the enrolment cannot be stored: {error}"))
-        })
     }
 
     pub(super) async fn description(

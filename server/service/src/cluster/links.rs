@@ -278,11 +278,9 @@ impl Links {
         if lane == Lane::Calls {
             tracing::info!(%peer, "calls for groups that this node cannot serve are forwarded to this peer");
         }
-        handshake(
-            &builder,
-            Monitored::new(stream, self.election_time, is_down),
-        )
-        .await
+        let (reader, writer) = tokio::io::split(stream);
+        let reader = Monitored::new(reader, self.election_time, is_down);
+        handshake(&builder, tokio::io::join(reader, writer)).await
     }
 }
 

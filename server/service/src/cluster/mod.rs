@@ -21,7 +21,6 @@ mod steward;
 mod storage;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +34,7 @@ use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{CURRENT, News};
 use multiraft_server_cluster::internal::leading::no_leader;
 use multiraft_server_cluster::{address, position};
+use multiraft_transport::socket::is_wildcard;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -83,8 +83,7 @@ fn not_enrolled() -> Status {
 
 /// An address that others can dial, or else nothing.
 fn specific(text: &str) -> String {
-    let is_open = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    let address = address(text).filter(|address| !is_open(&address.host));
+    let address = address(text).filter(|address| !is_wildcard(&address.host));
     address
         .map(|address| address.to_string())
         .unwrap_or_default()

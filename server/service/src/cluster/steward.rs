@@ -149,10 +149,9 @@ impl Agent {
                 host.bootstrap(group, convert::founding(founders)).await?;
             }
             Action::Join(membership) => timeout(JOIN_TIME, host.join(group, membership)).await??,
-            Action::Propose(command) => drop(
-                host.propose_timed(group, command, READ_PATIENCE, None)
-                    .await?,
-            ),
+            Action::Propose(command) => {
+                host.propose_within(group, command, READ_PATIENCE).await?;
+            }
             Action::Change(change, refusal) => {
                 let changed = timeout(2 * CURRENT, host.change_membership(group, *change)).await?;
                 if let Some(news) = refusal.filter(|_| changed.is_err()) {

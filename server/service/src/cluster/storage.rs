@@ -81,7 +81,7 @@ impl Storage {
         let command = encode_command(request).map_err(failed)?;
         let outcome = self
             .host
-            .propose_timed(self.group, command, PATIENCE, None)
+            .propose_within(self.group, command, PATIENCE)
             .await;
         outcome.map_err(failed)?.result.map_err(failed)
     }

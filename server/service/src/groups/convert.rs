@@ -85,12 +85,11 @@ pub(crate) fn role_of(membership: &Membership, node: NodeId) -> Option<MemberRol
 }
 
 fn member(config: MemberConfig) -> Result<(NodeId, Member), Status> {
-    let role = config.role;
     let MemberConfig {
         node_id,
         host,
         port,
-        ..
+        role,
     } = config;
     let Some(node) = NodeId::new(node_id) else {
         return Err(invalid(

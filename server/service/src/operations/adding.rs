@@ -135,11 +135,7 @@ async fn join(
 }
 
 fn is_catching_up(failure: &Error) -> bool {
-    match failure {
-        Error::Timeout { .. } => true,
-        Error::Status { status, .. } => status.code() == Code::DeadlineExceeded,
-        _ => false,
-    }
+    matches!(failure, Error::Timeout { .. }) || failure.code() == Some(Code::DeadlineExceeded)
 }
 
 /// In etcd's words: the member is there.

@@ -247,6 +247,5 @@ pub(super) fn best_heir(status: &GroupStatus, heirs: &[NodeId]) -> Option<NodeId
         let follower = status.followers.iter().find(|f| f.node == *id);
         follower.map_or(Index::ZERO, |f| f.matched)
     };
-    let most = heirs.iter().map(matched).max()?;
-    heirs.iter().copied().find(|id| matched(id) == most)
+    heirs.iter().copied().rev().max_by_key(matched) // the first among equals
 }

@@ -94,6 +94,7 @@ impl<B: Backend> Comparing<B> {
             return;
         };
         let voters = self.gate.backend().voters(group);
+        let own = self.gate.backend().header_info().member_id;
         match self.comparisons.decide(group, &voters, &alarmed) {
             Decision::Nothing => {}
             Decision::Say(check) => self.propose(group, Request::Check(check)),
@@ -103,7 +104,7 @@ impl<B: Backend> Comparing<B> {
                     "the members of the group have different data, and no majority agrees: it is refused until one of \
                      them is removed, and joins again"
                 );
-                self.alarm(group, AlarmAction::Activate);
+                self.alarm_of(own, group, AlarmAction::Activate);
             }
             Decision::Yield => {
                 tracing::error!(
@@ -111,11 +112,11 @@ impl<B: Backend> Comparing<B> {
                     "this member's data is not that of the majority: it is refused here until this node has left the \
                      group and joined again"
                 );
-                self.alarm(group, AlarmAction::Activate);
+                self.alarm_of(own, group, AlarmAction::Activate);
             }
             Decision::End => {
                 tracing::info!(%group, "this member's data is that of the majority again");
-                self.alarm(group, AlarmAction::Deactivate);
+                self.alarm_of(own, group, AlarmAction::Deactivate);
             }
         }
     }
@@ -173,11 +174,6 @@ impl<B: Backend> Comparing<B> {
         }
         let alarmed = self.gate.ask(group, move |m| m.corrupt_members(group));
         alarmed.await.ok()
-    }
-
-    fn alarm(&mut self, group: GroupId, action: AlarmAction) {
-        let own = self.gate.backend().header_info().member_id;
-        self.alarm_of(own, group, action);
     }
 
     fn alarm_of(&mut self, member_id: u64, group: GroupId, action: AlarmAction) {

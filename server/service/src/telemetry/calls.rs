@@ -3,14 +3,11 @@
 //! A series begins with the first call of its method.
 
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use axum::http::{HeaderMap, Response};
-use bytes::Bytes;
-use hyper::body::{Frame, SizeHint};
+use http_body_util::BodyExt;
 use multiraft_proto::descriptor_pool;
 use prometheus_client::registry::Registry;
 use tonic::body::Body;
@@ -128,49 +125,20 @@ pub(crate) fn code_in(headers: &HeaderMap) -> Option<Code> {
 
 /// The same answers. `end` is told their status, or dropped if the client goes before.
 pub(crate) fn on_end(body: Body, end: impl FnOnce(Code) + Send + 'static) -> Body {
-    Body::new(ObservedBody {
-        body,
-        end: Some(Box::new(end)),
-    })
-}
-
-/// The answers of a stream, the last of which tells how it ends.
-struct ObservedBody {
-    body: Body,
-    end: Option<Box<dyn FnOnce(Code) + Send>>,
-}
-
-impl hyper::body::Body for ObservedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let trailers = frame.as_ref().and_then(|frame| frame.as_ref().ok());
-        let code = trailers.and_then(Frame::trailers_ref).and_then(code_in);
-        if let Some(code) = code
-            && let Some(end) = self.end.take()
+    let mut end = Some(end);
+    Body::new(body.inspect_frame(move |frame| {
+        if let Some(code) = frame.trailers_ref().and_then(code_in)
+            && let Some(end) = end.take()
         {
             end(code);
         }
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    }))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
+    use bytes::Bytes;
     use prometheus_client::encoding::text::encode;
 
     use super::*;

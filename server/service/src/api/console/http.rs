@@ -22,47 +22,22 @@ use crate::groups::route::{Authority, host_of};
 use crate::groups::{Backend, NodeParts};
 use crate::methods::console_paths;
 
-const SCRIPT: &str = "text/javascript";
 /// The rows of the table of tenants. No gRPC method has them.
 const TENANTS: &str = "/console/tenants";
-const FILES: [(&str, &str, &str); 13] = [
-    (
-        "/",
-        "text/html; charset=utf-8",
-        include_str!("page/index.html"),
-    ),
-    (
-        "/console/style.css",
-        "text/css",
-        include_str!("page/style.css"),
-    ),
-    (
-        "/console/actions.js",
-        SCRIPT,
-        include_str!("page/actions.js"),
-    ),
-    ("/console/api.js", SCRIPT, include_str!("page/api.js")),
-    (
-        "/console/directory.js",
-        SCRIPT,
-        include_str!("page/directory.js"),
-    ),
-    ("/console/dom.js", SCRIPT, include_str!("page/dom.js")),
-    ("/console/group.js", SCRIPT, include_str!("page/group.js")),
-    ("/console/keys.js", SCRIPT, include_str!("page/keys.js")),
-    ("/console/main.js", SCRIPT, include_str!("page/main.js")),
-    ("/console/map.js", SCRIPT, include_str!("page/map.js")),
-    (
-        "/console/overview.js",
-        SCRIPT,
-        include_str!("page/overview.js"),
-    ),
-    ("/console/slow.js", SCRIPT, include_str!("page/slow.js")),
-    (
-        "/console/tenants.js",
-        SCRIPT,
-        include_str!("page/tenants.js"),
-    ),
+const FILES: [(&str, &str); 13] = [
+    ("index.html", include_str!("page/index.html")),
+    ("style.css", include_str!("page/style.css")),
+    ("actions.js", include_str!("page/actions.js")),
+    ("api.js", include_str!("page/api.js")),
+    ("directory.js", include_str!("page/directory.js")),
+    ("dom.js", include_str!("page/dom.js")),
+    ("group.js", include_str!("page/group.js")),
+    ("keys.js", include_str!("page/keys.js")),
+    ("main.js", include_str!("page/main.js")),
+    ("map.js", include_str!("page/map.js")),
+    ("overview.js", include_str!("page/overview.js")),
+    ("slow.js", include_str!("page/slow.js")),
+    ("tenants.js", include_str!("page/tenants.js")),
 ];
 /// The page asks no other address, runs no script but its own, and stands in no other page.
 const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
@@ -71,14 +46,19 @@ const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none';
 pub fn router(services: Router, console: Arc<Console>) -> Router {
     let node = console.node().clone();
     let mut router = Router::new().route(TENANTS, post(tenants).with_state(console));
-    for (path, kind, text) in FILES {
+    for (name, text) in FILES {
+        let (path, kind) = match name {
+            "index.html" => ("/".to_owned(), "text/html; charset=utf-8"),
+            "style.css" => (format!("/console/{name}"), "text/css"),
+            _ => (format!("/console/{name}"), "text/javascript"),
+        };
         let headers = [
             (header::CONTENT_TYPE, kind),
             (header::CONTENT_SECURITY_POLICY, POLICY),
             (header::CACHE_CONTROL, "no-cache"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         ];
-        router = router.route(path, get((headers, text)));
+        router = router.route(&path, get((headers, text)));
     }
     for path in console_paths() {
         let answer = async move |State((services, node)), request| {

@@ -96,6 +96,8 @@ impl<B: Backend> ClusterService<B> {
     fn members(&self, membership: &Membership, asked: &RequestOrigin) -> Vec<Member> {
         let own = self.operations.node.about.node;
         let peers = self.operations.node.gate.backend().peer_entries();
+        let has_tls = self.operations.node.about.has_tls;
+        let scheme = if has_tls { "https" } else { "http" };
         let url = |node: NodeId, role: MemberRole| {
             let address = if role == MemberRole::Witness {
                 return None;
@@ -104,10 +106,7 @@ impl<B: Backend> ClusterService<B> {
             } else {
                 asked.choice.address_at(peers.get(&node.get())?)?
             };
-            Some(format!(
-                "{}://{address}",
-                scheme(self.operations.node.about.has_tls)
-            ))
+            Some(format!("{scheme}://{address}"))
         };
         let members = membership.members.iter();
         let member = |(&node, member): (&NodeId, &membership::Member)| {
@@ -241,23 +240,14 @@ impl<B: Backend> ClusterService<B> {
     }
 }
 
-fn scheme(has_tls: bool) -> &'static str {
-    if has_tls { "https" } else { "http" }
-}
-
 fn peer_address(url: &str) -> Option<PeerAddress> {
     let url: Uri = url.trim().parse().ok()?;
     let is_plain = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
-    let port = url.port_u16().filter(|port| *port > 0 && is_plain);
+    let port = url.port_u16().filter(|port| *port > 0 && is_plain)?;
     let host = url.host().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']'); // of IPv6
-    match port {
-        Some(port) if !host.is_empty() && host.len() <= MAX_HOST_BYTES => Some(PeerAddress {
-            host: host.to_owned(),
-            port,
-        }),
-        Some(_) | None => None,
-    }
+    let host = host.to_owned();
+    (!host.is_empty() && host.len() <= MAX_HOST_BYTES).then_some(PeerAddress { host, port })
 }
 
 #[tonic::async_trait]

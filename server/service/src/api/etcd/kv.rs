@@ -205,17 +205,6 @@ impl<B: Backend> KvService<B> {
         &self,
         group: GroupId,
         from: &Credentials,
-        needs: Consultation,
-        request: &TxnRequest,
-    ) -> Result<Option<Response<TxnResponse>>, Status> {
-        let ask = |is_serializable| self.consult_after(group, from, request, is_serializable);
-        here_or_newest(needs == Consultation::Serializable, ask).await
-    }
-
-    async fn consult_after(
-        &self,
-        group: GroupId,
-        from: &Credentials,
         request: &TxnRequest,
         is_serializable: bool,
     ) -> Result<Option<Response<TxnResponse>>, Status> {
@@ -305,8 +294,9 @@ impl<B: Backend> Kv for KvService<B> {
         let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
         check_txn_within(&request, call.gate.settings().max_txn_ops).map_err(refused)?;
+        let ask = |is_serializable| call.consult(group, &from, &request, is_serializable);
         if let Some(needs) = Consultation::of(&request)
-            && let Some(response) = call.consult(group, &from, needs, &request).await?
+            && let Some(response) = here_or_newest(needs == Consultation::Serializable, ask).await?
         {
             return Ok(response);
         }
@@ -335,23 +325,16 @@ fn parts(mut whole: RangeResponse) -> impl Iterator<Item = RangeResponse> {
     let mut last = Some(whole);
     std::iter::from_fn(move || {
         last.as_ref()?;
-        let mut part = RangeResponse::default();
+        let mut part = Vec::new();
         let mut bytes = 0;
         while bytes < PART_BYTES
             && let Some(kv) = kvs.next()
         {
             bytes += kv.encoded_len();
-            part.kvs.push(kv);
+            part.push(kv);
         }
-        if kvs.peek().is_none()
-            && let Some(last) = last.take()
-        {
-            part = RangeResponse {
-                kvs: part.kvs,
-                ..last
-            };
-        }
-        Some(part)
+        let rest = last.take_if(|_| kvs.peek().is_none()).unwrap_or_default();
+        Some(RangeResponse { kvs: part, ..rest })
     })
 }
 

@@ -127,14 +127,9 @@ impl Metrics {
     /// `?group=` selects a group's page or health. `/health` is that of the default group if that is here, else the node's.
     async fn answer(&self, uri: &Uri) -> Response {
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
-        let group = match crate::groups::route::group_in_query(uri) {
-            Some(named) => named
-                .parse()
-                .and_then(|named| Ok(gate.find(named)?))
-                .map(Some),
-            None => Ok(None),
-        };
-        let group = match group {
+        let named = crate::groups::route::group_in_query(uri);
+        let group = named.map(|named| named.parse().and_then(|named| Ok(gate.find(named)?)));
+        let group = match group.transpose() {
             Ok(group) => group,
             Err(status) => {
                 return (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response();

@@ -74,12 +74,6 @@ struct WaiterSlot {
     woken: oneshot::Receiver<()>,
 }
 
-enum Taken {
-    Events(Vec<Event>),
-    Lost(Lost),
-    Nothing(WaiterSlot),
-}
-
 impl Feed {
     /// Adds an event, and drops the oldest of a full ring.
     pub fn publish(&self, event: Event) {
@@ -147,21 +141,6 @@ impl Ring {
         lot
     }
 
-    fn take(&mut self, next: &mut u64) -> Taken {
-        let first = self.end - self.events.len() as u64;
-        if *next < first {
-            return Taken::Lost(Lost(first - *next));
-        }
-        if *next == self.end {
-            return Taken::Nothing(self.wait());
-        }
-        let skipped = usize::try_from(*next - first).expect("it is within the ring");
-        let events = self.events.range(skipped..).take(TAKEN_EVENTS);
-        let events: Vec<Event> = events.cloned().collect();
-        *next += events.len() as u64;
-        Taken::Events(events)
-    }
-
     fn wait(&mut self) -> WaiterSlot {
         let (wake, woken) = oneshot::channel();
         let (ticket, seen) = (self.next_ticket, self.end);
@@ -186,14 +165,20 @@ impl Stream for Watcher {
                 debug_assert_eq!(woken, Ok(()));
                 this.place = None;
             }
-            match this.feed.ring.lock().take(&mut this.next) {
-                Taken::Events(events) => this.taken = events.into_iter(),
-                Taken::Nothing(place) => this.place = Some(place),
-                Taken::Lost(lost) => {
-                    this.has_lost = true;
-                    return Poll::Ready(Some(Err(lost)));
-                }
+            let mut ring = this.feed.ring.lock();
+            let first = ring.end - ring.events.len() as u64;
+            if this.next < first {
+                this.has_lost = true;
+                return Poll::Ready(Some(Err(Lost(first - this.next))));
             }
+            if this.next == ring.end {
+                this.place = Some(ring.wait());
+                continue;
+            }
+            let skipped = usize::try_from(this.next - first).expect("it is within the ring");
+            let events = ring.events.range(skipped..).take(TAKEN_EVENTS);
+            this.taken = events.cloned().collect::<Vec<_>>().into_iter();
+            this.next += this.taken.len() as u64;
         }
         Poll::Ready(None)
     }
