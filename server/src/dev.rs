@@ -330,17 +330,11 @@ fn check_known(
 /// What each node is to begin: groups that nobody has, and those with the wished members that it lacks, for an earlier run may
 /// have been cut off. A group with other members is as somebody has made it.
 fn missing(groups: u32, nodes: &[StatusResponse], wished: &[MemberConfig]) -> Vec<Vec<u32>> {
-    let mut changed = BTreeSet::new();
-    let has = |node: &StatusResponse| -> BTreeSet<u32> {
-        node.groups.iter().map(|group| group.group_id).collect()
-    };
-    for group in nodes.iter().flat_map(|node| &node.groups) {
-        if group.members != wished {
-            changed.insert(group.group_id);
-        }
-    }
+    let replicas = nodes.iter().flat_map(|node| &node.groups);
+    let changed = replicas.filter(|group| group.members != wished);
+    let changed: BTreeSet<u32> = changed.map(|group| group.group_id).collect();
     let lacks = |node: &StatusResponse| {
-        let present = has(node);
+        let present: BTreeSet<u32> = node.groups.iter().map(|group| group.group_id).collect();
         let lacking = (1..=groups).filter(|id| !present.contains(id) && !changed.contains(id));
         lacking.collect()
     };
@@ -392,11 +386,8 @@ async fn bootstrap(
         let answer = admin(&channel).bootstrap_groups(request).await;
         let answer = answer.map_err(|status| refused("bootstrap", status))?;
         let is_gone = [Code::FailedPrecondition, Code::AlreadyExists].map(i32::from);
-        let others = answer.into_inner().refused.into_iter();
-        if let Some(other) = others
-            .into_iter()
-            .find(|group| !is_gone.contains(&group.code))
-        {
+        let mut others = answer.into_inner().refused.into_iter();
+        if let Some(other) = others.find(|group| !is_gone.contains(&group.code)) {
             let status = tonic::Status::new(other.code.into(), other.message);
             return Err(refused("bootstrap", status));
         }
@@ -483,7 +474,8 @@ async fn watch(
     loop {
         match stream.message().await {
             Ok(Some(event)) => {
-                if happened_after(&event, shown_at) && events.send((node, event)).await.is_err() {
+                let at = event.timestamp.and_then(|at| SystemTime::try_from(at).ok());
+                if at >= Some(shown_at) && events.send((node, event)).await.is_err() {
                     return;
                 }
             }
@@ -494,11 +486,4 @@ async fn watch(
             }
         }
     }
-}
-
-fn happened_after(event: &Event, time: SystemTime) -> bool {
-    event
-        .timestamp
-        .and_then(|at| SystemTime::try_from(at).ok())
-        .is_some_and(|at| at >= time)
 }

@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 use self::bucket_verbs::{ExportPointArgs, ForgetArgs, VerifyArgs};
 use self::list_verb::ListArgs;
 use self::now_verb::NowArgs;
-use super::{Failure, print_line};
+use super::Failure;
+use super::output::print_either;
 
 /// In task order: set up, inspect and leave.
 #[derive(Debug, Subcommand)]
@@ -60,12 +61,4 @@ impl BackupVerb {
 fn point_json(choice: &Choice) -> Value {
     let (timeline, moment) = (choice.plan.timeline, choice.plan.moment);
     json!({"groupId": timeline.group, "timeline": timeline.number, "revision": moment.revision, "time": moment.time.to_string(), "warnings": choice.warnings})
-}
-
-fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
-    if is_json {
-        print_line(&json.to_string())
-    } else {
-        print_line(text)
-    }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use tempfile::TempPath;
 use tokio::fs::File;
 
-use super::{ExportArgs, Failure};
+use super::Failure;
 
 /// The directory in which a file is.
 fn directory(path: &Path) -> &Path {
@@ -45,14 +45,7 @@ pub(super) struct Destination<'a> {
     pub may_exist: bool,
 }
 
-impl<'a> Destination<'a> {
-    pub fn of(args: &'a ExportArgs) -> Self {
-        Self {
-            path: &args.file,
-            may_exist: args.force,
-        }
-    }
-
+impl Destination<'_> {
     /// A file that is there already may be the only good backup.
     pub fn check_absent(&self) -> Result<(), Failure> {
         if self.may_exist || !self.path.exists() {
@@ -65,10 +58,6 @@ impl<'a> Destination<'a> {
                 self.path.display()
             ),
         })
-    }
-
-    pub fn begin(&self) -> Result<(File, TempPath), Failure> {
-        partial_file(self.path).map_err(|source| Failure::file(self.path, source))
     }
 
     /// Gives a file that is whole and durable its name.

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write as _};
 use multiraft_proto::descriptor_pool;
 use prost::{Message, Name};
 use prost_reflect::DynamicMessage;
+use serde_json::Value;
 
 use super::{Failure, escape};
 
@@ -14,8 +15,7 @@ use super::{Failure, escape};
 /// [`Failure::Output`]; with a closed pipe it is silent and its exit code 0.
 pub fn print_line(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
-    stdout.write_all(text.as_bytes())?;
-    stdout.write_all(b"\n")?;
+    writeln!(stdout, "{text}")?;
     stdout.flush()?;
     Ok(())
 }
@@ -72,6 +72,15 @@ pub fn printable(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if text.chars().all(plain) => text.to_owned(),
         Ok(_) | Err(_) => escape(bytes),
+    }
+}
+
+/// Prints the JSON with `--json`, and else the text.
+pub(super) fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
+    if is_json {
+        print_line(&json.to_string())
+    } else {
+        print_line(text)
     }
 }
 

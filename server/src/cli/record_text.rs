@@ -119,19 +119,16 @@ pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
 
 /// A duration in the syntax of flags, as in `1h30m`.
 pub(super) fn time_text(millis: u64) -> String {
+    if millis == 0 {
+        return "0s".to_owned();
+    }
     let mut rest = millis;
     let parts = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)].map(|(unit, size)| {
         let count = rest / size;
         rest %= size;
-        if count == 0 {
-            String::new()
-        } else {
-            format!("{count}{unit}")
-        }
+        (count > 0).then(|| format!("{count}{unit}"))
     });
-    Some(parts.concat())
-        .filter(|text| !text.is_empty())
-        .unwrap_or("0s".to_owned())
+    parts.into_iter().flatten().collect()
 }
 
 /// The time that is left until a moment in milliseconds since 1970, rounded up to a second or, from an hour on, a minute.

@@ -235,22 +235,26 @@ async fn enter(node: &Node, setup: &Setup, admission: Option<Admission>) -> Resu
         if setup.import.is_some() {
             tracing::warn!("--import has no effect: the data directory has its data already");
         }
-        if setup.forces_new_cluster {
+        let resumed = if setup.forces_new_cluster {
             tracing::warn!(
                 "--force-new-cluster removes all other members, at each start with this flag"
             );
-            return node
-                .force_new_cluster()
-                .await
-                .map_err(|status| not_entered(&status));
-        }
-        return node.resume().await.map_err(|status| not_entered(&status));
+            node.force_new_cluster().await
+        } else {
+            node.resume().await
+        };
+        return resumed.map_err(|status| not_entered(&status));
     }
     let admission = match admission {
         Some(admission) => admission,
         None => cluster::admission(setup, Some(node.about().cluster_id)).await?, // an earlier start was interrupted
     };
-    check_identity(node, &admission, setup)?;
+    if identity_of(node) != admission.identity {
+        return Err(refused(format!(
+            "{} was begun for another member or cluster, and does not have this cluster's data: give an empty --data-dir",
+            setup.config.data_dir.display()
+        )));
+    }
     node.enter(admission.entry)
         .await
         .map_err(|status| not_entered(&status))
@@ -263,14 +267,4 @@ fn not_entered(status: &tonic::Status) -> Failure {
         }
         _ => status.message().to_owned(),
     })
-}
-
-fn check_identity(node: &Node, admission: &Admission, setup: &Setup) -> Result<(), Failure> {
-    if identity_of(node) == admission.identity {
-        return Ok(());
-    }
-    Err(refused(format!(
-        "{} was begun for another member or cluster, and does not have this cluster's data: give an empty --data-dir",
-        setup.config.data_dir.display()
-    )))
 }

@@ -67,11 +67,6 @@ fn reachable(address: &str, endpoint: &str) -> String {
     }
 }
 
-/// A member's address as `HOST:PORT`.
-fn raft_address(member: &MemberConfig) -> String {
-    joined(&member.host, member.port)
-}
-
 fn joined(host: &str, port: i32) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -149,7 +144,8 @@ impl Directory {
             self.options.warn(Warning::Adopting {
                 node: member.node_id,
             });
-            request.raft_addresses.push(raft_address(member));
+            let address = joined(&member.host, member.port);
+            request.raft_addresses.push(address);
         }
         if !request.raft_addresses.is_empty() {
             self.adopt(request).await?;

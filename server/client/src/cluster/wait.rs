@@ -1,6 +1,7 @@
 //! Waiting for the directory and its planner. The planner continues if the client stops waiting.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
 use multiraft_proto::cluster::group_record::State;
@@ -38,11 +39,6 @@ pub struct Progress {
     pub blocked: Vec<Blocked>,
 }
 
-enum Look<T> {
-    Done(T),
-    Pending(Progress),
-}
-
 impl Directory {
     /// Waits until a node is retired, and no group has it as a member.
     pub async fn wait_until_retired(
@@ -62,13 +58,13 @@ impl Directory {
             let record = state.record.unwrap_or_default();
             let is_off_node = |_, step: Option<Move>| step.is_some_and(|step| step.from == node);
             match record.wish() {
-                Wish::Retired if state.replicas == 0 => Ok(Look::Done(record)),
+                Wish::Retired if state.replicas == 0 => Ok(Break(record)),
                 // A copy without a leader may be behind.
                 Wish::Active | Wish::Maintenance if directory.survey.leader != 0 => Err(directory
                     .incomplete(format!(
                         "node {node} is not leaving any more: another command has changed that"
                     ))),
-                _ => Ok(Look::Pending(
+                _ => Ok(Continue(
                     directory.progress(state.replicas as usize, is_off_node),
                 )),
             }
@@ -91,22 +87,20 @@ impl Directory {
                 .count()
                 .max(voters.difference(destination).count());
             match (record.destination.iter().eq(destination), left) {
-                (_, 0) if record.r#move.is_none() => Ok(Look::Done(record)),
+                (_, 0) if record.r#move.is_none() => Ok(Break(record)),
                 (false, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
                     "the move was given up, and group {group_id} runs on the nodes {}",
                     ids_text(&record.nodes)
                 ))),
-                _ => Ok(Look::Pending(
-                    directory.progress(left, |id, _| id == group_id),
-                )),
+                _ => Ok(Continue(directory.progress(left, |id, _| id == group_id))),
             }
         };
         self.wait(look, on_progress, STAYS).await
     }
 
     pub(crate) fn import_quorum(&self, voters: u32) -> usize {
-        let nodes = self.survey.nodes.iter().flat_map(|node| &node.record);
-        import_quorum(voters, nodes.filter(|it| it.wish() == Wish::Active).count())
+        let active = self.nodes().filter(|it| it.wish() == Wish::Active);
+        import_quorum(voters, active.count())
     }
 
     /// Waits until an imported group runs with the voters that it can get, and at least with a quorum. The caller deletes the
@@ -127,8 +121,8 @@ impl Directory {
             let is_enough = record.nodes.len() >= directory.import_quorum(record.voters)
                 && (has_all_usable || !progress.blocked.is_empty());
             match record.state() {
-                State::Active if left == 0 || is_enough => Ok(Look::Done(())),
-                State::Creating | State::Active => Ok(Look::Pending(progress)),
+                State::Active if left == 0 || is_enough => Ok(Break(())),
+                State::Creating | State::Active => Ok(Continue(progress)),
                 State::Deleted | State::Purged => {
                     let left = format!("another command has deleted group {group_id}");
                     Err(directory.incomplete(left))
@@ -175,7 +169,7 @@ impl Directory {
 
     async fn wait<T>(
         &mut self,
-        look: impl AsyncFn(&Self) -> Result<Look<T>, Error>,
+        look: impl AsyncFn(&Self) -> Result<ControlFlow<T, Progress>, Error>,
         mut on_progress: impl FnMut(&Progress),
         note: &str,
     ) -> Result<T, Error> {
@@ -186,8 +180,8 @@ impl Directory {
                 Err(failure) => Err(failure),
             };
             match seen {
-                Ok(Look::Done(outcome)) => return Ok(outcome),
-                Ok(Look::Pending(progress)) => {
+                Ok(Break(outcome)) => return Ok(outcome),
+                Ok(Continue(progress)) => {
                     on_progress(&progress);
                     // Other moves may occupy the places for which these wait.
                     let is_queued =

@@ -26,7 +26,11 @@ pub async fn create(
     nodes: &[u32],
     options: &Options,
 ) -> Result<GroupConfig, Error> {
-    let mut targets = targets(options).await?;
+    // Each endpoint must answer, for each is meant.
+    let mut targets = Vec::new();
+    for endpoint in &options.endpoints {
+        targets.push(target(endpoint, options).await?);
+    }
     let called = match named {
         GroupRef::Id(_) => None,
         GroupRef::Name(name) => {
@@ -191,15 +195,6 @@ async fn begin_new(
             "group {id} runs, perhaps without its name: `multiraft group rename {id} {name}` gives it the name"
         ),
     })
-}
-
-/// The nodes at all endpoints: each must answer, for each is meant.
-async fn targets(options: &Options) -> Result<Vec<Target>, Error> {
-    let mut targets = Vec::new();
-    for endpoint in &options.endpoints {
-        targets.push(target(endpoint, options).await?);
-    }
-    Ok(targets)
 }
 
 /// Finds the nodes that are to be members, beyond the endpoints too, and leaves out the others.

@@ -32,7 +32,8 @@ pub async fn delete(
     if !name.is_empty() {
         name_group(&last.client, group_id, name, "").await.ok();
     }
-    if let Err(failure) = dissolve(&last, group_id, on_removed).await {
+    let others = others(&last.status, group_id);
+    if let Err(failure) = dissolve("delete", &last.client, group_id, others, on_removed).await {
         if name.is_empty() || name_group(&last.client, group_id, "", name).await.is_ok() {
             return Err(failure);
         }
@@ -48,14 +49,24 @@ pub async fn delete(
 }
 
 /// Removes all other members, then has the last one leave.
-async fn dissolve(last: &Target, group_id: u32, on_removed: impl Fn(u32)) -> Result<(), Error> {
-    for node_id in others(&last.status, group_id) {
-        last.client
-            .remove_member("delete", group_id, node_id)
-            .await?;
+async fn dissolve(
+    what: &'static str,
+    client: &Client,
+    group_id: u32,
+    others: Vec<u32>,
+    on_removed: impl Fn(u32),
+) -> Result<(), Error> {
+    for node_id in others {
+        client.remove_member(what, group_id, node_id).await?;
         on_removed(node_id);
     }
-    leave("delete", &last.client, group_id).await
+    let request = client.request(LeaveRequest { group_id });
+    match client.answer(what, client.node().leave(request)).await {
+        Ok(_) => Ok(()),
+        // It was the last: nobody is there who could say more.
+        Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
+        Err(failure) => Err(failure),
+    }
 }
 
 /// Finds a voter with data to leave last: the node that was asked, one at another endpoint, or one that it knows.
@@ -114,16 +125,6 @@ fn others(status: &StatusResponse, group_id: u32) -> Vec<u32> {
     others
 }
 
-async fn leave(what: &'static str, client: &Client, group_id: u32) -> Result<(), Error> {
-    let request = client.request(LeaveRequest { group_id });
-    match client.answer(what, client.node().leave(request)).await {
-        Ok(_) => Ok(()),
-        // It was the last: nobody is there who could say more.
-        Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
-        Err(failure) => Err(failure),
-    }
-}
-
 /// Takes a new group back from the nodes that have begun it, because of `refusal`. Returns what is to be told.
 ///
 /// Only for a group whose id was drawn for it and that never had a name: nobody else can mean it.
@@ -170,12 +171,7 @@ async fn end_new(begun: &[Target], group: &GroupConfig) -> Result<(), Error> {
         .filter(|node| *node != last.status.node_id)
         .collect();
     others.sort_by_key(|node| begun.contains(node)); // those without a replica first
-    for node_id in others {
-        last.client
-            .remove_member("create", group_id, node_id)
-            .await?;
-    }
-    leave("create", &last.client, group_id).await
+    dissolve("create", &last.client, group_id, others, drop).await
 }
 
 /// Makes a node the only member of a new group. Less than a quorum has begun it, so it never had a leader: no write is

@@ -187,7 +187,10 @@ impl Follower {
             reached.get_or_insert_with(Instant::now);
         }
         self.settle_leases().await?;
-        self.check_revision().await?;
+        let reached = self.revision().await?;
+        if reached != self.at {
+            return Err(self.disturbed(reached, self.at));
+        }
         self.compare_users().await;
         Ok(self.at)
     }
@@ -339,8 +342,10 @@ impl Follower {
                 Ok(header) => header.map_or(0, |header| header.revision),
                 // A lease has ended in the group, and it is not known here yet.
                 Err(status) if status.message().contains("lease not found") => {
-                    for id in step.leases() {
-                        self.begin_lease(id).await?;
+                    if let Step::Txn(txn) = &step {
+                        for id in leases_of(txn) {
+                            self.begin_lease(id).await?;
+                        }
                     }
                     self.revision().await?
                 }
@@ -369,13 +374,6 @@ impl Follower {
     async fn revision(&mut self) -> Result<i64, Error> {
         let nothing = self.keys(Bytes::from_static(b"\0"), Bytes::new()).await?;
         Ok(nothing.header.map_or(0, |header| header.revision))
-    }
-
-    async fn check_revision(&mut self) -> Result<(), Error> {
-        match self.revision().await? {
-            reached if reached == self.at => Ok(()),
-            reached => Err(self.disturbed(reached, self.at)),
-        }
     }
 
     fn disturbed(&self, reached: i64, revision: i64) -> Error {
@@ -448,14 +446,6 @@ enum Step {
 }
 
 impl Step {
-    /// The leases that it needs.
-    fn leases(&self) -> Vec<i64> {
-        match self {
-            Self::Txn(txn) => leases_of(txn),
-            Self::Revoke(_) => Vec::new(),
-        }
-    }
-
     async fn send(
         &self,
         client: &Client,

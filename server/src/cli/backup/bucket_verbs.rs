@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::args::{BucketArgs, PointArgs};
 use super::{point_json, print_either};
-use crate::cli::export_file::Destination;
+use crate::cli::export_file::{Destination, partial_file};
 use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_line, print_note};
 
@@ -152,7 +152,8 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
     destination.check_absent()?;
     let location = args.bucket.location()?;
     let (choice, snapshot) = Source::export(location, &args.group, args.point.point()).await?;
-    let (file, partial) = destination.begin()?;
+    let begun = partial_file(&args.file);
+    let (file, partial) = begun.map_err(|source| Failure::file(&args.file, source))?;
     let (file, name) = (file.into_std().await, args.file.display().to_string());
     let writing = blocking("backup export", move || {
         let written = snapshot

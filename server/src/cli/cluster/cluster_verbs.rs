@@ -24,7 +24,6 @@ pub(super) async fn init(
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
     print_note(NO_WAY_BACK);
-    let verb = if request.is_dry_run { WOULD_BE } else { ARE };
     let found = match seat {
         Some(dir) => founding_order::order(
             dir,
@@ -40,7 +39,7 @@ pub(super) async fn init(
             "note: the directory exists, and keeps its settings: `multiraft cluster set` changes them",
         );
     }
-    print_adoption("cluster init", verb, &found, connection)
+    print_adoption("cluster init", request.is_dry_run, &found, connection)
 }
 
 pub(super) async fn adopt(
@@ -49,30 +48,22 @@ pub(super) async fn adopt(
 ) -> Result<(), Failure> {
     let directory = Directory::connect("cluster adopt", &connection.options()).await?;
     print_note(NO_WAY_BACK);
-    let verb = if request.is_dry_run { WOULD_BE } else { ARE };
-    print_adoption(
-        "cluster adopt",
-        verb,
-        &directory.adopt(request).await?,
-        connection,
-    )
+    let found = directory.adopt(request.clone()).await?;
+    print_adoption("cluster adopt", request.is_dry_run, &found, connection)
 }
-
-const ARE: &str = "are enrolled";
-const WOULD_BE: &str = "would be enrolled";
 
 /// A dry run that finds obstacles fails, as the real one would.
 fn print_adoption(
     what: &'static str,
-    verb: &str,
+    is_dry_run: bool,
     found: &AdoptResponse,
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
     let nodes: Vec<u32> = found.nodes.iter().map(|node| node.node_id).collect();
-    let verb = if found.was_done {
-        "are enrolled already"
-    } else {
-        verb
+    let verb = match (found.was_done, is_dry_run) {
+        (true, _) => "are enrolled already",
+        (false, true) => "would be enrolled",
+        (false, false) => "are enrolled",
     };
     let text = format!(
         "the nodes {} {verb}, with {}",

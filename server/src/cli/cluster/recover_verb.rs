@@ -4,8 +4,9 @@ use clap::{Args, value_parser};
 use multiraft_server_client::cluster::Directory;
 use serde_json::json;
 
+use crate::cli::output::print_either;
 use crate::cli::record_text::{nodes_text, print_changed};
-use crate::cli::{ConnectionArgs, Failure, consent, print_line};
+use crate::cli::{ConnectionArgs, Failure, consent};
 
 /// The arguments of `multiraft cluster recover`.
 #[derive(Debug, Args)]
@@ -44,13 +45,8 @@ pub(super) async fn recover_cluster(args: RecoverClusterArgs) -> Result<(), Fail
         return print_changed(what, json, &changed, &text);
     }
     consent::warn(&consent::retirement(&directory, &plan.lost).await?);
-    if json {
-        return print_line(
-            &json!({"survivors": plan.survivors, "lostNodes": plan.lost, "code": plan.code})
-                .to_string(),
-        );
-    }
-    print_line(&format!(
+    let fields = json!({"survivors": plan.survivors, "lostNodes": plan.lost, "code": plan.code});
+    let text = format!(
         "Plan for the directory, nothing is changed yet.\n\
          The node at {} founds it anew, from the newest copy of its records.\n\
          These must respond: {}.\n\
@@ -62,5 +58,6 @@ pub(super) async fn recover_cluster(args: RecoverClusterArgs) -> Result<(), Fail
         nodes_text(&plan.survivors),
         nodes_text(&plan.lost),
         plan.code
-    ))
+    );
+    print_either(json, &fields, &text)
 }

@@ -2,7 +2,6 @@
 
 mod input;
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use clap::Args;
@@ -31,7 +30,10 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
 
 /// Writes the file, which gets its name only when it is whole.
 pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
-    let destination = Destination::of(args);
+    let destination = Destination {
+        path: &args.file,
+        may_exist: args.force,
+    };
     destination.check_absent()?;
     let create = || partial_file(&args.file);
     match export::export(&args.group, &args.connection.options(), create).await {
@@ -205,10 +207,7 @@ fn warn_of_oversized(response: &ImportResponse) {
 }
 
 pub(in crate::cli) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes all");
-        text
-    })
+    format!("{:x}", bytes::Bytes::copy_from_slice(bytes))
 }
 
 fn describe(backup: &Backup) -> String {

@@ -16,7 +16,7 @@ use self::destination::{Existing, Staged};
 use self::formats::{Bundle, Format};
 use crate::certs::credentials::{Request, Signed, Signer};
 use crate::certs::tenant::ClusterAuthority;
-use crate::cli::output::{print_line, print_note};
+use crate::cli::output::{print_either, print_note};
 use crate::cli::parsers::{Address, parse_address, parse_dns_label, parse_file_name};
 use crate::cli::record_text::{group_title, print_warnings};
 use crate::cli::{ConnectionArgs, Failure};
@@ -141,21 +141,13 @@ impl CredentialsArgs {
                 "this format takes one --address, such as that of a load balancer",
             ));
         }
-        let mut addresses = self.address.clone();
-        if addresses.is_empty() {
-            let endpoints = self
-                .connection
-                .endpoint
-                .iter()
-                .map(|endpoint| parse_address(endpoint));
-            addresses = endpoints
-                .collect::<Result<_, _>>()
-                .map_err(|reason| Failure::usage(format!("--endpoint: {reason}")))?;
+        let url = |address: &Address| format!("https://{}", address.0);
+        if !self.address.is_empty() {
+            return Ok(self.address.iter().map(url).collect());
         }
-        Ok(addresses
-            .iter()
-            .map(|address| format!("https://{}", address.0))
-            .collect())
+        let endpoints = self.connection.endpoint.iter();
+        let urls: Result<_, String> = endpoints.map(|it| Ok(url(&parse_address(it)?))).collect();
+        urls.map_err(|reason| Failure::usage(format!("--endpoint: {reason}")))
     }
 }
 
@@ -203,11 +195,7 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let json = json!({"groupId": group.group_id, "tenantId": group.tenant_id, "generation": generation, "oldestGeneration": oldest, "files": files});
-    print_line(&if args.connection.json {
-        json.to_string()
-    } else {
-        text.join("\n")
-    })
+    print_either(args.connection.json, &json, &text.join("\n"))
 }
 
 fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
@@ -257,11 +245,7 @@ fn stage(
     };
     let rendered = args.format.unwrap_or_default().render(&bundle, &out);
     if args.is_to_stdout() {
-        return Ok(if args.connection.json {
-            Staged::json(&rendered)
-        } else {
-            Staged::yaml(&rendered)
-        });
+        return Ok(Staged::printing(&rendered, args.connection.json));
     }
     let existing = if args.force || args.rotate {
         Existing::Replace

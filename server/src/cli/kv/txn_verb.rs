@@ -10,7 +10,7 @@ use multiraft_proto::etcdserverpb::{
 };
 
 use super::kv_verbs::{connect, key_and_value};
-use crate::cli::output::{json_line, print_line};
+use crate::cli::output::print_answer;
 use crate::cli::{Failure, TxnArgs};
 
 /// Reads a comparison such as `version(owner) = 0`.
@@ -98,14 +98,11 @@ pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
         failure: args.failure,
     };
     let answer = keys.write("txn", request, KvClient::txn).await?;
-    if args.keys.connection.json {
-        return print_line(&json_line("txn", &answer)?);
-    }
     let held = if answer.succeeded { "then" } else { "else" };
     let revision = answer.header.map_or(0, |header| header.revision);
-    print_line(&format!("{held}, revision {revision}"))?;
-    let lines = answer.responses.iter().flat_map(lines);
-    lines.into_iter().try_for_each(|line| print_line(&line))
+    let mut text = vec![format!("{held}, revision {revision}")];
+    text.extend(answer.responses.iter().flat_map(lines));
+    print_answer("txn", args.keys.connection.json, &answer, &text.join("\n"))
 }
 
 /// What became of one request.

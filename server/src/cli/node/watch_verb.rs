@@ -15,7 +15,7 @@ use super::event_line::coloured_line;
 use super::node_args::NodeArgument;
 use crate::cli::Failure;
 use crate::cli::client_args::ConnectionArgs;
-use crate::cli::output::{json_line, print_line};
+use crate::cli::output::print_answer;
 
 /// The arguments of `multiraft node watch`.
 #[derive(Debug, Args)]
@@ -104,11 +104,8 @@ pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
         if !args.wants(&event) {
             continue;
         }
-        if args.connection.json {
-            print_line(&json_line("watch", &event)?)?;
-        } else {
-            print_line(&coloured_line(&event, None))?;
-        }
+        let line = coloured_line(&event, None);
+        print_answer("watch", args.connection.json, &event, &line)?;
     }
     Ok(())
 }

@@ -52,22 +52,12 @@ fn leader(survey: &SurveyResponse) -> String {
 
 /// The first moves and blocked groups.
 pub(super) fn moves(survey: &SurveyResponse) -> Vec<String> {
-    let moves = survey.moves.iter().map(|state| {
-        let name = group_name(state.group_id, &state.name);
-        format!(
-            "  {name}  {}  {}",
-            move_text(state.r#move),
-            under_way(state)
-        )
-    });
-    let blocked = survey.blocked.iter().map(|group| {
-        let name = group_name(group.group_id, &group.name);
-        format!(
-            "  {name}  {}  {}",
-            move_text(group.r#move),
-            plain(&group.obstacle)
-        )
-    });
+    let row = |id, name, step, state: String| {
+        format!("  {}  {}  {state}", group_name(id, name), move_text(step))
+    };
+    let (moves, blocked) = (survey.moves.iter(), survey.blocked.iter());
+    let moves = moves.map(|it| row(it.group_id, &it.name, it.r#move, under_way(it)));
+    let blocked = blocked.map(|it| row(it.group_id, &it.name, it.r#move, plain(&it.obstacle)));
     let mut lines = section("MOVING", survey.move_count, moves);
     lines.extend(section("BLOCKED", survey.blocked_count, blocked));
     lines

@@ -29,18 +29,13 @@ pub(super) struct Staged {
 }
 
 impl Staged {
-    /// The Secrets for standard output.
-    pub fn yaml(rendered: &Rendered) -> Self {
-        Self::printing(rendered, &yaml(&rendered.secrets))
-    }
-
-    /// The same as one Kubernetes list.
-    pub fn json(rendered: &Rendered) -> Self {
-        let list = json!({"apiVersion": "v1", "kind": "List", "items": rendered.secrets});
-        Self::printing(rendered, &list.to_string())
-    }
-
-    fn printing(rendered: &Rendered, text: &str) -> Self {
+    /// The Secrets for standard output, as YAML documents or as one JSON list.
+    pub fn printing(rendered: &Rendered, is_json: bool) -> Self {
+        let text = if is_json {
+            json!({"apiVersion": "v1", "kind": "List", "items": rendered.secrets}).to_string()
+        } else {
+            yaml(&rendered.secrets)
+        };
         let settings = rendered
             .settings
             .iter()
