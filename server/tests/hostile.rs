@@ -429,6 +429,7 @@ async fn a_flood_of_resets_leaves_the_node_small() {
     let cluster = start(&[]).await;
     let node = &cluster.nodes[0];
     let mut flood = OPENING.to_vec();
+    let reset = |stream| frame(3, 0, stream, &u32::from(h2::Reason::CANCEL).to_be_bytes());
     for stream in (1..200_000).step_by(2) {
         flood.extend(frame(
             1,
@@ -436,12 +437,11 @@ async fn a_flood_of_resets_leaves_the_node_small() {
             stream,
             b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x0f\x10\x10application/grpc",
         ));
-        flood.extend(frame(
-            3,
-            0,
-            stream,
-            &u32::from(h2::Reason::CANCEL).to_be_bytes(),
-        ));
+        flood.extend(reset(stream));
+        // Resets of a closed stream cost little, so a slow machine also reads enough of them within the limit's period.
+        if stream == 2001 {
+            flood.extend(reset(1).repeat(15_000));
+        }
     }
     let (mut reader, mut writer) = stranger(node.api_port).await.into_split();
     let mut told = Vec::new();

@@ -27,6 +27,7 @@ pub struct Options {
 impl Options {
     /// The same without warnings.
     #[doc(hidden)]
+    #[must_use]
     pub fn quiet(&self) -> Self {
         Self {
             on_warning: None,

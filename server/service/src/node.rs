@@ -233,10 +233,8 @@ impl Node {
             Some(_) => Host::start_without_rejoins,
             None => Host::start,
         };
-        let host = Arc::new(start(
-            engine_config(config, log.incarnation(), &memory),
-            parts,
-        )?);
+        let engine = engine_config(config, log.incarnation(), &memory);
+        let host = Arc::new(start(engine, parts)?);
         records.supervise(host.supervision());
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);

@@ -99,7 +99,7 @@ impl World {
                 if let Some(group) = groups.choose(&mut self.rng) {
                     self.halt(id, group);
                     self.at(id, length, move |world| {
-                        world.after(0, move |world| world.stop(id, 1))
+                        world.after(0, move |world| world.stop(id, 1));
                     });
                 }
             }
@@ -165,7 +165,7 @@ impl World {
         let others = voters(&record).filter(|other| *other != id);
         self.cut(others.map(|other| (id, other)).collect(), length);
         self.after(length - 1, move |world| {
-            world.recover_quorum(id, GroupId(record.group_id))
+            world.recover_quorum(id, GroupId(record.group_id));
         });
     }
 

@@ -299,11 +299,7 @@ impl EventSink for EventHub {
                     leader,
                 } => {
                     let known = present.groups.entry(group).or_default();
-                    if known
-                        .leader
-                        .as_ref()
-                        .is_some_and(|k| (k.0, k.1) == (term, leader))
-                    {
+                    if matches!(&known.leader, Some(last) if (last.0, last.1) == (term, leader)) {
                         continue;
                     }
                     let updated = LeaderUpdatedEvent {

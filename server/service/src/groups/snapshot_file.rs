@@ -8,12 +8,15 @@ use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
 /// Writes the backup and its hash. The file gets its name when it is whole and durable.
-pub fn write<T>(path: &Path, fill: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
+pub fn write<T>(
+    path: &Path,
+    backup: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+) -> io::Result<T> {
     let path = std::path::absolute(path)?;
     let parent = path.parent().unwrap_or(&path);
     let mut file = NamedTempFile::new_in(parent)?;
     let mut out = BufWriter::new(&mut file);
-    let filled = fill(&mut out)?;
+    let outcome = backup(&mut out)?;
     out.into_inner()?;
     let (mut written, mut hash) = (BufReader::new(file.reopen()?), Sha256::new());
     while !written.fill_buf()?.is_empty() {
@@ -24,5 +27,5 @@ pub fn write<T>(path: &Path, fill: impl FnOnce(&mut dyn Write) -> io::Result<T>)
     file.as_file().sync_all()?;
     file.persist_noclobber(&path)?;
     File::open(parent)?.sync_all()?;
-    Ok(filled)
+    Ok(outcome)
 }

@@ -48,7 +48,7 @@ impl Campaign {
         loop {
             match self.page(node, "/readyz").await {
                 Ok(_) if self.ready.lock().insert(node) => {
-                    self.cluster.note(format!("    node {node} is ready"))
+                    self.cluster.note(format!("    node {node} is ready"));
                 }
                 Err(cause) if self.ready.lock().remove(&node) => self
                     .cluster

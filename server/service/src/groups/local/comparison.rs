@@ -103,9 +103,11 @@ impl HostBackend {
             leaderless.retain(|_, since| since.elapsed() > self.election_time());
             let is_adrift = self.is_adrift(&leaderless);
             let is_in_trouble = is_adrift || self.is_sick() || !leaderless.is_empty();
-            let peers = is_in_trouble
-                .then(|| self.neighbours(transport))
-                .unwrap_or_default();
+            let peers = if is_in_trouble {
+                self.neighbours(transport)
+            } else {
+                BTreeMap::new()
+            };
             responses.retain(|peer, _| peers.contains_key(peer));
             let is_isolated = is_adrift && is_isolated(peers.len(), &responses);
             self.compare(leaderless, &responses, is_isolated);
