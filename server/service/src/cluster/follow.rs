@@ -10,7 +10,6 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{ReportRequest, ReportResponse};
 use multiraft_server_cluster::internal::follow::{self, CURRENT, Contact, News};
-use multiraft_server_cluster::internal::steward::Steward;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Agent;
@@ -148,7 +147,8 @@ impl Agent {
                 told.clear();
             }
             let (group_bytes, unfit) = if is_due {
-                let unfit = self.decide(Steward::unfit_voters);
+                #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
+                let unfit = self.decide(|steward| steward.unfit_voters());
                 (self.changed_sizes(&told), unfit)
             } else {
                 (HashMap::new(), Vec::new())
