@@ -1,6 +1,9 @@
 //! The machine while its disk is full or fails.
 
 use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use multiraft_engine::types::{GroupId, NodeId};
 
 use super::KvMachine;
 use crate::error::KvError;
@@ -41,10 +44,12 @@ impl KvMachine {
         self.inner.store.device().check_again();
     }
 
-    /// Looks for reads that hang; to be called every 200 ms. Never waits.
+    /// Looks for reads that hang or fail; to be called every 200 ms. Returns the groups that another member is to lead.
     #[doc(hidden)]
-    pub fn look_at_reads(&self) {
-        self.inner.store.device().look();
+    pub fn look_at_reads(&self, other_leader: impl Fn(GroupId) -> Option<NodeId>) -> Vec<GroupId> {
+        let device = self.inner.store.device();
+        device.look();
+        device.note_sources(Instant::now(), other_leader)
     }
 
     /// Whether the disk returns errors, or its reads take too long. [`Self::look_for_room`] notices the end.

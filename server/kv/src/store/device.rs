@@ -1,7 +1,8 @@
 //! Whether the store's device works, by the outcomes of its reads and writes.
 //!
 //! An I/O error alone is no damage. Otherwise: 1. shared storage fails for a moment; 2. all replicas give up their states; 3. no
-//! member can refill the others. The error counts as damage once it has lasted in one group's files while a probe succeeds.
+//! member can refill the others. The error counts as damage once it has lasted in one group's files while a probe succeeds,
+//! and while another member leads the group. The last replica with a state is the leader, and thus keeps it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize};
 use std::time::{Duration, Instant};
 
-use multiraft_engine::types::GroupId;
+use multiraft_engine::types::{GroupId, NodeId};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
@@ -20,6 +21,8 @@ use crate::error::{StoreError, is_outage};
 
 /// The time for which a group's files fail on a working device before they count as damaged.
 const LASTING: Duration = Duration::from_secs(10);
+/// The same for a replica that no other member would refill. Its failing applies hold up other groups.
+const LASTING_ALONE: Duration = Duration::from_secs(120);
 /// Two errors with this time between them are unrelated.
 const UNRELATED: Duration = Duration::from_secs(60);
 /// The device is slow if so many of the last 16 looks found a read that was open at the look before.
@@ -31,13 +34,22 @@ const LATE_READ: Duration = Duration::from_millis(200);
 pub(crate) struct Device {
     dir: PathBuf,
     is_failing: AtomicBool,
-    /// The first and the last error of each group since a probe last failed.
-    suspects: Mutex<BTreeMap<GroupId, (Instant, Instant)>>,
+    /// The groups with errors since a probe last failed.
+    suspects: Mutex<BTreeMap<GroupId, Suspect>>,
     /// The open reads of the present round and of the one before. A read thus needs no clock.
     open_reads: [AtomicUsize; 2],
     round: AtomicUsize,
     /// One bit for each look.
     late_looks: AtomicU16,
+}
+
+struct Suspect {
+    first_error: Instant,
+    last_error: Instant,
+    /// The other member that leads the group, and since when.
+    source: (Option<NodeId>, Instant),
+    /// A look has found no such member. A starting node does not look yet, and gives up no state.
+    is_alone: bool,
 }
 
 /// A read in progress.
@@ -80,6 +92,25 @@ impl Device {
         self.is_failing.fetch_or(self.is_slow(), Relaxed);
     }
 
+    /// Notes which other member leads each group with errors. Returns those that have lacked one for long.
+    pub fn note_sources(
+        &self,
+        now: Instant,
+        source: impl Fn(GroupId) -> Option<NodeId>,
+    ) -> Vec<GroupId> {
+        let mut overdue = Vec::new();
+        for (&group, suspect) in self.suspects.lock().iter_mut() {
+            let (leader, (former, since)) = (source(group), suspect.source);
+            suspect.is_alone = leader.is_none();
+            let is_overdue = suspect.is_alone && suspect.last_error >= since + LASTING;
+            if leader != former || is_overdue {
+                suspect.source = (leader, now);
+            }
+            overdue.extend((is_overdue && leader == former).then_some(group));
+        }
+        overdue
+    }
+
     fn is_slow(&self) -> bool {
         self.late_looks.load(Relaxed).count_ones() >= LATE_LOOKS
     }
@@ -109,10 +140,16 @@ impl Device {
 
     fn has_lasted(&self, group: GroupId, now: Instant) -> bool {
         let mut suspects = self.suspects.lock();
-        suspects.retain(|_, (_, last)| now - *last < UNRELATED);
-        let (first, last) = suspects.entry(group).or_insert((now, now));
-        *last = now;
-        now - *first >= LASTING
+        suspects.retain(|_, suspect| now - suspect.last_error < UNRELATED);
+        let suspect = suspects.entry(group).or_insert(Suspect {
+            first_error: now,
+            last_error: now,
+            source: (None, now),
+            is_alone: false,
+        });
+        suspect.last_error = now;
+        (!suspect.is_alone && now >= suspect.source.1 + LASTING)
+            || now >= suspect.first_error + LASTING_ALONE
     }
 
     /// A lack of space or descriptors is no fault of the device.
@@ -147,6 +184,31 @@ mod tests {
         for (second, want) in [(0, false), (9, false), (70, false), (80, true)] {
             let now = start + Duration::from_secs(second);
             assert_eq!(device.has_lasted(GROUP, now), want, "{second}");
+        }
+    }
+
+    #[test]
+    fn a_replica_keeps_its_state_until_another_member_has_led_for_long() {
+        // The other leader of each 5 s, the first damage, and the requests for a hand-over before it.
+        for (leaders, damage, requests) in [
+            ("2", 10, 0),
+            ("0002", 25, 1),
+            ("22323", 30, 0),
+            ("0", 120, 11),
+        ] {
+            let (device, start, mut asked) = (Device::default(), Instant::now(), 0);
+            let mut leaders = leaders.chars().map(|id| NodeId::new(id.to_digit(10)?));
+            let mut leader = None;
+            device.has_lasted(GROUP, start);
+            let found = (0..200).step_by(5).find(|second| {
+                let now = start + Duration::from_secs(*second);
+                leader = leaders.next().unwrap_or(leader);
+                device.note_sources(now, |_| leader);
+                let is_damage = device.has_lasted(GROUP, now);
+                asked += device.note_sources(now, |_| leader).len() * usize::from(!is_damage);
+                is_damage
+            });
+            assert_eq!((found, asked), (Some(damage), requests));
         }
     }
 

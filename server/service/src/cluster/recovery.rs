@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
@@ -11,13 +12,15 @@ use multiraft_proto::cluster::{
 use multiraft_server_cluster::address;
 use multiraft_server_cluster::internal::names::record_of;
 use multiraft_server_cluster::internal::recovery::{Next, Recovery, refused};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::{Agent, CURRENT, RETRY_PAUSE};
+use super::{Agent, RETRY_PAUSE};
 
 /// How long a refusal must last. A node that has just failed counts as up for 3 s.
 const REFUSAL_TIME: Duration = Duration::from_secs(4);
+/// How long the other nodes have to say whether they hear a leader.
+const PROBE_TIME: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// Fails if the directory refuses the recovery of a group's quorum. A directory without a leader refuses nothing.
@@ -25,9 +28,7 @@ impl Agent {
         let (mut asked, began) = (Sighting::default(), Instant::now());
         (asked.group_id, asked.nodes) = (group.0, survivors);
         while record_of(&self.records().read(), group, self.node.about.node).is_some()
-            && self.contact_age().is_some_and(|age| age <= 2 * CURRENT)
-            && let Err(status) = self.submit(Order::CheckRecovery(asked.clone())).await
-            && status.code() == Code::FailedPrecondition
+            && let Some(status) = self.objection(&asked).await
         {
             if began.elapsed() > REFUSAL_TIME {
                 return Err(status);
@@ -35,6 +36,21 @@ impl Agent {
             sleep(RETRY_PAUSE).await;
         }
         Ok(())
+    }
+
+    /// The directory's refusal. A node that only lacks the link to its leader may lack that to the majority too.
+    async fn objection(&self, asked: &Sighting) -> Option<Status> {
+        let status = self.read(Order::CheckRecovery(asked.clone())).await.err()?;
+        if status.code() != Code::Unavailable {
+            return (status.code() == Code::FailedPrecondition).then_some(status);
+        }
+        let nodes: Vec<_> = self.records().read().nodes().cloned().collect();
+        let others = nodes.iter().filter(|node| node.node_id != self.id());
+        let copies = join_all(others.map(|node| timeout(PROBE_TIME, self.copy_of(node, 0)))).await;
+        let mut copies = copies.into_iter().flatten().flatten();
+        copies.any(|copy| copy.hears_leader).then(|| {
+            refused("other nodes hear the directory's leader, and this node does not: repair the network")
+        })
     }
 
     /// Founds the next generation of the directory on this node.

@@ -91,7 +91,14 @@ impl HostBackend {
         let (mut questions, mut looks) = (JoinSet::new(), 0_u32);
         loop {
             tokio::time::sleep(LOOK_PERIOD).await;
-            self.machine().look_at_reads();
+            let other_leader = |group| {
+                self.events
+                    .leader(group)
+                    .filter(|id| *id != self.about.node)
+            };
+            for group in self.machine().look_at_reads(other_leader) {
+                self.hand_over(group, &BTreeSet::new());
+            }
             while let Some(Ok((peer, response))) = questions.try_join_next() {
                 asked.remove(&peer);
                 match response {
