@@ -508,6 +508,7 @@ impl Group {
 
     /// Readers of a leader that is none any more ask again.
     fn end_leadership(&mut self) {
+        self.wake_peers(|_, _| true);
         let Role::Leader(leader) = &mut self.role else {
             return;
         };

@@ -21,6 +21,7 @@
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
 //!   A wiped one may know no present member, so the leader also wakes when its node connects.
 //! - A member is removed, and the append that says so is lost: the leader wakes it, and it asks.
+//! - A successor does not reach a follower: the former leader wakes all its peers when it steps down.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
 //! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
 
@@ -148,11 +149,14 @@ impl Group {
 
     /// A leader wakes the peers that it is about to forget: it sends them nothing more.
     pub(super) fn wake_removed(&mut self) {
+        self.wake_peers(|group, id| !group.configuration.contains(id));
+    }
+
+    pub(super) fn wake_peers(&mut self, is_meant: impl Fn(&Self, NodeId) -> bool) {
         let peers = self.progress().map(|(id, _)| id);
-        let may_sleep =
-            |id: &NodeId| self.limits.rest_ticks > 0 && !self.configuration.contains(*id);
-        for removed in peers.filter(may_sleep).collect::<Vec<_>>() {
-            self.send(removed, Message::AmIMember);
+        let may_sleep = |id: &NodeId| self.limits.rest_ticks > 0 && is_meant(self, *id);
+        for peer in peers.filter(may_sleep).collect::<Vec<_>>() {
+            self.send(peer, Message::AmIMember);
         }
     }
 

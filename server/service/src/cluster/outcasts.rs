@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use multiraft_engine::raft::membership::MemberRole;
+use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::types::GroupId;
 use multiraft_server_cluster::internal::recovery::is_export_kept;
 use tokio::task::spawn_blocking;
@@ -30,11 +31,13 @@ impl Agent {
             return Ok(());
         }
         let (machine, dir) = (Arc::clone(host.machine()), self.exports());
-        if machine.room_to_grow() <= 2 * machine.bytes_now(group) {
-            return Err("the disk has no room for the export".into());
-        }
         let path = dir.join(format!("{group}-{}.db", UNIX_EPOCH.elapsed()?.as_millis()));
         let export = move || {
+            if machine.room_to_grow() <= 2 * machine.bytes_now(group) {
+                // `store salvage` reads only the last checkpoint.
+                StateMachine::flush_group(&*machine, group)?;
+                return Err("the disk has no room for the export".into());
+            }
             let backup = machine.backup(group, status.commit, &|| true)?;
             fs::create_dir_all(&dir)?;
             File::open(dir.join(".."))?.sync_all()?;

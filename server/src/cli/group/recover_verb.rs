@@ -19,7 +19,8 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
     let answer = recovery.execute(confirm).await?;
     let text = format!(
         "node {} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
-         were lost before any of them is started again: {}\nRecover their other groups first",
+         were lost before any of them is started again: {}\nRecover their other groups first\n\
+         An enrolled node that still runs keeps its writes for a day, in `outcasts` in its data directory: save those files first",
         plan.survivors[plan.best].0,
         args.group,
         answer.term,
