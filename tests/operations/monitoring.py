@@ -19,6 +19,7 @@ DAY = 86400
 # The series of each alert, with their values on a healthy and on a sick node. "0+5" grows by five a minute.
 CASES = {
     "NodeDown": [("up", 1, 0)],
+    "NoNodes": [('up{pod="1"}', 1, "1 stale _")],
     "NodeFailed": [("multiraft_engine_fenced", 0, 1)],
     "StoreStalled": [("multiraft_store_stalled", 0, 1)],
     "LogDamaged": [("multiraft_log_damaged_batches_total", 0, 1)],
@@ -56,6 +57,8 @@ CASES = {
 
 def unit_test(rows, alerts):
     """With these series exactly these alerts fire within 130 minutes."""
+    if not any(re.match(r"up\b", selector) for selector, _ in rows):
+        rows = [*rows, ("up", 1)]
     series = []
     for selector, values in rows:
         name, _, labels = selector.rstrip("}").partition("{")
@@ -69,8 +72,12 @@ def unit_test(rows, alerts):
 def check_rules():
     tests = [unit_test([(series, sick) for series, _, sick in rows], [alert]) for alert, rows in CASES.items()]
     tests.append(unit_test([(series, healthy) for rows in CASES.values() for series, healthy, _ in rows], []))
-    Path("tests.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
     run("promtool", "check", "rules", RULES)
+    check_unit_tests(RULES, tests)
+
+
+def check_unit_tests(rules, tests):
+    Path("tests.yml").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
     run("promtool", "test", "rules", "tests.yml")
 
 
@@ -96,8 +103,8 @@ def check_query(query, text):
 
 def check_rule(rule):
     assert rule["annotations"]["runbook"].partition("#")[2] in manual(), rule
-    without_threshold = re.fullmatch(r"(.*) (?:<|>|==) [\d.]+", rule["query"], re.S)[1]
-    check_query(without_threshold, rule["annotations"]["summary"])
+    operand = re.fullmatch(r"(.*) (?:<|>|==) [\d.]+|absent\((.*)\)", rule["query"], re.S)
+    check_query(operand[1] or operand[2], rule["annotations"]["summary"])
 
 
 def test():

@@ -9,6 +9,13 @@ groups:
         annotations:
           summary: "The node does not answer."
           runbook: docs/operations/recovery.md#a-node-is-lost
+      - alert: MultiraftNoNodes
+        expr: absent(up{job="multiraft"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus finds no node in the job multiraft."
+          runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftNodeFailed
         expr: multiraft_engine_fenced > 0
         labels: {severity: critical}

@@ -21,5 +21,17 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{ toJson .Values.monitoring.labels }}
 spec:
-  {{- .Files.Get "alerts.yml" | nindent 2 }}
+  {{- /* These runbooks use ssh, and have a section of the same name for pods. */}}
+  {{- $runbooks := "recovery.md#(a-node-is-lost|a-disk-is-full|a-certificate-has-expired|a-group-has-no-quorum)" }}
+  {{- regexReplaceAll $runbooks (.Files.Get "alerts.yml") "kubernetes.md#${1}" | trim | nindent 2 }}
+    - name: multiraft-pods
+      rules:
+        # A pod without an address is no target, so MultiraftNodeDown misses it.
+        - alert: MultiraftPodMissing
+          expr: count by (job) (up{job="multiraft"}) < {{ .Values.replicas }}
+          for: 5m
+          labels: {severity: critical}
+          annotations:
+            summary: "Prometheus finds only {{ "{{ $value }}" }} of {{ .Values.replicas }} pods."
+            runbook: docs/operations/kubernetes.md#a-node-is-lost
 {{- end }}
