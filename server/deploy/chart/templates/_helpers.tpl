@@ -1,3 +1,5 @@
+{{/* `helm upgrade --reuse-values` ignores a newer values.yaml, so a value added after 0.2.0 needs its default in the template too. */}}
+
 {{/* The labels of the nodes' pods. A release called multiraft has those of kubernetes.yaml, and can adopt its pods. */}}
 {{- define "multiraft.selector" -}}
 app.kubernetes.io/name: {{ .Release.Name | quote }}
@@ -12,16 +14,29 @@ app.kubernetes.io/name: {{ .Release.Name | quote }}
 {{ .Release.Name }}-client.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{/* The cluster id as a node reads it: the key in any case and with _ for -, and the value also as text or in a list. */}}
+{{- define "multiraft.clusterId" -}}
+{{- $id := 1 }}
+{{- range $key, $value := fromToml .Values.settings }}
+{{- if eq ($key | lower | replace "_" "-") "cluster-id" }}
+{{- $id = regexFind "[1-9][0-9]*" (toString $value) | default "0" }}
+{{- end }}
+{{- end }}
+{{- $id }}
+{{- end }}
+
 {{- define "multiraft.pod" -}}
 automountServiceAccountToken: false
 # The variables of a service such as multiraft-client would be taken for settings.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
-  fsGroup: 10001
+  {{- if ne (toString .Values.fsGroup) "none" }}
+  fsGroup: {{ .Values.fsGroup | default 10001 | int }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
-{{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" }}
+{{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" }}
 {{- with get $.Values $field }}
 {{ $field }}: {{ toJson . }}
 {{- end }}
@@ -30,7 +45,7 @@ securityContext:
 
 {{- define "multiraft.container" -}}
 image: {{ .Values.image | quote }}
-imagePullPolicy: IfNotPresent
+imagePullPolicy: {{ .Values.imagePullPolicy | default "IfNotPresent" }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
@@ -38,15 +53,20 @@ securityContext:
 {{- end }}
 
 {{- define "multiraft.backupVariables" -}}
-- {name: MULTIRAFT_BACKUP_URL, value: {{ .url | quote }}}
+- {name: MULTIRAFT_BACKUP_URL, value: {{ .Values.backup.url | quote }}}
 - {name: MULTIRAFT_BACKUP_KEY_FILE, value: /backup/backup.key}
-{{- if .instanceCredentials }}
+{{- if .Values.backup.instanceCredentials }}
 - {name: MULTIRAFT_BACKUP_INSTANCE_CREDENTIALS, value: "true"}
 {{- end }}
-{{- range list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_REGION" "AWS_ENDPOINT" "AWS_ALLOW_HTTP" "AWS_CHECKSUM_ALGORITHM" "AWS_DISABLE_BULK_DELETE" }}
+{{- /* envFrom would put backup.key into the environment too. */}}
+{{- $names := list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" "AWS_SESSION_TOKEN" "AWS_REGION" "AWS_ENDPOINT" "AWS_ALLOW_HTTP" "AWS_CHECKSUM_ALGORITHM" "AWS_DISABLE_BULK_DELETE" }}
+{{- range .Values.extraEnv }}
+{{- $names = without $names .name }}
+{{- end }}
+{{- range $names }}
 - name: {{ . }}
   valueFrom:
-    secretKeyRef: {name: {{ $.secret | quote }}, key: {{ . }}, optional: true}
+    secretKeyRef: {name: {{ $.Values.backup.secret | quote }}, key: {{ . }}, optional: true}
 {{- end }}
 {{- end }}
 

@@ -11,6 +11,9 @@ spec:
       backoffLimit: 2
       # The pod lacks the nodes' label, so no Service or disruption budget counts it.
       template:
+        metadata:
+          labels: {{ .Values.podLabels | default dict | toJson }}
+          annotations: {{ .Values.podAnnotations | default dict | toJson }}
         spec:
           {{- include "multiraft.pod" . | nindent 10 }}
           restartPolicy: Never
@@ -18,7 +21,10 @@ spec:
             - name: verify
               {{- include "multiraft.container" . | nindent 14 }}
               env:
-                {{- include "multiraft.backupVariables" .Values.backup | nindent 16 }}
+                {{- include "multiraft.backupVariables" . | nindent 16 }}
+                {{- with .Values.extraEnv }}
+                {{- toYaml . | nindent 16 }}
+                {{- end }}
               args:
                 - backup
                 - verify
@@ -32,7 +38,13 @@ spec:
               volumeMounts:
                 - {name: backup, mountPath: /backup, readOnly: true}
                 - {name: scratch, mountPath: /tmp}
+                {{- with .Values.extraVolumeMounts }}
+                {{- toYaml . | nindent 16 }}
+                {{- end }}
           volumes:
             {{- include "multiraft.backupVolume" .Values.backup | nindent 12 }}
             - {name: scratch, emptyDir: {}}
+            {{- with .Values.extraVolumes }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
 {{- end }}

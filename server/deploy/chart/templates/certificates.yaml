@@ -1,6 +1,10 @@
 {{- if .Values.certificates.certManager }}
 {{- $name := .Release.Name }}
-{{- $hosts := list (include "multiraft.clientHost" .) (print "*." (include "multiraft.domain" .)) "localhost" }}
+{{- $hosts := list (include "multiraft.clientHost" .) (print "*." (include "multiraft.domain" .)) }}
+{{- range $hosts }}
+{{- $hosts = append $hosts (print . "." ($.Values.certificates.clusterDomain | default "cluster.local")) }}
+{{- end }}
+{{- $hosts = append $hosts "localhost" }}
 {{- $addresses := list "127.0.0.1" }}
 {{- range .Values.certificates.extraHosts }}
 {{- if regexMatch "^[0-9.]+$|:" . }}
@@ -8,14 +12,24 @@
 {{- else }}
 {{- $hosts = append $hosts . }}
 {{- end }}
-{{- end -}}
+{{- end }}
+{{- $issuers := dict "ca" .Values.certificates.apiIssuer "peer-ca" .Values.certificates.peerIssuer }}
+{{- $authorities := list }}
+{{- range $authority, $issuer := $issuers }}
+{{- if not $issuer }}
+{{- $authorities = append $authorities $authority }}
+{{- $_ := set $issuers $authority (dict "name" (print $name "-" $authority)) }}
+{{- end }}
+{{- end }}
+{{- if $authorities }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-self-signed
 spec:
   selfSigned: {}
-{{- range list "ca" "peer-ca" }}
+{{- end }}
+{{- range $authorities }}
 ---
 # The defaults are 90 days and a new key, after which pods with old and new files would refuse each other.
 apiVersion: cert-manager.io/v1
@@ -51,7 +65,7 @@ spec:
   ipAddresses: {{ toJson $addresses }}
   {{- include "multiraft.leaf" . | nindent 2 }}
   usages: [digital signature, server auth]
-  issuerRef: {name: {{ $name }}-ca}
+  issuerRef: {{ get $issuers "ca" | toJson }}
 ---
 # A pod template cannot mount a Secret for each pod, so one certificate names all seats.
 apiVersion: cert-manager.io/v1
@@ -63,11 +77,11 @@ spec:
   commonName: {{ $name }}-peer
   uris:
     {{- range until (int .Values.maxSeats) }}
-    - multiraft://{{ get (fromToml $.Values.settings) "cluster-id" | default 1 }}/seat/{{ add1 . }}
+    - multiraft://{{ include "multiraft.clusterId" $ }}/seat/{{ add1 . }}
     {{- end }}
   {{- include "multiraft.leaf" . | nindent 2 }}
   usages: [digital signature, server auth, client auth]
-  issuerRef: {name: {{ $name }}-peer-ca}
+  issuerRef: {{ get $issuers "peer-ca" | toJson }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -78,7 +92,7 @@ spec:
   commonName: multiraft-operator
   {{- include "multiraft.leaf" . | nindent 2 }}
   usages: [digital signature, client auth]
-  issuerRef: {name: {{ $name }}-ca}
+  issuerRef: {{ get $issuers "ca" | toJson }}
 {{- end }}
 
 {{- /* The renewal comes well before the alert of an expiring certificate. */}}

@@ -18,6 +18,24 @@
 {{- if and .extraHosts (not .certManager) }}
 {{- fail "certificates.extraHosts needs certificates.certManager: give your own certificate these names instead" }}
 {{- end }}
+{{- if and (or .apiIssuer .peerIssuer) (not .certManager) }}
+{{- fail "certificates.apiIssuer and certificates.peerIssuer need certificates.certManager" }}
+{{- end }}
+{{- end }}
+{{- range $label, $_ := .Values.podLabels }}
+{{- if eq $label "app.kubernetes.io/name" }}
+{{- fail "podLabels cannot set app.kubernetes.io/name: that label selects the nodes" }}
+{{- end }}
+{{- end }}
+{{- range $annotation, $_ := .Values.podAnnotations }}
+{{- if eq $annotation "checksum/settings" }}
+{{- fail "podAnnotations cannot set checksum/settings: that annotation restarts the nodes for new settings" }}
+{{- end }}
+{{- end }}
+{{- range .Values.extraEnv }}
+{{- if regexMatch "^(SEAT|ZONE|MULTIRAFT_(CLUSTER_ID|BACKUP_(URL|KEY_FILE|INSTANCE_CREDENTIALS)))$" .name }}
+{{- fail (printf "extraEnv cannot set %s: the chart takes it from the pod, or from the values settings and backup" .name) }}
+{{- end }}
 {{- end }}
 
 {{- /* A rolling update of parallel pods stops the last one even while an earlier one is not ready. */}}

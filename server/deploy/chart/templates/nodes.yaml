@@ -36,10 +36,17 @@ spec:
     metadata:
       labels:
         {{- include "multiraft.selector" . | nindent 8 }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
         checksum/settings: {{ sha256sum .Values.settings | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     spec:
       {{- include "multiraft.pod" . | nindent 6 }}
+      {{- if not .Values.shareMachines }}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -47,6 +54,7 @@ spec:
               labelSelector:
                 matchLabels:
                   {{- include "multiraft.selector" . | nindent 18 }}
+      {{- end }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -65,7 +73,10 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             {{- if .Values.backup.url }}
-            {{- include "multiraft.backupVariables" .Values.backup | nindent 12 }}
+            {{- include "multiraft.backupVariables" . | nindent 12 }}
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
           args:
             - serve
@@ -127,6 +138,9 @@ spec:
             {{- if .Values.backup.url }}
             - {name: backup, mountPath: /backup, readOnly: true}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: settings
           configMap: {name: {{ $name }}}
@@ -136,6 +150,9 @@ spec:
           secret: {secretName: {{ $name }}-peer, defaultMode: 0440}
         {{- if .Values.backup.url }}
         {{- include "multiraft.backupVolume" .Values.backup | nindent 8 }}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
