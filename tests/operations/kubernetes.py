@@ -15,15 +15,17 @@ import time
 from pathlib import Path
 
 import cert_manager
+import chart_rendering
 from backup_s3 import PORTS, start_seaweedfs, use_only_this_server
+from chart_rendering import CHART, steps
 from client_service import Writer, proxy, serve
 from control_plane import SELF_SIGNED, ControlPlane, api, core, etcd_clients
 from kubelet import Kubelet, build_image
 from network import OWN_ADDRESS, isolated
 from support import DEPLOY, PROGRAM, REPOSITORY, attempt, blocks, need, run, shell_blocks, until
 
-CHART = DEPLOY / "chart"
-INSTALL, CONNECT, BACK_UP, OWN_SECRETS, TAKE_OVER = shell_blocks((REPOSITORY / "docs/operations/kubernetes.md").read_text())
+(INSTALL,), (CONNECT,), (BACK_UP,) = map(steps, ("Install", "Connect", "Backup and alerts"))
+(OWN_SECRETS,), (TAKE_OVER,) = map(steps, ("Your own certificates", "Take over the plain manifest"))
 (ADD_TENANT,) = shell_blocks((REPOSITORY / "docs/operations/kamaji.md").read_text())
 
 
@@ -169,6 +171,8 @@ def upgrade(cluster):
     proxy(PORTS["s3"], lambda: [("127.0.0.1", PORTS["s3"])])
     cluster.variables |= {"BUCKET_URL": "s3://backups/chart", "AWS_ENDPOINT": f"http://{OWN_ADDRESS}:{PORTS['s3']}"}
     cluster.shell(BACK_UP)
+    with_secrets = run("grep", "-rlF", "-e", cluster.variables["AWS_SECRET_ACCESS_KEY"], "-e", "PRIVATE KEY", cwd=cluster.namespace).split()
+    assert all(re.fullmatch(r"variables|credentials/.*|.*\.key", file) for file in with_secrets), f"git would stage one of {with_secrets}"
     cluster.await_rollout()
     until("the bucket has all writes", lambda: cluster.shell("multiraft backup now"))
     cluster.shell("kubectl -n storage create job verify --from=cronjob/multiraft-verify")
@@ -176,7 +180,7 @@ def upgrade(cluster):
     assert job.process.wait() == 0 and "orders" in Path(f"{job.host}.log").read_text()
     monitoring = f"/apis/monitoring.coreos.com/v1/namespaces/{cluster.namespace}"
     rules = [rule["alert"] for group in api("GET", f"{monitoring}/prometheusrules/multiraft")["spec"]["groups"] for rule in group["rules"]]
-    assert rules == re.findall(r"- alert: (\w+)", (DEPLOY / "monitoring/alerts.yml").read_text())
+    assert rules == re.findall(r"- alert: (\w+)", (DEPLOY / "monitoring/alerts.yml").read_text()) + ["MultiraftPodMissing"]
     monitor = api("GET", f"{monitoring}/podmonitors/multiraft")["spec"]
     scraped = [pod for pod in cluster.kubelet.pods(cluster.namespace) if pod.is_selected({"selector": monitor["selector"]["matchLabels"]})]
     assert [pod.port(monitor["podMetricsEndpoints"][0]["port"]) for pod in scraped] == [8081] * 3
@@ -223,6 +227,7 @@ def host_kamaji(cluster):
 
 def test():
     use_only_this_server()
+    chart_rendering.test()
     build_image()
     control_plane, kubelet = ControlPlane(), Kubelet()
     wrong_values_are_named()

@@ -1,0 +1,118 @@
+#!/usr/bin/env python3
+"""What the chart renders. These checks need no server: kubernetes.py runs them, and they also run alone."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+from documents import resolves
+from monitoring import check_unit_tests, unit_test
+from support import DEPLOY, REPOSITORY, attempt, main, need, run, shell_blocks
+
+CHART = DEPLOY / "chart"
+PAGE = (REPOSITORY / "docs/operations/kubernetes.md").read_text()
+ALL_PARTS = "image=it,certificates.certManager=true,backup.url=s3://bucket,backup.secret=it,monitoring.enabled=true"
+
+
+def steps(heading):
+    """The shell blocks between this heading of the page and the next."""
+    return shell_blocks(re.search(rf"^#+ {heading}\n(.*?)(?=^##|\Z)", PAGE, re.M | re.S)[1])
+
+
+def template(*flags, chart=CHART):
+    return run("helm", "template", "it", chart, "-n", "storage", "--set", ALL_PARTS, *flags)
+
+
+def specs(text):
+    """The spec of each resource, by KIND/NAME. kubectl serves as the YAML parser."""
+    lines = run("kubectl", "patch", "--local", "-f-", "--type=merge", "-p{}", '-ojsonpath={@}{"\\n"}', input=text)
+    return {f"{each['kind']}/{each['metadata']['name']}": each.get("spec") for each in map(json.loads, lines.splitlines())}
+
+
+def pods(found):
+    return found["StatefulSet/it"]["template"], found["CronJob/it-verify"]["jobTemplate"]["spec"]["template"]
+
+
+def check_defaults(found):
+    assert "podAntiAffinity" in pods(found)[0]["spec"]["affinity"]
+    assert "it-client.storage.svc.cluster.local" in found["Certificate/it-api"]["dnsNames"]
+    copied = {f"AWS_{name}" for name in re.search(r"AWS_\((.*?)\)", steps("Backup and alerts")[0])[1].split("|")}
+    for pod in pods(found):
+        variables = pod["spec"]["containers"][0]["env"]
+        assert {each["name"] for each in variables if each["name"].startswith("AWS_")} == copied
+
+
+def check_reused_values(default):
+    """`helm upgrade --reuse-values` renders the new templates with the former release's values.yaml."""
+    shutil.copytree(CHART, "reused")
+    shutil.copy(REPOSITORY / "tests/operations/chart_values_0.2.0.yaml", "reused/values.yaml")
+    assert template(chart="./reused") == default
+
+
+def check_values(default):
+    fields = {"priorityClassName": "high", "serviceAccountName": "bucket"}
+    issuer = {"name": "ours", "kind": "ClusterIssuer"}
+    values = fields | {"podLabels": {"team": "1"}, "podAnnotations": {"mesh": "off"}, "imagePullPolicy": "Always"}
+    values |= {"fsGroup": "none", "certificates": {"apiIssuer": issuer, "clusterDomain": "example"}}
+    Path("values.json").write_text(json.dumps(values))
+    Path("private-ca.yaml").write_text(re.search(r"```yaml\n(.*?)```", PAGE, re.S)[1])
+    trial = [f"--set={each}" for each in re.findall(r"--set (\S+)", steps("A trial on one machine")[0])]
+    region = "--set=extraEnv[1].name=AWS_REGION,extraEnv[1].value=north"
+    found = specs(template("-fvalues.json", "-fprivate-ca.yaml", region, *trial))
+    for pod in pods(found):
+        spec, (container,) = pod["spec"], pod["spec"]["containers"]
+        assert pod["metadata"]["labels"]["team"] == "1" and pod["metadata"]["annotations"]["mesh"] == "off"
+        assert fields.items() <= spec.items() and container["imagePullPolicy"] == "Always"
+        assert "fsGroup" not in spec["securityContext"] and "affinity" not in spec
+        assert [each.get("value") for each in container["env"] if each["name"] == "AWS_REGION"] == ["north"]
+        mount = container["volumeMounts"][-1]
+        assert {"name": "SSL_CERT_FILE", "value": f"{mount['mountPath']}/ca.crt"} in container["env"]
+        assert spec["volumes"][-1]["name"] == mount["name"]
+    unchangeable = [each["StatefulSet/it"] | {"template": None} for each in (default, found)]
+    assert unchangeable[0] == unchangeable[1]
+    issuers = [found[f"Certificate/it-{name}"]["issuerRef"] for name in ("api", "operator", "peer")]
+    assert issuers == [issuer, issuer, {"name": "it-peer-ca"}]
+    assert default.keys() - found.keys() == {"Certificate/it-ca", "Issuer/it-ca"}
+    assert "*.it.storage.svc.example" in found["Certificate/it-api"]["dnsNames"]
+
+
+def check_cluster_ids():
+    for settings, number in {"cluster_id = 7": 7, 'CLUSTER-ID = ["070"]': 70, "cluster-id = 0": 0}.items():
+        assert f"multiraft://{number}/seat/1\n" in template(f"--set-literal=settings={settings}"), settings
+
+
+def check_conflicts():
+    for value, problem in {
+        r"podLabels.app\.kubernetes\.io/name=other": "podLabels cannot",
+        "podAnnotations.checksum/settings=fixed": "podAnnotations cannot",
+        "extraEnv[0].name=MULTIRAFT_CLUSTER_ID": "extraEnv cannot",
+        "certificates.peerIssuer.name=ours": "need certificates.certManager",
+    }.items():
+        done = attempt("helm", "template", "it", CHART, f"--set=image=it,{value}")
+        assert done.returncode and problem in done.stderr, done
+
+
+def check_alerts(rules):
+    for link in {rule["annotations"]["runbook"] for group in rules["groups"] for rule in group["rules"]}:
+        assert resolves(REPOSITORY, link) and not link.endswith("recovery.md#a-node-is-lost"), link
+    Path("rules.json").write_text(json.dumps(rules))
+    two = [('up{pod="1"}', 1), ('up{pod="2"}', 1)]
+    third = {"1 stale _ _ 1": [], "1 stale _": ["PodMissing"]}
+    check_unit_tests("rules.json", [unit_test([*two, ('up{pod="3"}', values)], alerts) for values, alerts in third.items()])
+
+
+def test():
+    need("helm", "kubectl", "promtool")
+    text = template()
+    default = specs(text)
+    check_defaults(default)
+    check_reused_values(text)
+    check_values(default)
+    check_cluster_ids()
+    check_conflicts()
+    check_alerts(default["PrometheusRule/it"])
+
+
+if __name__ == "__main__":
+    main(test)
