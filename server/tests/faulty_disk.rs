@@ -90,6 +90,22 @@ async fn is_serving(health: &mut HealthClient<Channel>) -> bool {
     answer.into_inner().status().as_str_name() == "SERVING"
 }
 
+/// Takes all free space, and writes until the node has noticed. Its log looks after each MiB.
+async fn fill(channel: &Channel, disk: &SimDisk) {
+    disk.set_free_bytes(0);
+    let large = PutRequest {
+        key: "more".into(),
+        value: vec![0; 1 << 20].into(),
+        ..PutRequest::default()
+    };
+    wait::until("a small put is refused", async || {
+        drop(KvClient::new(channel.clone()).put(large.clone()).await);
+        let outcome = put(channel, "more").await.map_err(|status| status.code());
+        wait::require(outcome == Err(Code::ResourceExhausted), outcome)
+    })
+    .await;
+}
+
 /// Puts until the answer is this code.
 async fn put_until(channel: &Channel, wanted: Code) {
     wait::until(&format!("a put gives {wanted}"), async || {
@@ -143,8 +159,7 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     let (node, channel) = start(dir.path(), &disk).await;
     bootstrap(&channel, 1).await.unwrap();
     put(&channel, "a").await.unwrap();
-    disk.set_free_bytes(0);
-    put_until(&channel, Code::ResourceExhausted).await;
+    fill(&channel, &disk).await;
     let refused = bootstrap(&channel, 2).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     assert!(count(&channel).await.unwrap() >= 1, "reads go on");

@@ -10,7 +10,7 @@ use tokio_stream::StreamExt;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
-use super::{PATIENCE, as_etcd_client, count, put_until, start_group};
+use super::{PATIENCE, as_etcd_client, count, fill, put_until, start_group};
 use crate::support::wait;
 
 /// Opens a watch of a key that nobody writes. Returns the member that serves it.
@@ -77,8 +77,7 @@ async fn a_full_member_forwards_writes() {
     let nodes = start_group(dir.path(), &[Member; 3]).await;
     let client = as_etcd_client(&nodes[0].0).await;
     put_until(&client, Code::Ok).await;
-    nodes[0].2.set_free_bytes(0);
-    put_until(&nodes[0].1, Code::ResourceExhausted).await;
+    fill(&nodes[0].1, &nodes[0].2).await;
     put_until(&client, Code::Ok).await;
     for (node, ..) in nodes {
         node.shut_down().await.unwrap();

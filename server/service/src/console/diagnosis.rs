@@ -194,11 +194,7 @@ pub(super) fn of_cluster(
             "It serves, with fewer copies than it should have.",
         ),
     ] {
-        // A node's own problem explains these.
-        let has_full_disk = |node: &Node| node.condition() == NodeCondition::DiskFull;
-        if (health == Health::Degraded && nodes.iter().any(is_down))
-            || (health == Health::Quota && nodes.iter().any(has_full_disk))
-        {
+        if health == Health::Degraded && nodes.iter().any(is_down) {
             continue;
         }
         let these = groups
@@ -214,15 +210,16 @@ pub(super) fn of_cluster(
         let mut disks = nodes.iter().filter_map(|node| node.log);
         let may_be_disk = health == Health::Quota
             && disks.any(|log| (1..LOW_DISK_BYTES).contains(&log.free_bytes));
-        let or_disk = if may_be_disk { " or of disk space" } else { "" };
+        let title = |id| {
+            let name = name(id).unwrap_or_default();
+            if may_be_disk {
+                return label(id, &name) + " is near its quota, or has no disk space";
+            }
+            title(id, &name, health)
+        };
         problems.extend(these.take(MOST_LISTED).map(|group_id| Problem {
             group_id,
-            ..problem(
-                health,
-                title(group_id, &name(group_id).unwrap_or_default(), health) + or_disk,
-                &cause,
-                Vec::new(),
-            )
+            ..problem(health, title(group_id), &cause, Vec::new())
         }));
     }
     if let Some(directory) = directory {
