@@ -111,7 +111,7 @@ def a_disk_is_full(step, one, two, three):
     pid = two.service("MainPID")
     assert not two.succeeds("cat /dev/zero >/var/lib/multiraft/rubbish")
     until("the disk is full", lambda: metric("two:8081", "disk_full"))
-    assert fails("curl -f two:8081/readyz") and not fails("curl -f two:8081/healthz")
+    assert not fails("curl -f two:8081/readyz") and not fails("curl -f two:8081/healthz"), "it still forwards"
     write("one")
     step()
     check_data()
