@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::StreamExt;
 use multiraft_kv::{Credentials, command};
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::kv_server::KvServer;
@@ -13,13 +14,15 @@ use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, WatchCreateRequest, WatchRequest,
 };
+use multiraft_proto::v3electionpb::LeaderRequest;
+use multiraft_proto::v3electionpb::election_server::Election;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::TcpListener;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::etcd::election::ElectionService;
 use super::etcd::kv::KvService;
-use super::etcd::wait_queue::WaitQueue;
 use super::etcd::watch::WatchService;
 use super::testing::{connect, serve_dispatcher};
 use crate::admission::Admission;
@@ -37,7 +40,7 @@ async fn whoever_waits_is_sent_away_from_a_node_that_has_failed() {
     let backend = GroupOfOne::new();
     let gate = Gate::new(Arc::clone(&backend));
     let put = PutRequest {
-        key: "k".into(),
+        key: "job/1".into(),
         ..PutRequest::default()
     };
     let put = command::Request::Put(put);
@@ -51,13 +54,15 @@ async fn whoever_waits_is_sent_away_from_a_node_that_has_failed() {
     let told = watch.watch(tokio_stream::once(create)).await;
     let mut told = told.unwrap().into_inner();
     assert!(told.message().await.unwrap().unwrap().created);
+    let request = tonic::Request::new(LeaderRequest { name: "job".into() });
+    let observed = ElectionService::new(gate).observe(request).await;
+    let mut leaders = observed.unwrap().into_inner();
+    leaders.next().await.unwrap().unwrap();
 
     *backend.local.lock().unwrap() = Err(BackendError::Fenced);
-    let mut news = backend.machine.news(GROUPS[0]);
-    let line = WaitQueue::new(gate, GROUPS[0], Credentials::None, b"lock");
-    let both = async { tokio::join!(told.message(), line.next(&mut news, None)) };
+    let both = async { tokio::join!(told.message(), leaders.next()) };
     let (watched, waited) = tokio::time::timeout(AT_LAST, both).await.unwrap();
-    for status in [watched.unwrap_err(), waited.unwrap_err()] {
+    for status in [watched.unwrap_err(), waited.unwrap().unwrap_err()] {
         assert_eq!(status.code(), Code::Unavailable, "{status}");
         assert!(status.message().contains("ask another node"), "{status}");
     }
