@@ -100,8 +100,8 @@ async fn fill(channel: &Channel, disk: &SimDisk) {
     };
     wait::until("a small put is refused", async || {
         drop(KvClient::new(channel.clone()).put(large.clone()).await);
-        let outcome = put(channel, "more").await.map_err(|status| status.code());
-        wait::require(outcome == Err(Code::ResourceExhausted), outcome)
+        let code = put(channel, "more").await.err().map(|status| status.code());
+        wait::require(code == Some(Code::ResourceExhausted), code)
     })
     .await;
 }
