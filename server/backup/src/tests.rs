@@ -4,6 +4,7 @@
 mod format;
 mod losses;
 mod model;
+pub(crate) mod records;
 mod rules;
 mod users;
 

@@ -204,3 +204,6 @@ impl Restore {
         }))
     }
 }
+
+#[cfg(test)]
+mod tests;

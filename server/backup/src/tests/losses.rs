@@ -228,3 +228,22 @@ fn a_time_between_thinned_marks_is_reported() {
         );
     }
 }
+
+#[test]
+fn a_verdict_accounts_for_each_object_of_its_extent() {
+    let bench = shipped();
+    let (heartbeats, read) = (bench.archive.heartbeats().unwrap(), AtomicU64::new(0));
+    for (extent, objects) in [(Extent::Newest, 3), (Extent::All, bench.objects().len())] {
+        let verdict = bench
+            .archive
+            .verify(GROUP.0, extent, &heartbeats, &read)
+            .unwrap();
+        assert_eq!(verdict.objects, objects, "{extent:?}");
+        assert_eq!(verdict.newest.unwrap().revision, bench.revision());
+        assert_eq!(verdict.complete, Some(bench.now));
+        assert_eq!(
+            verdict.key_ids,
+            [bench.archive.bucket.keys.first().id].into()
+        );
+    }
+}
