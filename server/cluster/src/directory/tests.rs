@@ -1,5 +1,9 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
+mod copies;
+mod orders;
+mod replicas;
+
 use std::num::NonZeroU64;
 
 use multiraft_proto::cluster::node_record::Wish;
@@ -219,6 +223,13 @@ fn wish(directory: &mut Directory, node_id: u32, wish: Wish) {
         ..UpdateNodeRequest::default()
     });
     write(directory, change.unwrap());
+}
+
+/// Overwrites a record without an order.
+fn edit(directory: &mut Directory, id: u32, change: impl FnOnce(&mut GroupRecord)) {
+    let mut record = directory.catalog.group(id).unwrap().clone();
+    change(&mut record);
+    write(directory, Change::of_group(&GroupRecord::default(), record));
 }
 
 fn voters(directory: &Directory, group: &str) -> Vec<u32> {

@@ -1,0 +1,222 @@
+//! Tables of the orders that the directory accepts, and of the groups that they affect.
+
+use multiraft_engine::types::GroupId;
+use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::{ReplaceGroupRequest, UndeleteGroupRequest};
+
+use super::*;
+use crate::internal::leading::{Completion, completion, needs_reports};
+use crate::record::port;
+
+fn deletion(group: &str) -> DeleteGroupRequest {
+    DeleteGroupRequest {
+        group: group.to_owned(),
+        ..DeleteGroupRequest::default()
+    }
+}
+
+fn delete(directory: &mut Directory, group: &str) {
+    let change = directory.delete_group(&deletion(group));
+    write(directory, change.unwrap());
+}
+
+fn with_port(group: &str, port: u32) -> UpdateGroupRequest {
+    UpdateGroupRequest {
+        group: group.to_owned(),
+        policy: Some(Policy {
+            port,
+            ..Policy::default()
+        }),
+        ..UpdateGroupRequest::default()
+    }
+}
+
+fn with_name(group: &str, name: &str) -> UpdateGroupRequest {
+    UpdateGroupRequest {
+        group: group.to_owned(),
+        name: Some(name.to_owned()),
+        ..UpdateGroupRequest::default()
+    }
+}
+
+#[test]
+fn a_creation_is_accepted_up_to_each_limit() {
+    let invalid = Some(Code::InvalidArgument);
+    for case @ (zones, (key_bytes, value_bytes), port, want) in [
+        (3, (1, 1), 0, None),
+        (4, (1, 1), 0, Some(Code::FailedPrecondition)),
+        (0, (96, 4000), 0, None),
+        (0, (1, 4096), 0, invalid),
+        (0, (0, 1), 0, invalid),
+        (0, (1, 1), 65_535, None),
+        (0, (1, 1), 65_536, invalid),
+        (0, (1, 1), 5000, Some(Code::AlreadyExists)),
+    ] {
+        let change = cluster(3, 1).create_groups(&CreateGroupsRequest {
+            names: vec!["new".to_owned()],
+            zones,
+            labels: [("k".repeat(key_bytes), "v".repeat(value_bytes))].into(),
+            policy: with_port("new", port).policy,
+            ..CreateGroupsRequest::default()
+        });
+        assert_eq!(change.err().map(|it| it.code()), want, "{case:?}");
+    }
+}
+
+#[test]
+fn a_name_and_a_port_are_free_only_after_their_group_has_logged_its_deletion() {
+    for case @ (is_deleted, seconds, is_free) in
+        [(false, 1, false), (true, 0, false), (true, 1, true)]
+    {
+        let mut directory = cluster(3, 2);
+        update(&mut directory, "t0", with_port("t0", 7000));
+        if is_deleted {
+            delete(&mut directory, "t0");
+        }
+        pass(&mut directory, seconds, &[]);
+        for (request, want) in [
+            (with_port("t1", 7000), is_free),
+            (with_name("t1", "t0"), is_free),
+            (with_port("t1", 7001), true),
+            (with_name("t1", "t2"), true),
+        ] {
+            assert_eq!(
+                directory.update_group(&request).is_ok(),
+                want,
+                "{case:?} {request:?}"
+            );
+        }
+        let back = directory.undelete_group(&UndeleteGroupRequest {
+            group: "t0".to_owned(),
+            ..UndeleteGroupRequest::default()
+        });
+        assert_eq!(
+            port(&back.unwrap().response.groups[0]),
+            Some(7000),
+            "{case:?}"
+        );
+    }
+}
+
+#[test]
+fn a_deletion_means_the_live_group_or_else_the_last_one_with_that_name() {
+    let mut directory = cluster(3, 3);
+    edit(&mut directory, FIRST_GROUP_ID + 2, |it| it.name.clear());
+    let nameless = (FIRST_GROUP_ID + 2).to_string();
+    for group in ["t0", "t1", &nameless] {
+        delete(&mut directory, group);
+    }
+    pass(&mut directory, 1, &[]);
+    create(&mut directory, &["t0".to_owned(), "t1".to_owned()]).unwrap();
+    pass(&mut directory, 1, &[]);
+    delete(&mut directory, "t1");
+    let own = crate::directory_group(0).to_string();
+    for (group, want) in [
+        ("t0", Some(3)),
+        ("t1", Some(4)),
+        (&nameless, Some(2)),
+        ("", None),
+        ("other", None),
+        (&own, None),
+    ] {
+        let change = directory.delete_group(&deletion(group)).ok();
+        let found = change.map(|it| it.response.groups[0].group_id - FIRST_GROUP_ID);
+        assert_eq!(found, want, "{group:?}");
+    }
+}
+
+/// A step of the replacement of `t0` or `t1`, or of the restoration of another name or of a foreign tenant.
+fn import(
+    directory: &Directory,
+    (name, tenant_id): (&str, u32),
+    import_id: u32,
+) -> Result<Change, Status> {
+    let importer = u32::from(import_id == 0);
+    match directory.catalog.find(name) {
+        Ok(old) => directory.replace_group(&ReplaceGroupRequest {
+            group_id: old.group_id,
+            importer,
+            successor: import_id,
+            ..ReplaceGroupRequest::default()
+        }),
+        Err(_) => directory.restore_group(&RestoreGroupRequest {
+            wanted: Some(GroupRecord {
+                name: name.to_owned(),
+                tenant_id,
+                tenant_directory_id: 9,
+                ..GroupRecord::default()
+            }),
+            importer,
+            import_id,
+            ..RestoreGroupRequest::default()
+        }),
+    }
+}
+
+#[test]
+fn a_tenant_takes_only_its_own_import_and_only_with_a_quorum() {
+    let tenants = [("t0", 0), ("t1", 0), ("a", 0), ("b", 0), ("a", 7), ("a", 8)];
+    let mut directory = cluster(3, 2);
+    let imports = tenants.map(|tenant| {
+        let change = import(&directory, tenant, 0).unwrap();
+        let id = change.groups[0].group_id;
+        write(&mut directory, change);
+        id
+    });
+    for case @ (state, voters, is_filled) in [
+        (State::Creating, 3, false),
+        (State::Active, 1, false),
+        (State::Active, 2, true),
+        (State::Active, 3, true),
+        (State::Deleted, 3, false),
+    ] {
+        for id in imports {
+            edit(&mut directory, id, |it| {
+                (it.state, it.nodes) = (state.into(), (1..=voters).collect())
+            });
+        }
+        for (tenant, own) in tenants.into_iter().zip(imports) {
+            for id in directory.catalog.groups().map(|it| it.group_id) {
+                let is_taken = import(&directory, tenant, id).is_ok();
+                assert_eq!(is_taken, is_filled && id == own, "{case:?} {tenant:?} {id}");
+            }
+        }
+    }
+}
+
+#[test]
+fn only_an_order_that_frees_a_name_waits_for_the_fence() {
+    for (order, waits) in [
+        (Order::UpdateGroup(with_port("t0", 7000)), false),
+        (Order::UpdateGroup(with_name("t0", "new")), true),
+        (Order::DeleteGroup(deletion("t0")), true),
+    ] {
+        let mut directory = cluster(3, 1);
+        update(&mut directory, "t0", with_name("t0", "new"));
+        for waits in [waits, false] {
+            let found = completion(&directory.catalog, &order, GroupId(FIRST_GROUP_ID)).unwrap();
+            let is_right = matches!(
+                (&found, waits),
+                (Completion::Pending(_), true) | (Completion::Done(_), false)
+            );
+            assert!(is_right, "{order:?}: {found:?}");
+            pass(&mut directory, 1, &[]);
+        }
+    }
+}
+
+#[test]
+fn an_order_that_depends_on_health_waits_for_the_first_reports() {
+    for (order, want) in [
+        (Order::CheckRecovery(Sighting::default()), true),
+        (Order::CreateGroups(CreateGroupsRequest::default()), true),
+        (Order::DeleteGroup(deletion("t0")), true),
+        (Order::UpdateGroup(with_name("t0", "new")), true),
+        (Order::UpdateNode(UpdateNodeRequest::default()), true),
+        (Order::ReplaceGroup(ReplaceGroupRequest::default()), true),
+        (Order::Enrol(node(4, 7)), false),
+        (Order::Register(Sighting::default()), false),
+    ] {
+        assert_eq!(needs_reports(&order), want, "{order:?}");
+    }
+}

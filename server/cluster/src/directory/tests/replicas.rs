@@ -1,0 +1,226 @@
+//! Tables of what the steward of node 1 does with its replica of the first group.
+
+use std::sync::Arc;
+
+use multiraft_engine::raft::RoleName;
+use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
+use multiraft_engine::raft::progress::ProgressState;
+use multiraft_engine::raft::recovery::Seen;
+use multiraft_engine::shard::{FollowerStatus, GroupStatus};
+use multiraft_engine::types::{GroupId, Index, NodeId, Term};
+
+use super::*;
+use crate::internal::follow::News;
+use crate::internal::steward::{Action, Logged, Replicas, Steward, Task};
+
+const GROUP: GroupId = GroupId(FIRST_GROUP_ID);
+
+fn id(node: u32) -> NodeId {
+    NodeId::new(node).unwrap()
+}
+
+#[derive(Default)]
+struct Replica {
+    leads: bool,
+    is_outcast: bool,
+    /// The progress of a copy to node 4, which is then a learner.
+    copied: Option<(u64, u64)>,
+}
+
+impl Replica {
+    fn membership(&self) -> Membership {
+        let voters = (1..=3).map(|number| (number, MemberRole::Voter));
+        let members = voters.chain(self.copied.map(|_| (4, MemberRole::Learner)));
+        let member = |(number, role)| {
+            let address = crate::address(&node(number, 7).raft_address).unwrap();
+            (id(number), Member { role, address })
+        };
+        Membership::new(members.map(member).collect())
+    }
+
+    fn steward<'a>(&'a self, directory: &'a Directory, is_current: bool) -> Steward<'a> {
+        Steward {
+            node: id(1),
+            catalog: &directory.catalog,
+            is_current,
+            replicas: self,
+        }
+    }
+
+    /// The action of a leader whose followers have acknowledged nothing.
+    fn lead(&self, directory: &Directory, is_current: bool) -> Action {
+        let (steward, membership) = (self.steward(directory, is_current), self.membership());
+        let Some(mut task) = Task::new(&steward, GROUP) else {
+            return Action::Wait;
+        };
+        let follower = |&node| FollowerStatus {
+            node,
+            matched: Index(0),
+            state: ProgressState::Probe,
+            is_reached: true,
+        };
+        let status = GroupStatus {
+            group: GROUP,
+            role: RoleName::Leader,
+            member_role: Some(MemberRole::Voter),
+            term: Term(1),
+            leader: Some(id(1)),
+            commit: Index(1),
+            applied: Index(1),
+            first: Index(1),
+            last: Index(1),
+            snapshot: Index(0),
+            followers: membership.members.keys().skip(1).map(follower).collect(),
+            membership,
+            is_joining: false,
+            is_resting: false,
+            failure: None,
+            seen: Seen {
+                membership: Index(0),
+                last: (Index(1), Term(1)),
+            },
+        };
+        match task.next(&steward, Duration::ZERO).unwrap() {
+            Action::Confirm => task.lead(&steward, &status, Duration::ZERO),
+            action => action,
+        }
+    }
+}
+
+impl Replicas for Replica {
+    fn replica(&self, _: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)> {
+        Some((self.membership().into(), self.leads.then(|| id(1))))
+    }
+
+    fn has_state(&self, _: GroupId) -> bool {
+        true
+    }
+
+    fn has_left(&self, _: GroupId) -> bool {
+        false
+    }
+
+    fn is_outcast(&self, _: GroupId) -> bool {
+        self.is_outcast
+    }
+
+    fn logged(&self, _: GroupId) -> Logged {
+        Logged {
+            name: "t0".to_owned(),
+            ..Logged::default()
+        }
+    }
+
+    fn is_connected(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn copied(&self, _: GroupId, _: NodeId) -> Option<(u64, u64)> {
+        self.copied
+    }
+}
+
+#[test]
+fn a_replica_goes_only_for_a_reason_and_after_its_time() {
+    type Edit = fn(&mut GroupRecord);
+    let removed: Edit = |it| it.nodes = vec![2, 3];
+    let recovered: Edit = |it| (it.nodes, it.epoch) = (vec![2, 3], 1);
+    let cast_out: Edit = |it| (it.nodes, it.outcasts, it.epoch) = (vec![2], vec![1], 1);
+    let deleted: Edit = |it| it.set_state(State::Deleted);
+    let purged: Edit = |it| it.set_state(State::Purged);
+    let cases = [
+        (removed, true, false, "Wait Wait Discard Discard Discard"),
+        (removed, false, false, "Wait Wait Wait Wait Wait"),
+        (recovered, true, false, "Wait Wait Stop Stop Stop"),
+        (cast_out, true, false, "Stop Stop Stop Stop Stop"),
+        (cast_out, false, false, "Wait Wait Wait Wait Wait"),
+        (
+            cast_out,
+            true,
+            true,
+            "SetAside SetAside SetAside SetAside Discard",
+        ),
+        (deleted, true, false, "Wait Wait Wait Wait Wait"),
+        (
+            purged,
+            true,
+            false,
+            "Discard Discard Discard Discard Discard",
+        ),
+        (
+            purged,
+            true,
+            true,
+            "Discard Discard Discard Discard Discard",
+        ),
+    ];
+    for (row, (change, is_current, is_outcast, want)) in cases.into_iter().enumerate() {
+        let mut directory = cluster(3, 1);
+        edit(&mut directory, GROUP.0, change);
+        let replica = Replica {
+            is_outcast,
+            ..Replica::default()
+        };
+        let steward = replica.steward(&directory, is_current);
+        let mut task = Task::new(&steward, GROUP);
+        let actions = [0, 30, 31, 86_399, 86_400].map(|seconds| {
+            let now = Duration::from_secs(seconds);
+            let action = task.as_mut().and_then(|it| it.next(&steward, now));
+            format!("{:?}", action.unwrap_or(Action::Wait))
+        });
+        assert_eq!(actions.join(" "), want, "row {row}");
+    }
+}
+
+#[test]
+fn a_name_is_logged_by_a_fence_or_from_a_current_copy() {
+    let (mut older, mut newer) = (directory(), cluster(3, 1));
+    create(&mut older, &["t0".to_owned()]).unwrap();
+    let replica = Replica {
+        leads: true,
+        ..Replica::default()
+    };
+    for (directory, has_fences) in [(&mut older, false), (&mut newer, true)] {
+        for case @ (name, is_current, want) in [
+            ("t0", false, false),
+            ("t0", true, false),
+            ("new", false, has_fences),
+            ("new", true, true),
+        ] {
+            edit(directory, GROUP.0, |it| it.name = name.to_owned());
+            let proposes = matches!(replica.lead(directory, is_current), Action::Propose(_));
+            assert_eq!(proposes, want, "{has_fences} {case:?}");
+        }
+    }
+}
+
+/// The directory undoes a move whose percentage does not rise.
+#[test]
+fn the_progress_of_a_move_follows_its_copy() {
+    let mut directory = cluster(4, 1);
+    let step = Move {
+        from: 3,
+        to: 4,
+        ..Move::default()
+    };
+    edit(&mut directory, GROUP.0, |it| {
+        (it.nodes, it.r#move) = (vec![1, 2, 3], Some(step))
+    });
+    for (copied, want) in [
+        ((0, 0), 0),
+        ((0, 9), 0),
+        ((1, 9), 10),
+        ((1 << 39, 1 << 40), 45),
+        ((9, 9), 90),
+    ] {
+        let replica = Replica {
+            leads: true,
+            copied: Some(copied),
+            ..Replica::default()
+        };
+        match replica.lead(&directory, true) {
+            Action::Publish(News::Seen(seen)) => assert_eq!(seen.percent, want, "{copied:?}"),
+            action => panic!("{copied:?}: {action:?}"),
+        }
+    }
+}
