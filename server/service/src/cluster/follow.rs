@@ -147,6 +147,7 @@ impl Agent {
                 told.clear();
             }
             let (group_bytes, unfit) = if is_due {
+                #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
                 let unfit = self.decide(|steward| steward.unfit_voters());
                 (self.changed_sizes(&told), unfit)
             } else {

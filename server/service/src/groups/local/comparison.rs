@@ -91,7 +91,14 @@ impl HostBackend {
         let (mut questions, mut looks) = (JoinSet::new(), 0_u32);
         loop {
             tokio::time::sleep(LOOK_PERIOD).await;
-            self.machine().look_at_reads();
+            let other_leader = |group| {
+                self.events
+                    .leader(group)
+                    .filter(|id| *id != self.about.node)
+            };
+            for group in self.machine().look_at_reads(other_leader) {
+                self.hand_over(group, &BTreeSet::new());
+            }
             while let Some(Ok((peer, response))) = questions.try_join_next() {
                 asked.remove(&peer);
                 match response {
@@ -103,9 +110,11 @@ impl HostBackend {
             leaderless.retain(|_, since| since.elapsed() > self.election_time());
             let is_adrift = self.is_adrift(&leaderless);
             let is_in_trouble = is_adrift || self.is_sick() || !leaderless.is_empty();
-            let peers = is_in_trouble
-                .then(|| self.neighbours(transport))
-                .unwrap_or_default();
+            let peers = if is_in_trouble {
+                self.neighbours(transport)
+            } else {
+                BTreeMap::new()
+            };
             responses.retain(|peer, _| peers.contains_key(peer));
             let is_isolated = is_adrift && is_isolated(peers.len(), &responses);
             self.compare(leaderless, &responses, is_isolated);
