@@ -77,7 +77,7 @@ fn a_seat_waits_for_exactly_the_groups_that_can_heal() {
     let change = directory.enrol(vec![node(seat, 8)]);
     write(&mut directory, change.unwrap());
     edit(&mut directory, crate::directory_group(0), |it| {
-        it.nodes = vec![1, 2, seat]
+        it.nodes = vec![1, 2, seat];
     });
     for case @ (state, is_pinned, nodes, want) in [
         (State::Active, false, &[1, 2, 3][..], former),
@@ -95,7 +95,7 @@ fn a_seat_waits_for_exactly_the_groups_that_can_heal() {
         (State::Active, false, &[1, 2, 4], None),
     ] {
         edit(&mut directory, FIRST_GROUP_ID, |it| {
-            (it.state, it.is_pinned, it.nodes) = (state.into(), is_pinned, nodes.to_vec())
+            (it.state, it.is_pinned, it.nodes) = (state.into(), is_pinned, nodes.to_vec());
         });
         assert_eq!(
             check_healed(&directory.catalog, seat).err(),
@@ -121,7 +121,7 @@ fn a_group_avoids_a_node_for_ten_minutes_or_until_it_moves_there() {
             ..Move::default()
         };
         edit(&mut directory, FIRST_GROUP_ID, |it| {
-            (it.nodes, it.r#move) = (vec![1, 2, 3], Some(step))
+            (it.nodes, it.r#move) = (vec![1, 2, 3], Some(step));
         });
         directory.avoid(FIRST_GROUP_ID, 4);
         directory.now.led += Duration::from_secs(seconds);
@@ -146,7 +146,7 @@ fn a_voter_without_a_replica_leaves_only_a_managed_group_that_keeps_a_quorum() {
         (3, false, 1, None),
     ] {
         edit(&mut directory, FIRST_GROUP_ID, |it| {
-            (it.nodes, it.is_pinned) = ((1..=voters).collect(), is_pinned)
+            (it.nodes, it.is_pinned) = ((1..=voters).collect(), is_pinned);
         });
         let (revision, mut changed) = (directory.cluster().revision - age, BTreeMap::new());
         directory.absences = [((FIRST_GROUP_ID, 1), Some(revision))].into();

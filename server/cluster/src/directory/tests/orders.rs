@@ -172,7 +172,7 @@ fn a_tenant_takes_only_its_own_import_and_only_with_a_quorum() {
     ] {
         for id in imports {
             edit(&mut directory, id, |it| {
-                (it.state, it.nodes) = (state.into(), (1..=voters).collect())
+                (it.state, it.nodes) = (state.into(), (1..=voters).collect());
             });
         }
         for (tenant, own) in tenants.into_iter().zip(imports) {

@@ -204,7 +204,7 @@ fn the_progress_of_a_move_follows_its_copy() {
         ..Move::default()
     };
     edit(&mut directory, GROUP.0, |it| {
-        (it.nodes, it.r#move) = (vec![1, 2, 3], Some(step))
+        (it.nodes, it.r#move) = (vec![1, 2, 3], Some(step));
     });
     for (copied, want) in [
         ((0, 0), 0),
