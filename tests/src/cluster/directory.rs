@@ -31,11 +31,21 @@ pub type Directory = DirectoryClient<Channel>;
 pub async fn persist<T, F: Future<Output = Result<T, Status>>>(
     what: &str,
     patience: Duration,
+    attempt: impl FnMut() -> F,
+) -> Result<T, Problem> {
+    persist_with(what, patience, CALL, attempt).await
+}
+
+/// The same for attempts of many calls, which need a time limit of their own.
+pub(crate) async fn persist_with<T, F: Future<Output = Result<T, Status>>>(
+    what: &str,
+    patience: Duration,
+    limit: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Problem> {
     let began = Instant::now();
     loop {
-        let cause = match timeout(CALL, attempt()).await {
+        let cause = match timeout(limit, attempt()).await {
             Ok(Ok(done)) => return Ok(done),
             Ok(Err(status)) => status.message().to_owned(),
             Err(_) => "no answer".to_owned(),

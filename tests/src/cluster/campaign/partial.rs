@@ -15,7 +15,7 @@ use super::clients::{in_time, range};
 use super::round::Round;
 use super::table::{Cell, How, Scope, What};
 use super::{Campaign, NODES};
-use crate::cluster::directory::{persist, require};
+use crate::cluster::directory::{persist, persist_with, require};
 use crate::cluster::files::{self, Effect, FileFault, READS, WRITES};
 use crate::cluster::harm::Harm;
 use crate::cluster::network::entrance;
@@ -106,7 +106,13 @@ impl Campaign {
             }
             Ok((leader, nodes))
         };
-        persist("the canary is prepared", self.patience(), find).await
+        persist_with(
+            "the canary is prepared",
+            self.patience(),
+            self.patience(),
+            find,
+        )
+        .await
     }
 
     /// Keeps the sick files in use, for ever. A light load alone touches only the log.
