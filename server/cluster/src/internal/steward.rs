@@ -144,12 +144,18 @@ impl Task {
                 Action::Bootstrap(steward.membership(&record.founders))
             }
             (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
+            // The record may yet follow the history that has this voter.
+            (Need::SetAside, Some(record))
+                if stays_voter(record, steward.node)
+                    && !(steward.is_current && waited > FAREWELL_TIME) =>
+            {
+                Action::Wait
+            }
             // A replica that cannot be exported stays for as long as its export would.
             (Need::SetAside, _) if is_export_kept(steward.catalog, self.group.0, waited) => {
                 Action::SetAside
             }
             (Need::SetAside | Need::Purge, _) => Action::Discard,
-
             (Need::Lead, Some(record)) if steward.naming(record).is_some() => Action::Confirm,
             _ if !steward.is_current => Action::Wait,
             (Need::Join, Some(record)) => {
@@ -242,6 +248,12 @@ pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sigh
             .all(|node| membership.incarnations.contains_key(node)),
         ..Sighting::default()
     }
+}
+
+fn stays_voter(record: &GroupRecord, node: NodeId) -> bool {
+    record.state() != State::Purged
+        && !is_directory(record.group_id)
+        && record.nodes.contains(&node.get())
 }
 
 fn is_in_flux(record: &GroupRecord) -> bool {

@@ -10,7 +10,7 @@ use multiraft_proto::cluster::{
 };
 use multiraft_server_cluster::internal::seats::{SEAT_STRIDE, check_healed};
 use multiraft_server_cluster::internal::steward::Replicas;
-use multiraft_server_cluster::{is_directory, is_live};
+use multiraft_server_cluster::{is_directory, is_live, members};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 
@@ -209,6 +209,9 @@ impl World {
         {
             return Err(format!("node {id} has other records"));
         }
+        if self.judge.newest.cluster().is_some_and(|it| it.is_paused) {
+            return Err("the planner is paused".to_owned());
+        }
         let plan = directory.plan(PlanRequest::default()).unwrap();
         if !(plan.moves.is_empty() && plan.steps.is_empty())
             || directory.awaits_reports()
@@ -300,7 +303,7 @@ impl World {
         };
         let may_fail = |id: &NodeId| {
             self.groups()
-                .all(|record| is_sound(&record) || !record.nodes.contains(&id.get()))
+                .all(|record| is_sound(&record) || members(&record).all(|it| it != id.get()))
         };
         let candidates: Vec<NodeId> = active.iter().copied().filter(may_fail).collect();
         candidates.into_iter().choose(&mut self.rng)

@@ -83,10 +83,29 @@ impl Agent {
             if response.term != 0 {
                 return Some(peer);
             }
-            let named = NodeId::new(response.leader).filter(|node| asked.insert(*node));
-            asking.extend(named.map(ask));
+            if let Some(named) = NodeId::new(response.leader) {
+                self.give_way(peer, named);
+                asking.extend(asked.insert(named).then(|| ask(named)));
+            }
         }
         None
+    }
+
+    /// Hands groups to a `peer` that reaches their voter `named`, the directory's leader. This node can neither reach that
+    /// voter, nor have it replaced.
+    fn give_way(&self, peer: NodeId, named: NodeId) {
+        let (events, me) = (&self.node.events, self.node.about.node);
+        let is_cut_off = self.contact_age().is_none_or(|age| age > 2 * CURRENT)
+            && !events.connected().contains(&named);
+        if !is_cut_off || peer == named || [peer, named].contains(&me) {
+            return;
+        }
+        for group in events.led() {
+            let voters = events.replica(group).map(|it| it.0.configuration().voters);
+            if voters.is_some_and(|it| it.contains(&peer) && it.contains(&named)) {
+                self.node.host.transfer_leadership(group, peer);
+            }
+        }
     }
 
     /// Keeps the copy current. The leader holds each report for up to a second, so the next one also shows that the node is up.
