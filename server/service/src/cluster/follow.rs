@@ -85,7 +85,7 @@ impl Agent {
             }
             if let Some(named) = NodeId::new(response.leader) {
                 self.give_way(peer, named);
-                asking.extend(asked.insert(named).then(|| ask(named)));
+                asking.extend(asked.insert(named).then_some(named).map(ask));
             }
         }
         None
