@@ -11,6 +11,7 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, PendingFence, Sighting};
 
 use super::Directory;
+use crate::internal::recovery::{has_member, is_unrecorded};
 use crate::{members, same_group};
 
 /// The time after which a later history wins against recorded voters that do not answer its challenge.
@@ -23,10 +24,6 @@ pub(super) struct Rival {
     since: Duration,
 }
 
-fn has_member(seen: &Sighting, node: u32) -> bool {
-    seen.nodes.contains(&node) || seen.other_members.contains(&node)
-}
-
 fn is_listed(group: &GroupRecord, node: u32) -> bool {
     members(group).any(|member| member == node)
 }
@@ -36,13 +33,11 @@ fn is_about(old: &GroupRecord, seen: &Sighting) -> bool {
     seen.revision == old.revision && old.state() != State::Purged && same_group(old, seen)
 }
 
-/// Casts out what a credible report proves to be another history. In a recovery the term leaps, and members go without a move.
+/// Casts out what a credible report proves to be another history.
 pub(super) fn note_recovery(group: &mut GroupRecord, seen: &Sighting, rival: Option<Rival>) {
     let rivals = rival.into_iter().flat_map(|rival| rival.nodes);
     let mut others: BTreeSet<u32> = rivals.filter(|node| !is_listed(group, *node)).collect();
-    let is_gone =
-        |node: &u32| !has_member(seen, *node) && group.r#move.is_none_or(|step| step.from != *node);
-    if seen.epoch > group.epoch && group.nodes.iter().chain(&group.other_members).any(is_gone) {
+    if is_unrecorded(group, seen) {
         others.extend(members(group));
         (group.epoch, group.r#move, group.destination) = (seen.epoch, None, Vec::new());
         group.founders.clear();

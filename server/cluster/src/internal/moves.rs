@@ -19,6 +19,7 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{GroupRecord, Move, Sighting};
 
 use super::follow::{CURRENT, News};
+use super::recovery::is_unrecorded;
 use super::steward::{Action, Steward, report};
 
 /// Entries that a learner may lack when it gets its vote.
@@ -75,6 +76,8 @@ impl Steward<'_> {
         let step = record
             .r#move
             .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
+        // A learner may have joined both sides of a recovery, and have the other side's state.
+        let step = step.filter(|_| !is_unrecorded(record, &seen));
         let mut strays = seen
             .other_members
             .iter()

@@ -8,7 +8,7 @@ use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{NodeId, Term};
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
-use multiraft_proto::cluster::{Description, GroupRecord, NodeRecord, Records};
+use multiraft_proto::cluster::{Description, GroupRecord, NodeRecord, Records, Sighting};
 use tonic::Status;
 
 use super::names::record_of;
@@ -23,6 +23,17 @@ pub fn refused(why: impl std::fmt::Display) -> Status {
 /// The epoch of a term. Each recovery of a quorum leaps into the next one, and needs no directory for that.
 pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
+}
+
+pub(crate) fn has_member(seen: &Sighting, node: u32) -> bool {
+    seen.nodes.contains(&node) || seen.other_members.contains(&node)
+}
+
+/// Whether a report shows a recovery that the record lacks: the term has leapt, and members have gone without a move.
+pub(crate) fn is_unrecorded(group: &GroupRecord, seen: &Sighting) -> bool {
+    let is_gone =
+        |node: &u32| !has_member(seen, *node) && group.r#move.is_none_or(|step| step.from != *node);
+    seen.epoch > group.epoch && group.nodes.iter().chain(&group.other_members).any(is_gone)
 }
 
 /// Whether an outcast's data of this age stays. The purge of a tenant ends it early.

@@ -21,7 +21,7 @@ use multiraft_proto::cluster::{GroupRecord, Sighting, Voter};
 use multiraft_proto::kv_command::{Fence, GroupName};
 
 use super::follow::News;
-use super::recovery::{epoch, is_export_kept};
+use super::recovery::{epoch, is_export_kept, is_unrecorded};
 use crate::record::is_sealed;
 use crate::{
     Catalog, FIRST_GROUP_ID, address, directory_group, is_directory, members, position, same_group,
@@ -146,7 +146,7 @@ impl Task {
             (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
             // The record may yet follow the history that has this voter.
             (Need::SetAside, Some(record))
-                if stays_voter(record, steward.node)
+                if may_count_on(record, steward.node.get())
                     && !(steward.is_current && waited > FAREWELL_TIME) =>
             {
                 Action::Wait
@@ -208,7 +208,8 @@ impl Task {
         }
         seen.revision = record.revision;
         seen.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
-        match (steward.is_current, record.is_pinned || seen.is_fenced) {
+        let is_urgent = seen.is_fenced && !is_unrecorded(record, &seen);
+        match (steward.is_current, record.is_pinned || is_urgent) {
             (false, _) => Action::Wait,
             (true, true) => report(record, seen),
             (true, false) => steward.advance(record, status, seen, now.saturating_sub(self.since)),
@@ -250,10 +251,10 @@ pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sigh
     }
 }
 
-fn stays_voter(record: &GroupRecord, node: NodeId) -> bool {
-    record.state() != State::Purged
-        && !is_directory(record.group_id)
-        && record.nodes.contains(&node.get())
+fn may_count_on(record: &GroupRecord, node: u32) -> bool {
+    let knows_nothing = record.epoch == 0 && !record.outcasts.contains(&node);
+    let is_tenant = record.state() != State::Purged && !is_directory(record.group_id);
+    is_tenant && (knows_nothing || record.nodes.contains(&node))
 }
 
 fn is_in_flux(record: &GroupRecord) -> bool {

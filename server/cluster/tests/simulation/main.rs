@@ -93,6 +93,14 @@ fn the_control_plane_survives_faults_and_operators() {
     }
 }
 
+/// These seeds have an outcast that learns of its recovery before its record does, and a learner of both sides.
+#[test]
+fn a_recovery_may_overtake_its_record() {
+    for seed in [171, 475, 4762] {
+        assert!(run(seed).contains_key("export"), "{seed}");
+    }
+}
+
 #[test]
 fn the_old_directory_goes_on_when_the_only_copy_of_a_recovered_one_is_wiped() {
     let (mut world, founder) = recovered_in_isolation();

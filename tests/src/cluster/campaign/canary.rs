@@ -5,6 +5,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 
+use multiraft_proto::admin;
+use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use multiraft_proto::etcdserverpb::request_op::Request;
@@ -18,6 +20,7 @@ use super::operations::done_if;
 use super::{Campaign, NODES};
 use crate::cluster::Problem;
 use crate::cluster::directory::{persist, require};
+use crate::cluster::process::machine_of;
 
 pub const CANARY: &str = "canary";
 /// The key of the probes' puts.
@@ -107,14 +110,16 @@ impl Campaign {
     }
 
     /// Waits until each recorded replica of the canary serves by itself.
-    pub async fn check_canary_whole(&self) -> Result<(), Problem> {
+    ///
+    /// The source of a move forwards its calls. With a `broken_link`, it must apply the probe's write instead.
+    pub async fn check_canary_whole(&self, broken_link: bool) -> Result<(), Problem> {
         let look = || async {
             for node in self.canary_members().await? {
                 let server = self
                     .probe_canary(node)
                     .await
                     .map_err(|it| it.message().to_owned());
-                if server != Ok(node) {
+                if server != Ok(node) && !(broken_link && self.leaves_and_applies(node).await?) {
                     tokio::time::sleep(super::pages::INTERVAL).await;
                     return Err(Status::unavailable(format!(
                         "the server of a call to member {node} is {server:?}"
@@ -129,6 +134,28 @@ impl Campaign {
             look,
         )
         .await
+    }
+
+    async fn leaves_and_applies(&self, node: u32) -> Result<bool, Status> {
+        let applied = async || {
+            let mut admin = AdminClient::new(self.cluster.node(node).channel.clone());
+            let replicas = admin
+                .status(admin::StatusRequest::default())
+                .await?
+                .into_inner()
+                .groups;
+            let canary = replicas
+                .iter()
+                .find(|it| it.group_id == self.canary.group_id());
+            Ok::<_, Status>(canary.map(|it| it.applied_index))
+        };
+        let before = applied().await?;
+        self.probe_canary(node).await?;
+        let leaves = self.cluster.survey().await?.moves.iter().any(|it| {
+            it.group_id == self.canary.group_id()
+                && it.r#move.is_some_and(|step| machine_of(step.from) == node)
+        });
+        Ok(leaves && applied().await? > before)
     }
 
     /// Writes values that only the members' files hold: they are overwritten, displaced by a filler, and stored.

@@ -120,7 +120,10 @@ impl Campaign {
                 self.verdict("full disks", self.delete_spare().await);
                 self.verdict("full disks", self.add_node().await);
             } else if cell.needs_replacement() {
-                self.verdict("replacement", self.check_canary_whole().await);
+                self.verdict(
+                    "replacement",
+                    self.check_canary_whole(cell.is_of_links()).await,
+                );
             }
         };
         tokio::join!(served, ready, managed);
@@ -175,7 +178,7 @@ impl Campaign {
     ) -> Result<(), Problem> {
         self.check_whole().await?;
         self.check_canary(NODES).await?;
-        self.check_canary_whole().await?;
+        self.check_canary_whole(false).await?;
         for node in NODES {
             for path in ["/healthz", "/readyz"] {
                 persist(path, self.patience(), || self.page(node, path)).await?;
