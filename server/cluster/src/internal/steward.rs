@@ -145,12 +145,7 @@ impl Task {
             }
             (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
             // The record may yet follow the history that has this voter.
-            (Need::SetAside, Some(record))
-                if may_count_on(record, steward.node.get())
-                    && !(steward.is_current && waited > FAREWELL_TIME) =>
-            {
-                Action::Wait
-            }
+            (Need::SetAside, Some(record)) if steward.may_count(record, waited) => Action::Wait,
             // A replica that cannot be exported stays for as long as its export would.
             (Need::SetAside, _) if is_export_kept(steward.catalog, self.group.0, waited) => {
                 Action::SetAside
@@ -251,12 +246,6 @@ pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sigh
     }
 }
 
-fn may_count_on(record: &GroupRecord, node: u32) -> bool {
-    let knows_nothing = record.epoch == 0 && !record.outcasts.contains(&node);
-    let is_tenant = record.state() != State::Purged && !is_directory(record.group_id);
-    is_tenant && (knows_nothing || record.nodes.contains(&node))
-}
-
 fn is_in_flux(record: &GroupRecord) -> bool {
     record.state() == State::Creating || record.r#move.is_some() || record.pending.is_some()
 }
@@ -287,12 +276,21 @@ impl Steward<'_> {
             let leads = replicas.replica(group).is_some_and(|it| it.1 == Some(me));
             let is_unfit = |node: &&u32| match NodeId::new(**node) {
                 Some(peer) if peer != me => leads && !replicas.is_connected(peer),
-                Some(_) | None => !replicas.has_state(group),
+                Some(_) | None => !replicas.has_state(group) || replicas.is_outcast(group),
             };
             let nodes = record.nodes.iter().filter(is_unfit);
             unfit.extend(nodes.map(|&node_id| Voter { group_id, node_id }));
         }
         unfit
+    }
+
+    /// Whether a record may count on a replica that only the survivors' word has cast out.
+    fn may_count(&self, record: &GroupRecord, waited: Duration) -> bool {
+        let me = self.node.get();
+        let is_overdue = self.is_current && waited > FAREWELL_TIME;
+        let may_lag = record.epoch == 0 && !record.outcasts.contains(&me) && !is_overdue;
+        let is_tenant = record.state() != State::Purged && !is_directory(record.group_id);
+        is_tenant && (may_lag || record.nodes.contains(&me))
     }
 
     fn generation(&self) -> u32 {

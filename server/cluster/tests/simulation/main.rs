@@ -96,7 +96,7 @@ fn the_control_plane_survives_faults_and_operators() {
 /// These seeds have an outcast that learns of its recovery before its record does, and a learner of both sides.
 #[test]
 fn a_recovery_may_overtake_its_record() {
-    for seed in [171, 475, 4762] {
+    for seed in [171, 475, 1097, 4762] {
         assert!(run(seed).contains_key("export"), "{seed}");
     }
 }
