@@ -95,7 +95,7 @@ impl Directory {
         self.observed.get(&node)?.report.as_ref()
     }
 
-    fn has_failed(&self, node: u32) -> bool {
+    pub(super) fn has_failed(&self, node: u32) -> bool {
         self.observed.get(&node).is_some_and(|seen| seen.has_failed)
     }
 

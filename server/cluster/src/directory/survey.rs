@@ -27,6 +27,8 @@ impl Directory {
             let id = node.record.as_ref().map_or(0, |record| record.node_id);
             node.set_health(match (self.health(id), self.report(id)) {
                 (Health::Late, None) => Shown::Unknown,
+                // A restore chooses its node by this, and a node with a failed disk takes no import.
+                (Health::Late, _) if self.has_failed(id) => Shown::Silent,
                 (Health::Up | Health::Late, _) => Shown::Up,
                 (Health::Silent | Health::Absent, _) => Shown::Silent,
                 (Health::Dead, _) => Shown::Dead,

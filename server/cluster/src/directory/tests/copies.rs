@@ -155,3 +155,17 @@ fn a_voter_without_a_replica_leaves_only_a_managed_group_that_keeps_a_quorum() {
         assert_eq!(step.map(|it| it.from), want, "{case:?}");
     }
 }
+
+#[test]
+fn a_survey_shows_no_node_as_up_whose_disk_has_just_failed() {
+    let mut directory = cluster(3, 1);
+    for (has_failed, want) in [(false, "UP"), (true, "SILENT"), (false, "UP")] {
+        directory.observe(ReportRequest {
+            node: directory.catalog.node(2).cloned(),
+            copy: Some(directory.cluster()),
+            has_failed,
+            ..ReportRequest::default()
+        });
+        assert_eq!(directory.survey(1).nodes[1].health().as_str_name(), want);
+    }
+}
