@@ -282,8 +282,14 @@ async fn a_watch_begins_with_the_present_state() {
     put(cluster.nodes[0].channel().await, 1, "k", "v")
         .await
         .unwrap();
-    let client = NodeClient::new(cluster.nodes[0].channel().await);
-    let watch = { client }.watch(WatchRequest {}).await.unwrap();
+    let mut client = NodeClient::new(cluster.nodes[0].channel().await);
+    // A replica tells nothing until its group has recorded it, which may follow the first write.
+    let mut earlier = client.watch(WatchRequest {}).await.unwrap().into_inner();
+    while !matches!(
+        next(&mut earlier).await.unwrap().unwrap().event,
+        Some(Kind::MemberReady(_))
+    ) {}
+    let watch = client.watch(WatchRequest {}).await.unwrap();
     let mut events = watch.into_inner();
     let mut kinds = Vec::new();
     for _ in 0..5 {
