@@ -22,6 +22,8 @@ pub(crate) struct PendingBatch {
     pub(crate) acks: Vec<(u32, u64)>,
     /// How many appends it carries.
     pub(crate) appends: u32,
+    /// How many entries these have.
+    pub(crate) entries: u64,
     /// Nothing is added any more: its length counts.
     pub(crate) is_closed: bool,
 }
@@ -42,6 +44,7 @@ impl PendingBatch {
             moved_bytes: 0,
             acks: Vec::new(),
             appends: 0,
+            entries: 0,
             is_closed: false,
         }
     }
@@ -68,6 +71,9 @@ impl PendingBatch {
             if matches!(item, Item::Moved(_)) {
                 self.moved_bytes += block.len() as u64;
             }
+        }
+        if let Item::Append(block) = item {
+            self.entries += block.last.0 - block.first.0 + 1;
         }
         item.encode(group, &mut self.items);
         // The items join the bodies when the writer is waited for: no copy of everything then.

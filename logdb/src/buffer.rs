@@ -26,6 +26,13 @@ impl PageBuffer {
         buffer
     }
 
+    pub(crate) fn zeroed(bytes: usize) -> Self {
+        let mut memory = vec![0; bytes + ALIGN];
+        let start = memory.as_ptr().align_offset(ALIGN);
+        memory.truncate(start + bytes);
+        Self { memory, start }
+    }
+
     /// Forgets the content, keeps the memory.
     pub(crate) fn clear(&mut self) {
         self.memory.truncate(self.start);

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
+use crate::buffer::PageBuffer;
 use crate::map::Map;
 
 /// A directory of files.
@@ -39,6 +40,11 @@ pub trait Disk: Send + Sync + 'static {
         bytes: u64,
         _pause: &dyn Fn(u64),
     ) -> io::Result<Arc<dyn DiskFile>> {
+        self.create(name, bytes)
+    }
+    /// As [`Disk::create`], but the space may be only reserved. It reads as zeros all the same.
+    #[doc(hidden)]
+    fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.create(name, bytes)
     }
     /// A new empty file that grows by writes at its end, under a name that is not taken. Neither its
@@ -73,6 +79,11 @@ pub trait Disk: Send + Sync + 'static {
 pub trait DiskFile: Send + Sync + 'static {
     /// Its length in bytes.
     fn len(&self) -> io::Result<u64>;
+    /// Where the space begins that is only [reserved](Disk::allocate). Nothing but speed depends on it.
+    #[doc(hidden)]
+    fn written_bytes(&self) -> u64 {
+        self.len().unwrap_or(0)
+    }
     /// Fills `buffer` from `offset` on.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     /// One positional write. Beyond the end it makes a growing file longer, and begins where it
@@ -140,15 +151,36 @@ impl FsDisk {
         Self { writes, ..self }
     }
 
-    fn write_zeros(&self, file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
+    /// Makes a synced file. `fill` gets it with the information whether its space could be reserved.
+    fn create_with(
+        &self,
+        name: &str,
+        bytes: u64,
+        fill: impl FnOnce(&File, bool) -> io::Result<()>,
+    ) -> io::Result<Arc<dyn DiskFile>> {
+        let path = self.dir.join(name);
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(true);
+        options.mode(0o600).custom_flags(libc::O_NOFOLLOW);
+        let file = options.open(&path)?;
         // A full disk shows here, before anything is written, and the extents are contiguous.
-        match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
-            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
-            Err(errno) => return Err(errno.into()),
+        let filled =
+            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
+                Ok(()) => fill(&file, true),
+                Err(Errno::OPNOTSUPP) => fill(&file, false),
+                Err(errno) => Err(errno.into()),
+            };
+        if let Err(error) = filled.and_then(|()| file.sync_all()) {
+            std::fs::remove_file(&path)?;
+            return Err(error);
         }
+        Ok(FsFile::buffered(file))
+    }
+
+    fn write_zeros(&self, file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
         let buffered = || Self::write_pieces(file, bytes, &drop);
         if self.writes == Writes::Buffered {
-            return buffered().and_then(|()| file.sync_all());
+            return buffered();
         }
         // Through the page cache the whole file would reach the disk at once, and the log's batches would wait behind it.
         let flags = fcntl_getfl(file)?;
@@ -156,16 +188,14 @@ impl FsDisk {
         let direct = direct.and_then(|()| Self::write_pieces(file, bytes, pause));
         fcntl_setfl(file, flags)?;
         match direct {
-            Err(error) if is_unsupported(&error) => buffered()?,
-            written => written?,
+            Err(error) if is_unsupported(&error) => buffered(),
+            written => written,
         }
-        file.sync_all()
     }
 
     fn write_pieces(file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
         const PIECE_BYTES: usize = 256 << 10;
-        let room = vec![0; 2 * PIECE_BYTES];
-        let zeros = &room[room.as_ptr().align_offset(PIECE_BYTES)..];
+        let zeros = PageBuffer::zeroed(PIECE_BYTES);
         (0..bytes).step_by(PIECE_BYTES).try_for_each(|at| {
             let count =
                 usize::try_from(bytes - at).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
@@ -196,16 +226,17 @@ impl Disk for FsDisk {
         bytes: u64,
         pause: &dyn Fn(u64),
     ) -> io::Result<Arc<dyn DiskFile>> {
-        let path = self.dir.join(name);
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true);
-        options.mode(0o600).custom_flags(libc::O_NOFOLLOW);
-        let file = options.open(&path)?;
-        if let Err(error) = self.write_zeros(&file, bytes, pause) {
-            std::fs::remove_file(&path)?;
-            return Err(error);
-        }
-        Ok(FsFile::buffered(file))
+        self.create_with(name, bytes, |file, _| self.write_zeros(file, bytes, pause))
+    }
+
+    fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+        self.create_with(name, bytes, |file, is_reserved| {
+            if is_reserved {
+                Ok(())
+            } else {
+                self.write_zeros(file, bytes, &drop)
+            }
+        })
     }
 
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -285,6 +316,12 @@ impl FsFile {
 impl DiskFile for FsFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
+    }
+
+    fn written_bytes(&self) -> u64 {
+        // Reserved space counts as a hole, unless a read has brought its pages into the cache.
+        self.drop_cache().ok();
+        rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Hole(0)).unwrap_or(0)
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {

@@ -67,6 +67,7 @@ mod sync;
 mod tests;
 mod waiting;
 mod writer;
+mod zeroing;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -79,6 +80,7 @@ use multiraft_engine::traits::{
 };
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 
 pub use compact::{SPACE_FACTOR, SPACE_SEGMENTS};
 pub use directory::{create_private_dir, stored_identity};
@@ -235,6 +237,7 @@ impl LogDb {
             options,
             incarnation,
             metrics: Metrics::default(),
+            entries: Counter::default(),
             is_behind: AtomicBool::new(false),
         });
         shared.reserve.refresh_room();
@@ -307,6 +310,12 @@ impl LogDb {
     /// What the log counts.
     pub fn metrics(&self) -> Metrics {
         self.shared.metrics.clone()
+    }
+
+    /// The appended entries that have become durable since the log was opened.
+    #[doc(hidden)]
+    pub fn durable_entries(&self) -> Counter {
+        self.shared.entries.clone()
     }
 
     /// One round of the background's work: space that comes back, files ahead of need. For who turns the writer too; a log
@@ -470,7 +479,7 @@ fn take_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Pre
         .map_err(Error::io("opening a segment"))?;
     let bytes = file.len().map_err(Error::io("opening a segment"))?;
     recover::scrub(file.as_ref(), 0, PAGE_BYTES.min(bytes))?;
-    Ok(Some(Prepared { id, file, bytes }))
+    Ok(Some(Prepared::new(id, file, bytes)))
 }
 
 /// Spares of the present segment size; others, of an earlier setting, are deleted.

@@ -37,7 +37,7 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Dead segments kept for reuse beside the prepared next one; default 8. More are deleted.
     pub max_spares: u32,
-    /// Segments made of zeros ahead of need, beside the prepared next one, so that a log that grows does not
+    /// Segments allocated ahead of need, beside the prepared next one, so that a log that grows does not
     /// wait for them; at most `max_spares`; default 0.
     pub preallocated: u32,
     /// Largest write in bytes before a new batch is begun; default 4 MiB. A single larger

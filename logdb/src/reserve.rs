@@ -10,13 +10,13 @@
 //! A recycled or new file gets its name in the background, and the name is durable before the
 //! file is handed out; so rolling to the next segment costs the writer no operation at all.
 //! Names: a used-up segment becomes `spare-N.seg`, a spare becomes `<id>.seg`. A file is made
-//! under a name in `.tmp` and renamed when its zeros are synced. Outlines of full segments are written here
+//! under a name in `.tmp` and renamed when its length is synced. Outlines of full segments are written here
 //! too, and deleted before their segment's file is used again.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use multiraft_engine::shortage::is_shortage;
@@ -30,18 +30,26 @@ use crate::segment::SegmentId;
 const TMP: &str = "new.tmp";
 /// Files ahead of need without which nothing new is accepted: the next segment, and the reserve.
 const FILES_AHEAD: usize = 2;
-/// Between two pieces of a spare's zeros, so that few batches meet one on the disk.
-const PAUSE: Duration = Duration::from_millis(10);
-/// There are pauses only while the zeros are so many times ahead of the writer.
-const LEAD: u64 = 4;
-/// More written bytes than any file has zeros.
-const HURRY: u64 = 1 << 60;
 
 /// A file that no batch lies in, under the name of its segment.
 pub(crate) struct Prepared {
     pub(crate) id: SegmentId,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) bytes: u64,
+    /// See [`DiskFile::written_bytes`].
+    pub(crate) written: u64,
+}
+
+impl Prepared {
+    pub(crate) fn new(id: SegmentId, file: Arc<dyn DiskFile>, bytes: u64) -> Self {
+        let written = file.written_bytes();
+        Self {
+            id,
+            file,
+            bytes,
+            written,
+        }
+    }
 }
 
 /// An outline to be written.
@@ -105,8 +113,6 @@ pub(crate) struct Reserve {
     has_room: AtomicBool,
     /// The last file that was wanted could not be made.
     is_short: AtomicBool,
-    /// Bytes in the active segment; at least [`HURRY`] if the writer did not find it prepared, or it is the first.
-    written: AtomicU64,
 }
 
 impl Reserve {
@@ -149,7 +155,6 @@ impl Reserve {
             wake: Condvar::new(),
             has_room: AtomicBool::new(true),
             is_short: AtomicBool::new(false),
-            written: AtomicU64::new(HURRY),
         }
     }
 
@@ -185,16 +190,6 @@ impl Reserve {
         // But where one could not be made the disk has less for us than it says: by a quota, or without inodes.
         let is_short = missing > 0 && self.is_short.load(Ordering::Relaxed);
         !is_short && self.free_bytes() >= bytes.saturating_add(missing)
-    }
-
-    /// The writer has used so many more bytes.
-    pub(crate) fn on_written(&self, bytes: u64) {
-        self.written.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Whether a spare that has so many of its zeros can wait for the rest.
-    pub(crate) fn has_time(&self, zeros: u64) -> bool {
-        self.written.load(Ordering::Relaxed) < zeros / LEAD && self.may_pause()
     }
 
     /// Whether neither the writer, nor a full disk, nor the log's end waits for the background.
@@ -264,13 +259,11 @@ impl Reserve {
             let mut desk = self.desk.lock();
             if let Some(ready) = desk.ready.take_if(|ready| ready.bytes >= min_bytes) {
                 desk.wanted = ready.id.next();
-                self.written.store(0, Ordering::Relaxed);
                 drop(desk);
                 self.wake();
                 return Ok(ready);
             }
         }
-        self.written.store(HURRY, Ordering::Relaxed);
         let mut files = self.shelf.lock();
         let (ready, id) = {
             let mut desk = self.desk.lock();
@@ -337,22 +330,16 @@ impl Reserve {
             opened => opened?,
         };
         self.disk.sync_dir()?;
-        Ok(Prepared { id, file, bytes })
+        Ok(Prepared::new(id, file, bytes))
     }
 
-    /// Makes a file of zeros that leaves so many bytes free. On a full disk nothing is tried: that would write
-    /// zeros for nothing, again and again.
+    /// Allocates a file that leaves so many bytes free.
     fn create(&self, bytes: u64, left_bytes: u64) -> io::Result<()> {
         let needed = bytes.saturating_add(left_bytes);
         if self.disk.free_bytes().is_ok_and(|free| free < needed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let pause = |zeros| {
-            if self.has_time(zeros) {
-                std::thread::sleep(PAUSE);
-            }
-        };
-        self.disk.create_slowly(TMP, bytes, &pause).map(drop)
+        self.disk.allocate(TMP, bytes).map(drop)
     }
 
     fn shelve_retired(&self, files: &mut Shelf) -> io::Result<()> {

@@ -29,6 +29,8 @@ struct Inode {
     cached: Vec<u8>,
     dirty: BTreeSet<usize>,
     growth: Growth,
+    /// The space from here on is only reserved.
+    reserved_from: Option<usize>,
     /// Bytes that the device cannot read.
     unreadable: Option<Range<usize>>,
 }
@@ -278,6 +280,7 @@ impl Disk for SimDisk {
             cached: zeros,
             dirty: BTreeSet::new(),
             growth: Growth::Fixed,
+            reserved_from: None,
             unreadable: None,
         }));
         disk.free_bytes -= bytes;
@@ -288,6 +291,14 @@ impl Disk for SimDisk {
         drop(disk);
         let disk = Arc::clone(&self.0);
         Ok(Arc::new(SimFile { disk, inode }))
+    }
+
+    fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.create(name, bytes)?;
+        if let Some(inode) = self.0.lock().names.get(name) {
+            inode.lock().reserved_from = Some(0);
+        }
+        Ok(file)
     }
 
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -357,6 +368,11 @@ impl DiskFile for SimFile {
         Ok(self.inode.lock().cached.len() as u64)
     }
 
+    fn written_bytes(&self) -> u64 {
+        let inode = self.inode.lock();
+        inode.reserved_from.unwrap_or(inode.cached.len()) as u64
+    }
+
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let start = usize::try_from(offset).unwrap();
         let inode = self.inode.lock();
@@ -392,6 +408,9 @@ impl DiskFile for SimFile {
             let length = inode.cached.len().max(start + bytes.len());
             disk.free_bytes -= (length - inode.cached.len()) as u64;
             set_length(&mut inode.cached, length);
+        }
+        if let Some(from) = inode.reserved_from.as_mut().filter(|from| start <= **from) {
+            *from = (start + bytes.len()).max(*from);
         }
         inode.cached[start..start + bytes.len()].copy_from_slice(bytes);
         inode

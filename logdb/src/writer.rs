@@ -18,6 +18,7 @@ use std::time::Instant;
 
 use multiraft_engine::traits::{LogError, LogObserver};
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 
 use crate::batch::PendingBatch;
 use crate::format::Generation;
@@ -28,6 +29,7 @@ use crate::outline::{Ending, Outline};
 use crate::reserve::Reserve;
 use crate::segment::{Segment, SegmentId};
 use crate::state::State;
+use crate::zeroing::Zeroing;
 
 /// Bytes written between two looks at free space, and at what the background could do.
 const CHECK_BYTES: u64 = 1 << 20;
@@ -44,6 +46,8 @@ pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) incarnation: u64,
     pub(crate) metrics: Metrics,
+    /// Beside [`Metrics`], whose fields are released.
+    pub(crate) entries: Counter,
     /// More waits for the writer than [`QUEUED_BATCHES`] allows.
     pub(crate) is_behind: AtomicBool,
 }
@@ -67,14 +71,18 @@ pub struct Writer {
     unchecked_bytes: u64,
     /// Of the active segment; `None` if it is not known what is in it, since some of it was given up.
     outline: Option<Outline>,
+    zeroing: Zeroing,
 }
 
 impl Writer {
     pub(crate) fn new(shared: Arc<Shared>, outline: Option<Outline>) -> Self {
+        let mut zeroing = Zeroing::default();
+        zeroing.on_segment(shared.state.lock().table.active_file().written_bytes());
         Self {
             shared,
             unchecked_bytes: 0,
             outline,
+            zeroing,
         }
     }
 
@@ -160,12 +168,13 @@ impl Writer {
         if let Err(error) = file.write_durable_at(&bytes, offset) {
             return self.fence(error);
         }
-        drop((file, bytes)); // who holds them keeps a segment from being retired, a buffer from being used again
+        drop(bytes); // who holds them keeps a buffer from being used again
         if let Some(outline) = &mut self.outline {
             outline.push(&header, batch.items());
         }
         let metrics = &self.shared.metrics;
         metrics.on_batch(padded_bytes, batch.appends, started.elapsed());
+        self.shared.entries.inc_by(batch.entries);
         let is_checked = self.unchecked_bytes < padded_bytes;
         self.unchecked_bytes = if is_checked {
             CHECK_BYTES.min(self.shared.options.segment_bytes / 8)
@@ -173,11 +182,13 @@ impl Writer {
             self.unchecked_bytes - padded_bytes
         };
         self.on_written(&batch, header.oldest, padded_bytes, is_checked);
-        self.shared.reserve.on_written(padded_bytes);
         if is_checked {
             self.shared.reserve.refresh_room();
         }
-        Turn::Worked
+        match (self.zeroing).after_batch(&*file, header.file_bytes, offset, padded_bytes) {
+            Ok(()) => Turn::Worked,
+            Err(error) => self.fence(error),
+        }
     }
 
     /// Rolls to the next segment if the active one has no place for `bytes`.
@@ -191,6 +202,7 @@ impl Writer {
             (active.id, active.file_bytes)
         };
         let next = self.shared.reserve.take_next(bytes)?;
+        self.zeroing.on_segment(next.written);
         let segment = Segment::new(next.id, next.file, next.bytes, sequence);
         let mut state = self.shared.state.lock();
         state.table.push(segment);

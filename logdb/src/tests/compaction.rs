@@ -353,15 +353,3 @@ fn a_slow_log_is_compacted_in_small_turns_unless_it_is_far_too_large() {
     let (near, far) = (turns_with_time(15), turns_with_time(60));
     assert!(near > far && far <= 2, "{near} and {far} turns");
 }
-
-#[test]
-fn the_zeros_of_a_spare_pause_only_while_they_are_well_ahead_of_the_writer() {
-    let (log, mut writer) = open(&SimDisk::new()).unwrap();
-    let has_time = |zeros| log.shared.reserve.has_time(zeros);
-    churn(&log, &mut writer, 1..2);
-    assert!(!has_time(60 << 10), "a new log needs its reserve at once");
-    churn(&log, &mut writer, 2..7);
-    assert!(has_time(60 << 10) && !has_time(20 << 10));
-    churn(&log, &mut writer, 7..8);
-    assert!(!has_time(60 << 10));
-}

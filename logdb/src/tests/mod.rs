@@ -13,6 +13,7 @@ mod maps;
 mod outlines;
 mod repair;
 mod waiting;
+mod zeroing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

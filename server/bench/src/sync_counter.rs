@@ -48,17 +48,14 @@ impl Disk for CountingDisk {
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        self.create_slowly(name, bytes, &drop)
+        let file = self.disk.create(name, bytes)?;
+        self.syncs.count(); // its zeros
+        Ok(self.counted(file))
     }
 
-    fn create_slowly(
-        &self,
-        name: &str,
-        bytes: u64,
-        pause: &dyn Fn(u64),
-    ) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.disk.create_slowly(name, bytes, pause)?;
-        self.syncs.count(); // its zeros
+    fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.disk.allocate(name, bytes)?;
+        self.syncs.count(); // its length
         Ok(self.counted(file))
     }
 
@@ -100,6 +97,10 @@ struct CountingFile {
 impl DiskFile for CountingFile {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.file.written_bytes()
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {

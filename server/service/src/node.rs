@@ -642,6 +642,11 @@ fn registry(node: &NodeParts, snapshots: &SnapshotDir) -> Registry {
     let mut registry = Registry::default();
     let own = registry.sub_registry_with_prefix("multiraft");
     node.log.metrics().register(own);
+    own.register(
+        "log_entries",
+        "Entries that became durable",
+        node.log.durable_entries(),
+    );
     node.gate.tenants().register(own);
     snapshots.metrics().register(own);
     node.transport.metrics().register(own);

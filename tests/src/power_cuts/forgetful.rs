@@ -17,8 +17,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use fuser::{
     BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem,
     FopenFlags, Generation, INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyWrite,
-    Request, TimeOrNow, WriteFlags, spawn_mount,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyStatfs,
+    ReplyWrite, Request, TimeOrNow, WriteFlags, spawn_mount,
 };
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{Disk, DiskFile};
@@ -47,6 +47,8 @@ pub(super) struct Forgetful {
     disk: Arc<SimDisk>,
     at: PathBuf,
     syncs: Syncs,
+    /// Whether the file system has `fallocate`. Each power cut draws it anew.
+    reserves: bool,
     session: Option<BackgroundSession>,
 }
 
@@ -56,6 +58,7 @@ impl Forgetful {
             disk: SimDisk::new(),
             at: at.to_owned(),
             syncs,
+            reserves: true,
             session: None,
         };
         machine.mount()?;
@@ -63,7 +66,7 @@ impl Forgetful {
     }
 
     fn mount(&mut self) -> Result<(), Impossible> {
-        let files = Files::of(Arc::clone(&self.disk), self.syncs);
+        let files = Files::of(Arc::clone(&self.disk), self.syncs, self.reserves);
         let session = spawn_mount(files, &self.at, &Config::default());
         let session = session.map_err(|error| Impossible(format!("mounting by FUSE: {error}")))?;
         self.session = Some(session);
@@ -95,6 +98,7 @@ impl Machine for Forgetful {
     fn restore(&mut self, seed: u64) {
         self.unmount();
         self.disk.crash(seed);
+        self.reserves = !seed.is_multiple_of(3);
         self.mount().expect("it worked before");
     }
 }
@@ -103,6 +107,7 @@ impl Machine for Forgetful {
 struct Files {
     disk: Arc<SimDisk>,
     syncs: Syncs,
+    reserves: bool,
     inodes: Mutex<Inodes>,
 }
 
@@ -155,7 +160,7 @@ fn attributes(inode: INodeNo, kind: FileType, size: u64) -> FileAttr {
 }
 
 impl Files {
-    fn of(disk: Arc<SimDisk>, syncs: Syncs) -> Self {
+    fn of(disk: Arc<SimDisk>, syncs: Syncs, reserves: bool) -> Self {
         let mut inodes = Inodes::default();
         for name in disk.names() {
             let file = disk.open(&name).expect("it was listed");
@@ -164,6 +169,7 @@ impl Files {
         Self {
             disk,
             syncs,
+            reserves,
             inodes: Mutex::new(inodes),
         }
     }
@@ -361,6 +367,36 @@ impl Filesystem for Files {
             Ok(count) => reply.written(count),
             Err(error) => reply.error(error),
         }
+    }
+
+    fn fallocate(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u64,
+        _: i32,
+        reply: ReplyEmpty,
+    ) {
+        if !self.reserves {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
+        let zeros = vec![0; usize::try_from(length).unwrap()];
+        answer(self.write(inode, offset, &zeros, 0).map(drop), reply);
+    }
+
+    /// Reports all of each file as a hole: the log must lose nothing by a wrong response.
+    fn lseek(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        offset: i64,
+        _: i32,
+        reply: ReplyLseek,
+    ) {
+        reply.offset(offset);
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
