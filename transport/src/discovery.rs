@@ -10,6 +10,10 @@
 //! [book](crate::book). The address of a third node may be outdated, so it only leads to another visit.
 //!
 //! No quorum is involved. Else: 1. all nodes move; 2. the new addresses wait for a log; 3. the log waits for a connection.
+//!
+//! The node looks for a missing peer at the addresses of `--join`, at its own former address, and at those that other peers
+//! know. The search repeats at least every 8 s until all peers were met. Only a peer with its enrolled incarnation can announce
+//! an address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -5,6 +5,9 @@
 //! hello, kind 4 ─▶ ◀─ hello;   question ─▶ ◀─ answer, each as: u32 length | u32 crc32 | bytes
 //! ```
 //! Monitors use it, for which a node's identity among its peers is the only one that it has.
+//!
+//! A `multiraft etcd` member without an id sends its inquiry as node 2³² − 1. A rejected hello is still answered, which tells
+//! that member the peer's cluster and node ids.
 
 #![deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)]
 

@@ -17,6 +17,9 @@
 //! A hole is left, and stated: until a leader's change is applied, and for a replica that never heard
 //! of it, a node that is wiped and comes back under its id is taken for the one that it was.
 //! `docs/internals/membership.md` has the cases.
+//!
+//! A node whose own incarnation is unconfirmed trusts a heartbeat's commit index only as far as an append of that term has
+//! matched its log.
 
 use std::collections::BTreeMap;
 

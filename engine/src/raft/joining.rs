@@ -19,6 +19,16 @@
 //! voter at once.
 //!
 //! Requests are repeated until the membership is as wished, and each is safe to take twice.
+//!
+//! A node never bootstraps a group id that it has left. It can only join that group. A witness that returns in another role
+//! before its old replica is deleted gets the state from a peer (`shard/refill.rs`).
+//!
+//! Join and leave requests can be delayed or duplicated. Three rules keep a stale request from affecting a node that has since
+//! returned:
+//!
+//! - A removal request names the last log index for which it is valid.
+//! - Requests from a node's earlier incarnation are ignored while its current incarnation is in contact.
+//! - A witness, which votes as soon as it is added, must ask twice.
 
 use std::collections::BTreeSet;
 

@@ -18,6 +18,8 @@
 //! node's clock shows `election_ticks - 1` periods, no other node's shows less than
 //! `election_ticks - drift_ticks`.
 //!
+//! A follower repeats its request under a new number after a leader change or a timeout.
+//!
 //! [`Input::Time`]: super::effects::Input::Time
 
 use std::collections::VecDeque;

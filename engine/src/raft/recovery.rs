@@ -17,6 +17,12 @@
 //! A survivor's committed entries are all in a log that is at least as complete by the rule of votes (Raft
 //! §5.4.1): the entry was held by a quorum, so by every leader of a later term (§5.4.3), and the last
 //! entry of the better log is of such a term, or of the same term and behind it (§5.3).
+//!
+//! The confirmation code covers everything that the plan has observed.
+//!
+//! A recovery is rejected if every voter is a survivor, or if the other survivors can elect a leader. This also applies after a
+//! crash has interrupted a recovery. Those survivors may already have a leader, whose commits a leader without a quorum could
+//! overwrite.
 
 use std::collections::BTreeSet;
 

@@ -5,6 +5,12 @@
 //! the delay is overtaken by the spare one, and the two change places.
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
+//!
+//! The deferred messages have these effects on clients:
+//! - A write or a linearizable read at the spare follower releases them at once.
+//! - A watch or a serializable read there can see another node's write up to 10 ms later.
+//! - A needed follower that stalls costs a call 10 ms, and then becomes the spare one. If a client waits there, that takes five
+//!   writes.
 
 use super::message::{AppendResponse, Message};
 use super::progress::{Progress, ProgressState};

@@ -7,6 +7,8 @@
 //! ```
 //! The message passes the checks of a removal (`removal.rs`), so a member that has missed the replica's return is not believed.
 //! Earlier releases ignore a `Removed` whose membership contains them.
+//!
+//! The leader keeps a member that it has heard within an election timeout, and acts only on a repeated request.
 
 use super::membership::{Member, MemberRole, Membership};
 use super::{Group, Joins, Role};

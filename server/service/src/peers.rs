@@ -1,4 +1,8 @@
 //! Serves the inquiries of peers. A new request between enrolled nodes belongs in the gRPC service `Peer` instead.
+//!
+//! A node has no client certificate, so its console queries the peers on the Raft port. A group's member may ask for its
+//! watches and leases, a snapshot or a leadership transfer. A node that shares any group may ask for a drain, and an enrolled
+//! node for all of these. The messages are in `inquiry.proto`.
 
 #[cfg(test)]
 mod tests;

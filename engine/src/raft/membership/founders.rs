@@ -1,4 +1,9 @@
 //! The call that founded a group, so that its repetition can be told from the founding of another group.
+//!
+//! A membership has two digests of the call that founded its group: of ids and roles, and of those with the addresses.
+//! Snapshots pass them to new members. They decide a repeated Bootstrap.
+//!
+//! The digests are a **note**, which earlier releases skip (`notes.rs`).
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};

@@ -1,6 +1,9 @@
 //! One checked [`Config`] for a node: defaults < configuration file < environment < flags.
 //!
 //! [`Given::load`] gathers the settings. Its `Config` has passed [`Config::validate`].
+//!
+//! The service reads one private `NodeSettings`. A new setting is a field there, a flag in `config/cluster_args.rs`, and a
+//! `#[doc(hidden)]` field of `Tuning`. A new field in `Config` or `ClientLimits` would break the released API.
 
 pub mod args;
 mod backup_args;

@@ -1,4 +1,12 @@
 //! Replicas that a controller or an operator bootstraps, joins and removes.
+//!
+//! A bootstrap has four steps:
+//! 1. The id is checked against the node's copy of the directory, if it has one.
+//! 2. The host writes the group's description to the log, and starts the replica on its shard.
+//! 3. A group that exists with other addresses is corrected through its log (`readdress.rs`).
+//! 4. An enrolled node registers a new group in the directory. It discards the replica if other nodes took the id first.
+//!
+//! `Admin.BootstrapGroups` returns after step 2. The steward registers those groups later.
 
 use std::sync::Arc;
 use std::time::Duration;

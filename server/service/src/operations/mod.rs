@@ -1,6 +1,9 @@
 //! The procedures behind the node's own services and etcd's membership calls.
 //!
 //! An operation retries until this node sees its result, so a caller may repeat one that was cut off.
+//!
+//! `Node::assemble` builds one `Operations`, which has the node's parts, the directory's agent and the backup's shipper. The
+//! services share it, and no service holds another.
 
 mod adding;
 mod backup;
