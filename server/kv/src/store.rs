@@ -6,6 +6,9 @@
 //! ```
 //! A write is a checkpoint: a sorted [`Batch`] that becomes files of the tree at once, atomically and durably. The Raft
 //! log has what was applied since. Reads go through a [`View`], which pins files of its own group only.
+//!
+//! A restore writes the snapshot into a new generation, which supersedes the old one as soon as its directory exists. A tree
+//! without a summary is empty, and its group rejects reads until it is filled.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

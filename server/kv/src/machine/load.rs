@@ -9,6 +9,9 @@
 //! are applied before anybody sees the group, and whoever looks at it waits for that. To the engine they are applied;
 //! a checkpoint says how far the group has really come, so that a restart applies them again. Only their outcomes are
 //! lost: so requests wait for their group before they are proposed ([`KvMachine::load`]).
+//!
+//! A restart, an election, a lease checkpoint, a comparison of digests, a snapshot and a watcher load no index. A restart after
+//! a crash loads the groups that were written since their last checkpoint, to apply those writes again.
 
 use std::sync::atomic::Ordering;
 use std::thread;

@@ -1,4 +1,7 @@
 //! The scrubber: a thread that slowly reads all files of the store, so that damage is mended before other replicas have some too.
+//!
+//! A scrub reads at most 8 MiB or 32 files per second, past the page cache. It wakes no intact group. A replica in which it
+//! finds damage halts only once its group has a leader.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};

@@ -1,4 +1,8 @@
 //! The free space of the store's disk, and waiting for space or for file descriptors.
+//!
+//! On a full disk, entries are applied in memory until the limit of unstored changes. Applying then waits for free space.
+//!
+//! All merges and rewrites of a node share half of the free space above 320 MiB, or up to 32 MiB if that is more.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -6,6 +6,8 @@
 //! [`compare`] decides what follows. A member whose state differs from the majority's refuses its clients until
 //! an operator has it join again.
 //!
+//! The group id spreads the comparisons over the period.
+//!
 //! [`compare`]: multiraft_kv::compare
 
 use std::collections::BTreeSet;

@@ -8,6 +8,11 @@
 //! [`dispatcher`] wakes a session when one of its watchers has a match. The session then reads the history from there, from
 //! memory or from the store. A client that does not read holds up its own session only ([`backlog`]). It loses
 //! nothing: what it missed is in the history, unless that is compacted.
+//!
+//! - Watchers that start in the past share one scan. It serves the least and the most behind in turn, so a long scan delays no
+//!   resuming client.
+//! - A stream sends nothing beyond the dispatcher's position, so all its watchers meet at one revision for a progress
+//!   notification.
 
 mod backlog;
 mod dispatcher;
