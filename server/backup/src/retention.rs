@@ -1,4 +1,14 @@
 //! The deletion of objects that no kept point needs.
+//!
+//! The period is a day, or a quarter of `--backup-keep` if that is less. The margin for running restores is an hour, or
+//! `--backup-keep` if that is less.
+//!
+//! Once a period, a leader finds the newest base that is older than `--backup-keep` plus the margin. It reads that base
+//! through, and deletes what precedes it. An age counts only if the node's clock and the bucket's timestamps both show it. The
+//! heartbeats keep the latter current in an idle cluster.
+//!
+//! The directory's leader thins the records alike, and keeps both copies. It erases a group that the oldest kept records show
+//! as purged. A missing record deletes nothing.
 
 use std::time::Duration;
 

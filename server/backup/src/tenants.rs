@@ -1,4 +1,6 @@
 //! The tenants of a cluster, by the records in its bucket.
+//!
+//! Each state of the records is uploaded twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,9 @@
 //!
 //! Both are written to the founder's own catalog. The founder then starts the directory's group like any other group that is
 //! being created, alone, and fills it from that catalog. A directory can therefore not be founded twice under one identity.
+//!
+//! Both halves of a partition may be recovered. The higher generation then wins, and each half has 100,000 group ids of its
+//! own.
 
 use std::num::NonZeroU64;
 

@@ -1,4 +1,7 @@
 //! Cells: which one a new node joins, and the guard against a mass failure.
+//!
+//! A mass failure stops all moves in its cell except the directory's. Nodes that are empty, in maintenance, retired, confirmed,
+//! or succeeded at their address do not count.
 
 use std::collections::BTreeMap;
 

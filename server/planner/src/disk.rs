@@ -1,6 +1,8 @@
 //! Room on disks, and the relief of disks that are nearly full.
 //!
 //! Several nodes may share one disk that other programs have filled. Moves cannot relieve such a disk, and it must not stop them.
+//!
+//! Equally full disks take balancing up to 90 %.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,6 @@
 //! Whether a group's need can be met now: the rules that bind every needed move, and the undoing of moves.
+//!
+//! A move other than healing needs all other voters up.
 
 use crate::cell::Guard;
 use crate::choice::Choice;

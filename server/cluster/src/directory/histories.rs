@@ -3,6 +3,8 @@
 //! A recovery by a recorded member wins, as the operator has asked. Any other history is a rival. The recorded voters are then
 //! challenged to log a fence, and the rival is cast out if they can. Otherwise: 1. a node is cut off, and recovered by mistake;
 //! 2. the group replaces it, and runs for months; 3. the node returns with a higher epoch, and the others delete their replicas.
+//!
+//! A later history wins if the recorded voters log no fence within 30 s.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

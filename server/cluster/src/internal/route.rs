@@ -4,6 +4,9 @@
 //! serves_here? ─ no ─▶ each member, by rank: takes(First)? ─ none ─▶ last_resorts: takes(LastResort)? ─ none ─▶ here, or an error
 //! ```
 //! A group without a fit replica is thus served by the best one that it has.
+//!
+//! Voters are ranked by a working tunnel, by not leaving the group, by their recent calls' outcomes, by being the preferred
+//! leader, and by the node's zone.
 
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::GroupRecord;

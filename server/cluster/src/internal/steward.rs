@@ -4,6 +4,9 @@
 //! - A task keeps no state that a restart could lose.
 //! - A missing record never deletes a tenant's replica.
 //! - Only a node with a current copy changes a group's members. An older record would undo a newer one.
+//!
+//! An initial member that has never had its replica bootstraps it, however late. As a joiner it could not vote for a candidate
+//! that has applied no membership change (scenario `limit_joining_founder`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,12 @@
 //! The backup of one group during one term: its slices, its bases and its retention.
+//!
+//! | Case | Rule |
+//! |---|---|
+//! | A quorum recovery | The recovery adds 2^20 to the term. The timeline is the term divided by that, and begins with a base. |
+//! | A compaction beyond the position | A base follows. Slices go on from its cut at once, with a mark in their header. Readers ignore marked slices whose base has not arrived. |
+//! | An idle group | Only a change of keys, leases or users causes an upload. No index is loaded, and no group is woken. |
+//! | A replica with the alarm CORRUPT | It ships nothing. |
+//! | A failure | The next interval lists and tries again. |
 
 use std::io::ErrorKind;
 use std::sync::Arc;

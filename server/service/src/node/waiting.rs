@@ -5,6 +5,9 @@
 //! QUESTION ─▶ ◀─ RESPONSE | u32 seat | u8 is_candidate
 //! ```
 //! That exchange is not authenticated. It guards against mistakes, and founds nothing without an order in the data directory.
+//!
+//! An enrolled node at an address of `--join-any` enrols the seat, because all seats of `--join` may have lost their disks. A
+//! name that does not resolve adds no address.
 
 use std::convert::Infallible;
 use std::io;
