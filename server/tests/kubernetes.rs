@@ -5,6 +5,8 @@
 //! ```sh
 //! cargo test --workspace --test server kubernetes:: -- --ignored --nocapture
 //! ```
+//!
+//! The judge checks conflicts, gapless watches, paged lists at any revision, and status 410 after a compaction.
 
 use std::fs::File;
 use std::path::Path;

@@ -12,6 +12,13 @@
 //! `controller` replaces the rounds of faults with the steps of a controller that uses only the Node API.
 //! After each heal every group must take a write, and serve a read, through every node that has its data, in time.
 //! A violation is shown by the smallest part of the history that no order of its operations explains.
+//!
+//! The time limit is ten election timeouts. The two checkers must agree, with at most 1 % of the keys undecided. A write
+//! reported as not accepted must have no effect. Leases must expire in time after the faults end, and all replicas must end
+//! with the same keys and history.
+//!
+//! No process may exit by itself. A run of ten or more histories is rejected if a kind of fault never took effect, or if a
+//! check never had input.
 
 #[doc(hidden)]
 pub mod campaign;

@@ -1,4 +1,15 @@
 //! Real nodes in processes of their own, and clients that talk to them as anybody would.
+//!
+//! | Function | Returns when |
+//! |---|---|
+//! | `Cluster::start`, `Cluster::ready` | Each node's `/readyz` gives 200. |
+//! | `Process::start`, `restart_with` | `/readyz` gives any response, or the process has ended. Its groups may still lack a quorum. |
+//! | `Process::launch` | The process exists. This is for tests of the start itself. |
+//! | `wait::until` | A condition holds. It fails after 60 s with the last state. |
+//! | `retried`, `cli::make_leader` | An idempotent call of the setup has succeeded. |
+//!
+//! Nodes have segments of 1 MiB, except those of `Cluster::start_at`. A failed test prints the end of each node's log, for each
+//! of its runs.
 #![allow(
     dead_code,
     clippy::unwrap_used,

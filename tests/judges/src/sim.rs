@@ -10,6 +10,19 @@
 //! Equal seeds give equal runs, to the byte: no clock, no thread and no unordered map is in here. An
 //! [`Outcome`] carries a hash of all that happened. A broken rule panics with words; [`run`] turns
 //! that into a [`Failure`].
+//!
+//! Faults overlap as far as each group can survive them (`sim/invariants/bearable.rs`).
+//!
+//! | When | Rule |
+//! |---|---|
+//! | Always | Election safety, log matching, leader completeness and state machine safety hold. |
+//! | Always | Each applied entry is on the disks of a quorum, in both halves of a joint configuration. |
+//! | Always | No message leaves before the state that it depends on is durable. |
+//! | Always | Each replica holds `check_invariants` after each step. A restarted member takes its founding call, and no other. |
+//! | At the end | Each key's history is linearizable. A run with more than 1 % undecided keys is rejected. |
+//! | After the faults end | Each group serves a write and a read within ten election timeouts, and converges to its initial membership. Only nodes whose log failed are restarted. |
+//! | After every second wipe | A bootstrapped replica regains its role without an operator. |
+//! | With long quiescence, in half of the seeds | No replica stays quiesced under a stale leader. A connected quorum elects a leader within ten election timeouts without any client. All replicas end under the preferred leader. |
 
 mod client;
 mod dice;

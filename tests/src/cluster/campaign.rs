@@ -9,6 +9,23 @@
 //! ```
 //! `disaster` has histories of its own, in which the whole cluster is lost.
 //! A fault is a cell of the `table`, or a `sickness` of a whole process. It lasts until its checks hold, or `--patience` ends.
+//!
+//! | Check | Rule |
+//! |---|---|
+//! | Linearizability | Each key of each group is linearizable. A failed put has an unknown outcome. |
+//! | Watches | A watch gets each revision once and in order, also when it resumes. All responses agree on each revision. |
+//! | Isolation | The group that answers had the call's name or certificate during the call, or earlier if the call needs no quorum. Each value comes from its own tenant. |
+//! | Credentials | A call without the token writes nothing, and sees nothing that was written after `auth enable`. |
+//! | No past | A replica's revision never falls. A restarted replica serves nothing older than its group had served before. |
+//! | Restore | The new group has the values from the time of the export, and a revision above all earlier ones. |
+//! | Leases, locks | A lease lasts as long as each renewal has promised. A lock has one holder. |
+//! | Streams | No watch or free lock is silent for `--silence` (5 s) while its group commits. A watch ends only with a status after which etcd's clients resume. |
+//! | Availability | Each tenant gets a put, a get and the put's watch event through each healthy node, and through all nodes if all are slow. |
+//! | Truth | `top` at each healthy node names the sick one, and a cell that fails or hangs meets an alert's condition. A node whose replicas can work may serve all tenants instead. |
+//! | Replacement | Each replica of the canary works, or is replaced, while one node fails or hangs for long. Sick snapshots only delay a move. |
+//! | Readiness | Beside one sick node, exactly the nodes that answer a read are ready, but a stuck or failed one need not be. Some node is ready while reads succeed. |
+//! | Full disks | `top` and the alert call a disk that refuses puts full. A tenant can be deleted, and a node enrolled, while all disks lack their reserve. |
+//! | Healing | Within `--healing` (30 s), each replica serves, each node is ready, `top` says "All is well", and no alert's condition holds. No process exits. The planner ends at rest. |
 
 mod alerts;
 mod backup;

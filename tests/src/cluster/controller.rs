@@ -6,6 +6,20 @@
 //! ```
 //! The controller's decisions depend only on its `placement`, the responses to its calls, and the events. The checks may
 //! ask the nodes anything. No check waits between a node's `member_ready` and the stop of the next node.
+//!
+//! The controller runs eight groups on four or five nodes, and repeats Bootstrap or Join at each start of a process. Two groups
+//! have clients and checkers. Each node has a tmpfs of the planned size, which needs root.
+//!
+//! | `--steps` | Effect | Check |
+//! |---|---|---|
+//! | `grow`, `shrink` | Voters, observers and witnesses join or leave. | Each call succeeds. |
+//! | `restart`, `wipe` | Each node is stopped or killed in turn. With `wipe`, some lose their volumes. | Each group serves while a node is down. `/readyz` does not precede a bootstrapped replica's `member_ready`. |
+//! | `slow-link` | One node receives less than is written. | Writes go on. |
+//! | `low-disk` | A group's followers run low on space (root). | Each member refuses puts, and serves deletions. |
+//! | `idle` | None | Each snapshot file goes within 30 s, with its event. |
+//!
+//! Between steps, the replicas must have the intended members, and the events must give their members and leaders. No term may
+//! have two leaders. Each data directory, and its log, must always stay within the planned size.
 
 mod audit;
 mod bulk;

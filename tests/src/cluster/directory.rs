@@ -1,4 +1,7 @@
 //! A cluster with a directory: how it is formed, and the check that its planner comes to rest.
+//!
+//! With `--directory`, nodes are also wiped, added, decommissioned and retired, and groups are moved. The planner must end at
+//! rest, and no node may keep an unrecorded replica.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -4,6 +4,24 @@
 //! founding ─▶ faults, operator commands and tenants' writes ─▶ the faults end ─▶ rest ─▶ one lasting fault ─▶ rest
 //! ```
 //! `SEEDS=FIRST..END` chooses the seeds, and `TRACE=1` prints what happens.
+//!
+//! A seed draws crashes, pauses, partitions, single broken links, late messages, hung disks, wipes, lost and halted replicas,
+//! lost majorities that return, and the passing of days. Operator commands come at any node and time, including restorations
+//! and both recoveries. Most seeds limit the directory's transactions to two or three records, and crash its leader between
+//! them.
+//!
+//! | Check | Exception |
+//! |---|---|
+//! | `Directory::check_invariants` holds after each step of the leader. | |
+//! | An id has one tenant for ever. | |
+//! | A name or a tenant has one writable group at a time. | A forced command, a recovered quorum, or two directories that have not met yet |
+//! | No needed replica is deleted, and no acknowledged write is lost. | After a quorum recovery, a write may be in an outcast's export instead, until its day ends or a fault destroys it. |
+//! | One directory remains, each group has one leader and all its voters, and the plan comes to rest. | Groups whose majority was wiped |
+//! | Halted, unreached and retired voters are replaced. A recovery beside a working majority is refused. | |
+//! | Each tenant is served through each healthy node, and a hung node is replaced. | |
+//! | A tenant has exactly the authorities that it was given and has not revoked. | A recovered directory may lack the newest. |
+//! | A wiped seat becomes ready, but not before its groups have all their voters. | |
+//! | Orders at any blank seats found exactly one cluster. This check has a model of its own, without Raft. | |
 
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 

@@ -5,6 +5,14 @@
 //! after the rounds:             `mishaps` that concern the bucket
 //! after each round and mishap:  random points are restored as new groups ─▶ `judge`
 //! ```
+//!
+//! The nodes ship to a folder every 2 s, with a retention of 30 s. The rules:
+//! - A restored revision has exactly the recorded keys, values, revisions and versions, also in a former timeline.
+//! - A time never resolves to a later write, or to a state before the preceding `backup now`. The report counts those over 2 s
+//!   early.
+//! - Only a point in a reported gap, or beyond the retention, may fail.
+//! - A gap has only revisions that were compacted before a `backup now`.
+//! - `backup verify --all` accepts all tenants at the end.
 
 mod judge;
 mod ledger;

@@ -4,6 +4,14 @@
 //! `tenant`s write ─▶ all nodes are killed ─▶ the `bucket` loses an object ─▶ verify ─▶ a site with a sick node ─▶ `recovery`
 //!     ─▶ `identity` ─▶ a tenant is purged, and stays so ─▶ the node is cured ─▶ a second loss, onto one node
 //! ```
+//!
+//! The rules:
+//! - A point has the keys, leases, users and roles of its printed time. No lease has aged before its tenant is served.
+//! - A point has all writes before the requested time, or before the time that `verify` has confirmed, unless the command
+//!   warns.
+//! - `verify`, the dry run and the restore give the same revisions. `--max-age` fails after the outage.
+//! - No certificate or old id opens another tenant, and no purged tenant returns. Revisions rise with each restore.
+//! - The missing voters follow the cure, and no restore changes the bucket.
 
 mod bases;
 mod bucket;

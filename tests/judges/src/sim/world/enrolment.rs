@@ -4,6 +4,10 @@
 //! without `--join`: it is then unenrolled, and a careless operator bootstraps its groups there again.
 //!
 //! A wipe needs only that each group can bear it: a majority of each configuration that may decide keeps its data.
+//!
+//! - `--enrolment unchecked` makes the same wipes without the check. A test requires that it loses entries.
+//! - The simulator leaves out the creation that would give unenrolled initial members a quorum.
+//! - Adoption and old copies of a disk are not modelled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
