@@ -2,11 +2,6 @@
 //!
 //! Each log write has a sequence number. Writes become durable in order, so `Durable(n)` completes all writes up to *n*.
 //!
-//! | Effect | Sent | Examples |
-//! |---|---|---|
-//! | `Effects::send` | At once | A leader's appends and heartbeats |
-//! | `Effects::send_when_durable` | When the write that it depends on is durable | Votes, vote requests, append acknowledgements |
-//!
 //! Entries can be replaced while their write is in flight. The completion then covers only the entries that remain
 //! (`PendingWrite::last`).
 
