@@ -15,6 +15,7 @@ HEAD = f"""# Settings
 
 Each setting of `multiraft serve` is a flag, a field of the configuration file, and an environment variable: `--api-port`,
 `api-port` and `MULTIRAFT_API_PORT`. [Configuration](configuration.md) describes the sources and reloading.
+The tables have summaries, and `multiraft serve --help` has the full descriptions.
 """
 TABLE = """
 ## {heading}
@@ -26,6 +27,8 @@ TABLE = """
 SECTION = re.compile(r"^(\w[\w ]*):\n((?:(?:  .*)?\n)*)", re.MULTILINE)
 # A flag's line in the help, and the indented paragraphs below it.
 FLAG = re.compile(r"^ {2,6}(?:-\w, )?--([\w-]+)(.*)\n((?: {10}.*\n|\n)*)", re.MULTILINE)
+# The sentences beyond a flag's summary that the page keeps: defaults, bounds, the meaning of zero, and warnings.
+KEPT = ("The default is ", "The minimum ", "The maximum ", "0 ", "0s ", "Use it only ")
 
 
 def output(program: Path, *arguments: str) -> str:
@@ -38,7 +41,9 @@ def row(name: str, value: str, help_text: str, reloaded: set[str]) -> str:
     notes = dict(re.findall(r"\[(env|default): (.*?)=?\](?=\s|$)", help_text))
     if notes.get("env") != "MULTIRAFT_" + name.upper().replace("-", "_"):
         raise ValueError(f"the variable of --{name} does not follow the rule at the top of the page")
-    description = " ".join(re.split(r"\[(?:env|default): |Possible values:", help_text)[0].split())
+    text = " ".join(re.split(r"\[(?:env|default): |Possible values:", help_text)[0].split())
+    summary, *details = re.split(r"(?<=\.) ", text)
+    description = " ".join([summary, *(sentence for sentence in details if sentence.startswith(KEPT))])
     description = re.sub(r"([|*<])(?=(?:[^`]*`[^`]*`)*[^`]*$)", r"\\\1", description).rstrip(".") + "."
     if choices := re.findall(r"^ +- ([\w-]+)", help_text, re.MULTILINE):
         description += " Values: " + ", ".join(f"`{choice}`" for choice in choices) + "."
