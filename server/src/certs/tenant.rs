@@ -1,4 +1,6 @@
 //! Client certificates that name a tenant and a generation of its credentials.
+//!
+//! A tenant's URI has the directory's random id, because every directory counts its groups from the same id.
 
 use std::path::{Path, PathBuf};
 

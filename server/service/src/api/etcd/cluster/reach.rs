@@ -3,6 +3,17 @@
 //! A client may replace its endpoints with those of `MemberList` (`Sync` of etcd's Go client). So each address must choose the
 //! client's group on the node that it leads to. Otherwise: 1. a client asks `g7.localhost`; 2. it is given an IP address;
 //! 3. its next write goes into the default group.
+//!
+//! | The client selected its group by | URL of another member |
+//! |---|---|
+//! | The group's port | The member's advertised host, with that port plus the member's `--group-port-offset` |
+//! | Metadata or a tenant certificate | The member's advertised address |
+//! | Default | The advertised address, or `gID.D` or `NAME.D` if the member has another `--default-group` |
+//! | A host name `LABEL.DOMAIN` | `LABEL.D` |
+//!
+//! `D` is the first of these that is a group domain of that member: its `--api-advertise` host, the client's domain,
+//! `localhost` if its address is loopback, any other of its domains. The queried node lists itself under the address that the
+//! client used, unless that address is another member's.
 
 use std::net::IpAddr;
 
