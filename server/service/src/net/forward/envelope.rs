@@ -1,6 +1,4 @@
 //! What a forwarded call says of its client. These headers are read only from a tunnel, and a client's own are not passed on.
-//!
-//! A forwarded call names its node's directory, and a node of another directory declines it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,7 +1,4 @@
 //! The search for a member that takes a call.
-//!
-//! A member that declines a group's call, or takes 400 ms for it, is asked last for 8 s. So is a node that is drained or in
-//! maintenance.
 
 use std::time::Instant;
 
