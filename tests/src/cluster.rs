@@ -13,7 +13,7 @@
 //! After each heal every group must take a write, and serve a read, through every node that has its data, in time.
 //! A violation is shown by the smallest part of the history that no order of its operations explains.
 //!
-//! The time limit is ten election timeouts. The two checkers must agree, with at most 1 % of the keys undecided. A write
+//! Each heal may take ten election timeouts. The two checkers must agree, with at most 1 % of the keys undecided. A write
 //! reported as not accepted must have no effect. Leases must expire in time after the faults end, and all replicas must end
 //! with the same keys and history.
 //!

@@ -1,8 +1,8 @@
 //! Voters that do not work although their nodes are up: they have no usable state, or their leaders do not reach them.
 //!
 //! A voter that stays unfit for `--dead-after` is replaced, if another voter works. A leader whose unreached voter leads the
-//! directory cannot report it, and hands over to a voter that reaches both. The group then prefers other nodes for ten minutes,
-//! as it does after a stalled move.
+//! directory cannot report it, and hands over to a voter that reaches both. A group prefers other nodes for ten minutes after
+//! such a replacement, as it does after a stalled move.
 
 use std::time::Duration;
 
