@@ -484,13 +484,15 @@ fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error
     let mut taken = Vec::with_capacity(count);
     for _ in 0..count {
         let length = u32(meta)? as usize;
-        if length > blocks.len() {
-            return Err(Error::Malformed("a block is longer than the frame"));
-        }
-        let mut bytes = blocks.split_to(length);
-        if length < SLICED_BYTES {
-            bytes = Bytes::copy_from_slice(&bytes);
-        }
+        let stored = blocks
+            .get(..length)
+            .ok_or(Error::Malformed("a block is longer than the frame"))?;
+        let bytes = if length < SLICED_BYTES {
+            Bytes::copy_from_slice(stored)
+        } else {
+            blocks.slice(..length)
+        };
+        blocks.advance(length);
         let block = Block::decode(bytes)?;
         if block.bytes().len() != length {
             return Err(Error::Malformed("bytes after a block"));
@@ -534,7 +536,7 @@ fn u8(meta: &mut Bytes) -> Result<u8, Error> {
     meta.try_get_u8().map_err(|_| Error::Malformed("cut short"))
 }
 
-pub(crate) fn u32(meta: &mut Bytes) -> Result<u32, Error> {
+pub(crate) fn u32(meta: &mut impl Buf) -> Result<u32, Error> {
     meta.try_get_u32_le()
         .map_err(|_| Error::Malformed("cut short"))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use multiraft_engine::budget::Budget;
 use multiraft_engine::raft::message::Envelope;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -14,7 +14,7 @@ use crate::codec::Item;
 use crate::error::Error;
 use crate::frame::{self, HEADER_BYTES};
 use crate::handshake::Peer;
-use crate::link::{Common, Link, Next};
+use crate::link::{Common, Link};
 use crate::outlet::Outlet;
 use crate::stream::{Reader, Stream, Writer};
 use crate::woken::when_woken;
@@ -65,15 +65,12 @@ async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<()
         let filled = loop {
             let flushed = timeout(config.silence_timeout * FRAME_TIMEOUTS, outlet.flush());
             flushed.await.map_err(|_| Error::Silent)??;
-            let items = match link.next_items(generation)? {
-                Next::Items(items) => items,
-                Next::Wait(filled) if Instant::now() < ping_at => break filled,
-                Next::Wait(_) => {
-                    link.on_idle();
-                    Vec::new() // a ping
-                }
-            };
-            outlet.put(&items, |item| link.on_oversized(item));
+            match link.take_items(generation, &mut outlet.items)? {
+                None => {}
+                Some(filled) if Instant::now() < ping_at => break filled,
+                Some(_) => link.on_idle(), // a ping follows
+            }
+            outlet.put(|item| link.on_oversized(item));
             ping_at = Instant::now() + config.ping_period;
         };
         drop(outlet);
@@ -109,18 +106,12 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
         }
         let received = (HEADER_BYTES + body_bytes) as u64;
         bytes_received.inc_by(received);
-        let items = frame::decode_body(header, body)?;
-        if !items.is_empty() {
-            deliver(link, incarnation, items);
-        }
+        deliver(link, incarnation, header, body)?;
     }
 }
 
 /// A frame names no sender and no receiver: those are the ends of the connection.
-fn deliver(link: &Link, incarnation: u64, items: Vec<Item>) {
-    let Some(observer) = link.common.observer() else {
-        return;
-    };
+fn deliver(link: &Link, incarnation: u64, header: frame::Header, body: Bytes) -> Result<(), Error> {
     let (from, to) = (link.node, link.common.config.node);
     let envelope = |item: Item| Envelope {
         group: item.group,
@@ -130,11 +121,14 @@ fn deliver(link: &Link, incarnation: u64, items: Vec<Item>) {
         incarnation,
         message: item.message,
     };
-    let envelopes: Vec<Envelope> = items.into_iter().map(envelope).collect();
-    (link.traffic).count(from, &envelopes, |counted, bytes| {
-        counted.received_bytes += bytes;
-    });
-    observer.run_messages(envelopes);
+    let envelopes = frame::decode_body_as(header, body, envelope)?;
+    if let Some(observer) = link.common.observer().filter(|_| !envelopes.is_empty()) {
+        (link.traffic).count(from, &envelopes, |counted, bytes| {
+            counted.received_bytes += bytes;
+        });
+        observer.run_messages(envelopes);
+    }
+    Ok(())
 }
 
 /// Reads until the buffer has `bytes`, with no pause longer than `silence` between two of them.

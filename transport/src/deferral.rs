@@ -95,14 +95,12 @@ impl Deferral {
         self.newest.take_if(|newest| is_over(*newest));
     }
 
-    /// About one frame of messages, if one is due.
-    pub fn take(&mut self, queue: &mut Queue, frame_bytes: usize) -> Vec<Item> {
-        if !self.is_due {
-            return Vec::new();
+    /// Adds about one frame of messages to `items`, if one is due.
+    pub fn take(&mut self, queue: &mut Queue, items: &mut Vec<Item>, frame_bytes: usize) {
+        if self.is_due {
+            queue.take_into(items, frame_bytes);
+            (self.is_due, self.queued_since) = (queue.bytes() > 0, None);
         }
-        let items = queue.take(frame_bytes);
-        (self.is_due, self.queued_since) = (queue.bytes() > 0, None);
-        items
     }
 
     fn holds_group_of(&self, item: &Item) -> bool {
@@ -110,7 +108,10 @@ impl Deferral {
     }
 
     fn release(&mut self, queue: &mut Queue) {
-        queue.extend_data(self.appends.drain(..), std::mem::take(&mut self.bytes));
+        for item in self.appends.drain(..) {
+            queue.push_data(item);
+        }
+        self.bytes = 0;
         (self.is_due, self.held_since) = (true, None);
     }
 }
@@ -180,7 +181,9 @@ mod tests {
         }
 
         fn frame(&mut self) -> Vec<Item> {
-            self.deferral.take(&mut self.queue, usize::MAX)
+            let mut items = Vec::new();
+            self.deferral.take(&mut self.queue, &mut items, usize::MAX);
+            items
         }
     }
 

@@ -35,6 +35,9 @@ const HEARTBEAT_BYTES: usize = 28;
 /// Bytes of an answer to a heartbeat in its list.
 const RESPONSE_BYTES: usize = 20;
 
+/// A frame's length reserves room for at most this many messages.
+const MOST_RESERVED_ITEMS: usize = 1024;
+
 /// A frame's lengths, checked against the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
@@ -60,6 +63,8 @@ pub struct FrameBuilder {
     message_count: usize,
     blocks: Vec<Bytes>,
     block_bytes: usize,
+    /// The memory of finished frames, which returns when they are sent.
+    frame: BytesMut,
 }
 
 /// Room that is reserved for a message, so that its fields do not grow the buffer one by one.
@@ -122,38 +127,65 @@ impl FrameBuilder {
     }
 
     /// The frame in the pieces to be written, in order: header and meta, then each block.
+    pub fn finish(mut self) -> Vec<Bytes> {
+        let mut pieces = Vec::new();
+        self.drain(0, |piece| pieces.push(piece));
+        pieces
+    }
+
+    /// The same for a builder that is used again. A block below `copied_bytes` joins the piece before it.
     #[expect(
         clippy::indexing_slicing,
         clippy::expect_used,
         reason = "it encodes this node's own data"
     )]
-    pub fn finish(self) -> Vec<Bytes> {
+    pub(crate) fn drain(&mut self, copied_bytes: usize, mut on_piece: impl FnMut(Bytes)) {
         let meta_bytes = self.meta_bytes();
-        let mut frame = BytesMut::with_capacity(HEADER_BYTES + meta_bytes);
+        let copied = self
+            .blocks
+            .iter()
+            .map(Bytes::len)
+            .filter(|bytes| *bytes < copied_bytes);
+        let frame = &mut self.frame;
+        frame.reserve(HEADER_BYTES + meta_bytes + copied.sum::<usize>());
         frame.put_u32_le(u32::try_from(meta_bytes).expect("bounded by MAX_META_BYTES"));
         frame.put_u32_le(u32::try_from(self.block_bytes).expect("bounded by MAX_BLOCKS_BYTES"));
         frame.put_u32_le(0);
         frame.put_u32_le(VERSION);
         for (count, list) in [
-            (self.heartbeats.len() / HEARTBEAT_BYTES, self.heartbeats),
-            (self.responses.len() / RESPONSE_BYTES, self.responses),
-            (self.message_count, self.messages),
+            (
+                self.heartbeats.len() / HEARTBEAT_BYTES,
+                &mut self.heartbeats,
+            ),
+            (self.responses.len() / RESPONSE_BYTES, &mut self.responses),
+            (self.message_count, &mut self.messages),
         ] {
             frame.put_u32_le(u32::try_from(count).expect("bounded by MAX_META_BYTES"));
-            frame.put_slice(&list);
+            frame.put_slice(list);
+            list.clear();
         }
         let crc = checksum(&frame[0..8], &frame[HEADER_BYTES..]);
         frame[8..12].copy_from_slice(&crc.to_le_bytes());
-        let mut pieces = Vec::with_capacity(1 + self.blocks.len());
-        pieces.push(frame.freeze());
-        pieces.extend(self.blocks);
-        pieces
+        for block in self.blocks.drain(..) {
+            if block.len() < copied_bytes {
+                frame.put_slice(&block);
+                continue;
+            }
+            if !frame.is_empty() {
+                on_piece(frame.split().freeze());
+            }
+            on_piece(block);
+        }
+        if !frame.is_empty() {
+            on_piece(frame.split().freeze());
+        }
+        (self.message_count, self.block_bytes) = (0, 0);
     }
 }
 
 /// Checks a header; nothing is allocated for lengths beyond the limits.
 pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, Error> {
-    let mut fields = Bytes::copy_from_slice(bytes);
+    let mut fields = bytes.as_slice();
     let meta_bytes = codec::u32(&mut fields)? as usize;
     let block_bytes = codec::u32(&mut fields)? as usize;
     let crc = codec::u32(&mut fields)?;
@@ -171,39 +203,50 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, Error> {
 }
 
 /// The messages of a frame's body: meta and blocks, as long as the header says.
-pub fn decode_body(header: Header, mut body: Bytes) -> Result<Vec<Item>, Error> {
+pub fn decode_body(header: Header, body: Bytes) -> Result<Vec<Item>, Error> {
+    decode_body_as(header, body, |item| item)
+}
+
+pub(crate) fn decode_body_as<T>(
+    header: Header,
+    mut body: Bytes,
+    convert: impl Fn(Item) -> T,
+) -> Result<Vec<T>, Error> {
     if body.len() != header.meta_bytes + header.block_bytes {
         return Err(Error::Malformed("cut short"));
     }
     let mut meta = body.split_to(header.meta_bytes);
-    let mut lengths = BytesMut::new();
-    lengths.put_u32_le(u32::try_from(header.meta_bytes).map_err(|_| Error::Checksum)?);
-    lengths.put_u32_le(u32::try_from(header.block_bytes).map_err(|_| Error::Checksum)?);
-    if checksum(&lengths, &meta) != header.crc {
+    let length = |bytes: usize| {
+        u32::try_from(bytes)
+            .map(u32::to_le_bytes)
+            .map_err(|_| Error::Checksum)
+    };
+    let lengths = [length(header.meta_bytes)?, length(header.block_bytes)?];
+    if checksum(lengths.as_flattened(), &meta) != header.crc {
         return Err(Error::Checksum);
     }
-    let mut items = Vec::new();
+    let mut items = Vec::with_capacity((meta.len() / HEARTBEAT_BYTES).min(MOST_RESERVED_ITEMS));
     for _ in 0..codec::counted(&mut meta, HEARTBEAT_BYTES)? {
-        items.push(Item {
+        items.push(convert(Item {
             group: GroupId(codec::u32(&mut meta)?),
             term: Term(codec::u64(&mut meta)?),
             message: Message::Heartbeat {
                 commit: Index(codec::u64(&mut meta)?),
                 read_round: codec::u64(&mut meta)?,
             },
-        });
+        }));
     }
     for _ in 0..codec::counted(&mut meta, RESPONSE_BYTES)? {
-        items.push(Item {
+        items.push(convert(Item {
             group: GroupId(codec::u32(&mut meta)?),
             term: Term(codec::u64(&mut meta)?),
             message: Message::HeartbeatResponse {
                 read_round: codec::u64(&mut meta)?,
             },
-        });
+        }));
     }
     for _ in 0..codec::counted(&mut meta, 13)? {
-        items.push(codec::decode(&mut meta, &mut body)?);
+        items.push(convert(codec::decode(&mut meta, &mut body)?));
     }
     if meta.is_empty() && body.is_empty() {
         Ok(items)

@@ -14,8 +14,8 @@
 //! Files of snapshots travel on connections of their own, which the sender dials ([`snapshot`]), so
 //! that no heartbeat waits behind a chunk.
 //!
-//! Invariants: appends and forwarded proposals to one peer keep their order, and so does all else, which
-//! overtakes them ([`queue`]); only deferred appends are overtaken by those of other groups;
+//! Invariants: appends and forwarded proposals of one group to one peer keep their order, and so does all else, which
+//! overtakes them ([`queue`]); deferred appends and backlogs are overtaken by the data of other groups;
 //! what cannot be queued or sent is dropped and counted, never waited for; no
 //! frame is larger than its receiver takes; bytes from a peer are checked before they are believed, and
 //! lengths before anything is allocated.

@@ -134,8 +134,9 @@ impl Connection {
             .set(self.queue.bytes().try_into().unwrap_or(i64::MAX));
     }
 
-    fn take(&mut self, config: &Config) -> Vec<Item> {
-        self.deferral.take(&mut self.queue, config.frame_bytes)
+    fn take(&mut self, items: &mut Vec<Item>, config: &Config) {
+        self.deferral
+            .take(&mut self.queue, items, config.frame_bytes);
     }
 
     /// The outlet, if the sender should write the next frame itself.
@@ -396,14 +397,14 @@ impl Link {
 
     /// Queues messages; those beyond the limits, without a connection, or unknown to the peer's version are dropped: Raft
     /// resends, and what waited through a long break would only be stale. Returns those whose senders have to know.
-    pub fn push(&self, envelopes: Vec<Envelope>) -> Vec<Unsent> {
-        self.push_deferring(envelopes, None)
+    pub fn push(&self, mut envelopes: Vec<Envelope>) -> Vec<Unsent> {
+        self.push_deferring(envelopes.drain(..), None)
     }
 
     /// With `may_defer`, the load is light, and the caller writes a small frame itself.
     pub(crate) fn push_deferring(
         &self,
-        envelopes: Vec<Envelope>,
+        envelopes: std::vec::Drain<'_, Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
         let (config, mut direct) = (&self.common.config, None);
@@ -411,10 +412,11 @@ impl Link {
         let mut unsent = Vec::new();
         let mut state = self.state.lock();
         let is_up = state.connection.is_some();
-        self.traffic.count(self.node, &envelopes, |counted, bytes| {
-            counted.sent_bytes += if is_up { bytes } else { 0 };
-            counted.unsent += u64::from(!is_up);
-        });
+        self.traffic
+            .count(self.node, envelopes.as_slice(), |counted, bytes| {
+                counted.sent_bytes += if is_up { bytes } else { 0 };
+                counted.unsent += u64::from(!is_up);
+            });
         if let Some(up) = &mut state.connection {
             let had_timer = up.deferral.deadline().is_some();
             for envelope in envelopes {
@@ -439,20 +441,21 @@ impl Link {
                     unsent.extend(told);
                 }
             }
-            direct = may_defer
-                .and_then(|_| up.free_outlet())
-                .map(|outlet| (outlet, up.take(config), Arc::clone(&up.filled)));
+            direct = may_defer.and_then(|_| up.free_outlet()).map(|mut outlet| {
+                up.take(&mut outlet.items, config);
+                (outlet, Arc::clone(&up.filled))
+            });
             if up.deferral.is_due() || (!had_timer && up.deferral.deadline().is_some()) {
                 up.filled.notify_one();
             }
             up.show_queue();
         } else {
-            self.traffic.on_unsent(&envelopes);
-            unsent.extend(envelopes.iter().filter_map(Unsent::of));
+            self.traffic.on_unsent(envelopes.as_slice());
+            unsent.extend(envelopes.as_slice().iter().filter_map(Unsent::of));
         }
         drop(state);
-        if let Some((mut outlet, items, filled)) = direct {
-            outlet.put(&items, |item| self.on_oversized(item));
+        if let Some((mut outlet, filled)) = direct {
+            outlet.put(|item| self.on_oversized(item));
             if !outlet.flush_now() {
                 filled.notify_one();
             }
@@ -469,16 +472,27 @@ impl Link {
     /// # Errors
     /// There is a newer one, or none: it is to be ended.
     pub fn next_items(&self, generation: u64) -> Result<Next, Error> {
+        let mut items = Vec::new();
+        let filled = self.take_items(generation, &mut items)?;
+        Ok(filled.map_or(Next::Items(items), Next::Wait))
+    }
+
+    /// The same into an empty buffer. Returns what to wait for if it stays empty.
+    pub(crate) fn take_items(
+        &self,
+        generation: u64,
+        items: &mut Vec<Item>,
+    ) -> Result<Option<Arc<Notify>>, Error> {
         let mut state = self.state.lock();
         let up = state.connection_of(generation);
         let up = up.ok_or(Error::Replaced(self.node))?;
         up.deferral.on_time(&mut up.queue, Instant::now());
-        let items = up.take(&self.common.config);
+        up.take(items, &self.common.config);
         if items.is_empty() {
-            return Ok(Next::Wait(Arc::clone(&up.filled)));
+            return Ok(Some(Arc::clone(&up.filled)));
         }
         up.show_queue();
-        Ok(Next::Items(items))
+        Ok(None)
     }
 
     /// Lets senders write to the connection of this generation.

@@ -5,6 +5,7 @@
 //! that was introduced and has not failed yet. A peer that no group names any more is not looked for; a
 //! connection with it stays until it ends, for it may still have to learn that it was removed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -76,18 +77,17 @@ impl Links {
 
     pub(crate) fn send_deferring(
         &self,
-        envelopes: Vec<Envelope>,
+        mut envelopes: Vec<Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
-        let mut by_peer: BTreeMap<NodeId, Vec<Envelope>> = BTreeMap::new();
-        for envelope in envelopes {
-            by_peer.entry(envelope.to).or_default().push(envelope);
-        }
+        envelopes.sort_by_key(|envelope| Reverse(envelope.to));
         let mut unsent = Vec::new();
-        for (node, envelopes) in by_peer {
+        while let Some(node) = envelopes.last().map(|envelope| envelope.to) {
+            let first = envelopes.partition_point(|envelope| envelope.to > node);
+            let own = envelopes.drain(first..);
             match self.get(node) {
-                Some(link) => unsent.append(&mut link.push_deferring(envelopes, may_defer)),
-                None => unsent.extend(envelopes.iter().filter_map(Unsent::of)),
+                Some(link) => unsent.append(&mut link.push_deferring(own, may_defer)),
+                None => unsent.extend(own.as_slice().iter().filter_map(Unsent::of)),
             }
         }
         unsent

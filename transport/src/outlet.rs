@@ -15,9 +15,15 @@ use crate::error::Error;
 use crate::frame::FrameBuilder;
 use crate::stream::Writer;
 
+/// A smaller block is copied into its frame, which costs less than a piece of its own in the system call.
+const COPIED_BYTES: usize = 1 << 10;
+
 /// See the module's documentation. Its holder takes the messages from the queue, so frames keep their order.
 pub(crate) struct Outlet {
     writer: Writer,
+    /// The messages for [`Self::put`].
+    pub items: Vec<Item>,
+    builder: FrameBuilder,
     unwritten: VecDeque<Bytes>,
     /// The error of a sender's write, for the connection's task.
     failure: Option<Error>,
@@ -29,6 +35,8 @@ impl Outlet {
     pub fn new(writer: Writer, frames_sent: Counter, bytes_sent: Counter) -> Self {
         Self {
             writer,
+            items: Vec::new(),
+            builder: FrameBuilder::default(),
             unwritten: VecDeque::new(),
             failure: None,
             frames_sent,
@@ -43,29 +51,35 @@ impl Outlet {
 
     /// Encodes messages for the next flush, almost always as one frame. No messages make a ping. A message that no frame
     /// can carry is left out and reported.
-    pub fn put(&mut self, items: &[Item], on_oversized: impl Fn(&Item)) {
-        let mut builder = FrameBuilder::default();
-        for item in items {
-            if builder.push(item).is_ok() {
+    pub fn put(&mut self, on_oversized: impl Fn(&Item)) {
+        let mut items = std::mem::take(&mut self.items);
+        if items.is_empty() {
+            self.builder = FrameBuilder::default(); // an idle connection keeps no buffers
+            return self.put_frame();
+        }
+        for item in items.drain(..) {
+            if self.builder.push(&item).is_ok() {
                 continue;
             }
-            if !builder.is_empty() {
-                self.put_frame(std::mem::take(&mut builder).finish());
+            if !self.builder.is_empty() {
+                self.put_frame();
             }
-            if builder.push(item).is_err() {
-                on_oversized(item);
+            if self.builder.push(&item).is_err() {
+                on_oversized(&item);
             }
         }
-        if !builder.is_empty() || items.is_empty() {
-            self.put_frame(builder.finish());
+        if !self.builder.is_empty() {
+            self.put_frame();
         }
+        self.items = items;
     }
 
-    fn put_frame(&mut self, pieces: Vec<Bytes>) {
+    fn put_frame(&mut self) {
         self.frames_sent.inc();
-        self.bytes_sent
-            .inc_by(pieces.iter().map(|piece| piece.len() as u64).sum());
-        self.unwritten.extend(pieces);
+        self.builder.drain(COPIED_BYTES, |piece| {
+            self.bytes_sent.inc_by(piece.len() as u64);
+            self.unwritten.push_back(piece);
+        });
     }
 
     /// Writes all frames. A dropped future loses nothing.

@@ -4,20 +4,29 @@
 //! control  heartbeats, votes, acknowledgements, reads, membership: small   leaves first
 //! data     appends, snapshots for witnesses, forwarded proposals           fills the rest of a frame
 //! ```
-//! Each lane keeps its order, and the control lane overtakes the other. A writer takes about one frame at
+//! The control lane keeps its order, and overtakes the other. A writer takes about one frame at
 //! a time, so that a slow link delays a heartbeat by one frame. Else: 1. eight groups catch up, and
 //! 64 MiB of appends wait; 2. a link of 100 Mbit/s needs 5 s for them; 3. the heartbeats behind them come
 //! too late, and every group that this node leads elects another leader.
 //!
 //! The core takes any order, as it takes any loss. The appends of a group keep theirs all the same: one
 //! that overtakes another is rejected, and the leader sends both again.
+//!
+//! A group with a large message forms a **backlog** of its own. Backlogs take turns behind the data of all other groups, so a small
+//! append waits for one large message at most.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use multiraft_engine::raft::message::Message;
+use multiraft_engine::types::GroupId;
 
 use crate::codec::{Item, weight};
 use crate::config::Config;
+
+/// A message of this weight begins a backlog.
+const LARGE_BYTES: usize = 64 << 10;
+/// A frame takes no further message from the backlogs once it has so much of them.
+const BACKLOG_FRAME_BYTES: usize = 256 << 10;
 
 /// Which messages keep their order among each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,6 +72,7 @@ impl Lane {
 pub struct Queue {
     control: Waiting,
     data: Waiting,
+    backlogs: Backlogs,
 }
 
 /// A lane has no room for a message.
@@ -75,13 +85,57 @@ pub struct LaneFull;
 struct Waiting {
     items: VecDeque<Item>,
     bytes: usize,
+    /// How many items have left.
+    taken: u64,
+}
+
+/// The data of groups from their first large message on.
+#[derive(Debug, Default)]
+struct Backlogs {
+    by_group: BTreeMap<GroupId, Waiting>,
+    /// A backlog begins when so many small messages have left, because they include the earlier ones of its group.
+    turns: VecDeque<(GroupId, u64)>,
+    bytes: usize,
+    /// The last frame has left without them.
+    have_yielded: bool,
+}
+
+impl Backlogs {
+    fn push(&mut self, item: Item, bytes: usize, after: u64) {
+        let backlog = self.by_group.entry(item.group).or_default();
+        if backlog.items.is_empty() {
+            self.turns.push_back((item.group, after));
+        }
+        backlog.push(item, bytes);
+        self.bytes += bytes;
+    }
+
+    fn pop(&mut self, small_taken: u64) -> Option<(Item, usize)> {
+        let &(group, after) = self.turns.front().filter(|turn| turn.1 <= small_taken)?;
+        self.turns.pop_front();
+        let backlog = self.by_group.get_mut(&group)?;
+        let (item, bytes) = backlog.pop()?;
+        if backlog.items.is_empty() {
+            self.by_group.remove(&group);
+        } else {
+            self.turns.push_back((group, after));
+        }
+        self.bytes -= bytes;
+        Some((item, bytes))
+    }
 }
 
 impl Waiting {
+    fn push(&mut self, item: Item, bytes: usize) {
+        self.bytes += bytes;
+        self.items.push_back(item);
+    }
+
     fn pop(&mut self) -> Option<(Item, usize)> {
         let item = self.items.pop_front()?;
         let bytes = weight(&item.message);
         self.bytes -= bytes;
+        self.taken += 1;
         Some((item, bytes))
     }
 }
@@ -92,29 +146,39 @@ impl Queue {
     /// # Errors
     /// The message is dropped: Raft resends it.
     pub fn push(&mut self, item: Item, config: &Config) -> Result<(), LaneFull> {
-        let (lane, limit) = match Lane::of(&item.message) {
-            Lane::Control => (&mut self.control, config.control_queue_bytes),
-            Lane::Data => (&mut self.data, config.queue_bytes),
-        };
         let bytes = weight(&item.message);
-        if lane.bytes + bytes > limit {
-            return Err(LaneFull);
+        match Lane::of(&item.message) {
+            Lane::Control if self.control.bytes + bytes <= config.control_queue_bytes => {
+                self.control.push(item, bytes);
+            }
+            Lane::Data if self.data.bytes + self.backlogs.bytes + bytes <= config.queue_bytes => {
+                self.push_data(item);
+            }
+            Lane::Control | Lane::Data => return Err(LaneFull),
         }
-        lane.bytes += bytes;
-        lane.items.push_back(item);
         Ok(())
     }
 
-    /// Appends data messages of this weight, which were admitted earlier.
-    pub(crate) fn extend_data(&mut self, items: impl Iterator<Item = Item>, bytes: usize) {
-        self.data.items.extend(items);
-        self.data.bytes += bytes;
+    /// Appends a data message that is admitted.
+    pub(crate) fn push_data(&mut self, item: Item) {
+        let bytes = weight(&item.message);
+        if bytes >= LARGE_BYTES || self.backlogs.by_group.contains_key(&item.group) {
+            self.backlogs
+                .push(item, bytes, self.data.taken + self.data.items.len() as u64);
+        } else {
+            self.data.push(item, bytes);
+        }
     }
 
     /// Takes about one frame: control messages up to its size, then data as far as there is room. The
     /// first data message is always among them: however many control messages come, data moves.
     pub fn take(&mut self, frame_bytes: usize) -> Vec<Item> {
         let mut taken = Vec::new();
+        self.take_into(&mut taken, frame_bytes);
+        taken
+    }
+
+    pub(crate) fn take_into(&mut self, taken: &mut Vec<Item>, frame_bytes: usize) {
         let mut total = 0;
         while total < frame_bytes
             && let Some((item, bytes)) = self.control.pop()
@@ -122,14 +186,25 @@ impl Queue {
             total += bytes;
             taken.push(item);
         }
-        let mut fits = true;
+        let (before, mut fits) = (self.data.taken, true);
         while fits && let Some((item, bytes)) = self.data.pop() {
             total += bytes;
             taken.push(item);
             let next = self.data.items.front();
             fits = next.is_some_and(|next| total + weight(&next.message) <= frame_bytes);
         }
-        taken
+        // A frame is delivered only when it is whole, so the backlogs leave each second one to small appends.
+        let backlogs = &mut self.backlogs;
+        backlogs.have_yielded =
+            backlogs.bytes > 0 && self.data.taken > before && !backlogs.have_yielded;
+        let mut total = 0;
+        while !backlogs.have_yielded
+            && total < frame_bytes.clamp(1, BACKLOG_FRAME_BYTES)
+            && let Some((item, bytes)) = backlogs.pop(self.data.taken)
+        {
+            total += bytes;
+            taken.push(item);
+        }
     }
 
     /// Gives back the room that a burst has taken.
@@ -140,14 +215,16 @@ impl Queue {
 
     /// Bytes that wait, about.
     pub fn bytes(&self) -> usize {
-        self.control.bytes + self.data.bytes
+        self.control.bytes + self.data.bytes + self.backlogs.bytes
     }
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use multiraft_engine::types::{GroupId, NodeId, Term};
+    use multiraft_engine::types::{NodeId, Term};
+    use rand::rngs::SmallRng;
+    use rand::{Rng, SeedableRng};
 
     use super::*;
 
@@ -204,6 +281,51 @@ mod tests {
             assert_eq!(groups(&queue.take(FRAME)), want);
         }
         assert_eq!(queue.bytes(), 0);
+    }
+
+    #[test]
+    fn small_data_overtakes_the_backlogs_of_other_groups_which_take_turns() {
+        let config = config(1 << 20, 1 << 20);
+        let mut queue = Queue::default();
+        for group in [1, 1, 1, 2] {
+            queue
+                .push(proposal(group, LARGE_BYTES), &config)
+                .expect("room");
+        }
+        for want in [&[9][..], &[9, 1], &[9], &[9, 2], &[9], &[9, 1]] {
+            queue.push(proposal(9, 400), &config).expect("room");
+            assert_eq!(groups(&queue.take(FRAME)), want);
+        }
+        assert!(queue.push(proposal(3, 15 * LARGE_BYTES), &config).is_err());
+    }
+
+    #[test]
+    fn each_group_keeps_its_order_and_no_frame_is_empty_while_data_waits() {
+        let (config, mut rng) = (config(1, usize::MAX), SmallRng::seed_from_u64(1));
+        let (mut queue, mut sent, mut left) = (Queue::default(), Vec::new(), Vec::new());
+        while sent.len() < 2000 || queue.bytes() > 0 {
+            if sent.len() < 2000 && rng.random_ratio(3, 5) {
+                let bytes = if rng.random_ratio(1, 8) {
+                    LARGE_BYTES
+                } else {
+                    400
+                };
+                let term = Term(sent.len() as u64);
+                let item = Item {
+                    term,
+                    ..proposal(rng.random_range(1..5), bytes)
+                };
+                sent.push((item.group, term));
+                queue.push(item, &config).expect("room");
+            } else if queue.bytes() > 0 {
+                let frame = queue.take(FRAME);
+                assert!(!frame.is_empty());
+                left.extend(frame.iter().map(|item| (item.group, item.term)));
+            }
+        }
+        sent.sort_unstable();
+        left.sort_by_key(|(group, _)| *group);
+        assert_eq!(left, sent);
     }
 
     #[test]

@@ -191,6 +191,9 @@ impl Writer {
     }
 }
 
+/// The pieces of one system call.
+const MOST_PIECES: usize = 64;
+
 async fn write_pieces(
     writer: &mut (impl AsyncWrite + Unpin),
     pieces: &mut VecDeque<Bytes>,
@@ -200,8 +203,13 @@ async fn write_pieces(
             pieces.pop_front();
             continue;
         }
-        let slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
-        let mut written = writer.write_vectored(&slices).await?;
+        let mut slices = [IoSlice::new(&[]); MOST_PIECES];
+        for (slice, piece) in slices.iter_mut().zip(&*pieces) {
+            *slice = IoSlice::new(piece);
+        }
+        let mut written = writer
+            .write_vectored(&slices[..pieces.len().min(MOST_PIECES)])
+            .await?;
         if written == 0 {
             return Err(Error::Closed);
         }
