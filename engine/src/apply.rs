@@ -10,6 +10,7 @@ use rustc_hash::FxHashMap;
 
 use crate::block::Entry;
 use crate::error::ProposeError;
+use crate::mailbox::IDLE_ITEMS;
 use crate::raft::effects::Snapshot;
 use crate::shard::ApplyTask;
 use crate::snapshot::SnapshotTask;
@@ -109,9 +110,12 @@ impl<M: StateMachine, P> Applier<M, P> {
         entries.retain(|(group, _)| !self.halted.contains(group));
         if !entries.is_empty() {
             let outputs = self.machine.try_apply(&entries)?;
-            self.left = entries.split_off(outputs.len());
-            self.on_outputs(&entries, outputs, &mut round);
+            let count = outputs.len();
+            self.on_outputs(&entries[..count], outputs, &mut round);
+            entries.drain(..count);
         }
+        entries.shrink_to(IDLE_ITEMS);
+        self.left = entries;
         Ok(round)
     }
 
@@ -127,6 +131,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         tasks: Vec<ApplyTask<P>>,
     ) -> Result<Applied<P, M::Output>, M::Error> {
         let mut entries = std::mem::take(&mut self.left);
+        entries.reserve(tasks.len());
         let mut round = Applied::default();
         for task in tasks {
             match task {

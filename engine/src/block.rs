@@ -140,16 +140,12 @@ impl Block {
     }
 
     /// Checks and takes over bytes from a disk or a peer: checksum, lengths, kinds, indexes.
-    #[expect(
-        clippy::needless_pass_by_value,
-        reason = "it keeps a share of the bytes"
-    )]
-    pub fn decode(bytes: Bytes) -> Result<Self, BlockError> {
+    pub fn decode(mut bytes: Bytes) -> Result<Self, BlockError> {
         let length = Self::length_of(&bytes)?;
         if bytes.len() < length {
             return Err(BlockError::Short);
         }
-        let bytes = bytes.slice(..length);
+        bytes.truncate(length);
         if u32_at(&bytes, 0) != crc32fast::hash(bytes.get(4..).ok_or(BlockError::Short)?) {
             return Err(BlockError::Checksum);
         }

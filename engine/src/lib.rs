@@ -25,6 +25,8 @@ mod interner;
 pub mod leading;
 pub mod mailbox;
 pub mod metrics;
+#[doc(hidden)]
+pub mod prefetch;
 pub mod raft;
 pub mod shard;
 #[doc(hidden)]

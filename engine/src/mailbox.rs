@@ -95,18 +95,28 @@ impl<T> Mailbox<T> {
 
     /// Puts in several things at once, in their order: whoever takes them is woken once. Gives them back when the mailbox is
     /// closed.
-    pub fn push_all(&self, mut items: Vec<T>) -> Result<(), Vec<T>> {
-        if items.is_empty() {
-            return Ok(());
+    pub fn push_all(&self, items: Vec<T>) -> Result<(), Vec<T>> {
+        let mut items = items.into_iter();
+        if self.extend(items.by_ref()) {
+            Ok(())
+        } else {
+            Err(items.collect())
+        }
+    }
+
+    /// The same from an iterator. Returns false, and takes nothing from it, when the mailbox is closed.
+    pub(crate) fn extend(&self, items: impl Iterator<Item = T>) -> bool {
+        if items.size_hint().1 == Some(0) {
+            return true;
         }
         let mut state = self.state.lock();
         if state.closed {
-            return Err(items);
+            return false;
         }
-        state.items.append(&mut items);
+        state.items.extend(items);
         state.is_quiet = false;
         self.wake_owner(&mut state);
-        Ok(())
+        true
     }
 
     /// Puts in what has time until something else comes, or [`Self::tend`] is called. Gives it back when the mailbox is

@@ -17,6 +17,7 @@ mod fetches;
 mod joining;
 mod membership;
 mod moving;
+mod pacing;
 mod peer_budget;
 mod preferred;
 mod refill;
@@ -112,6 +113,8 @@ pub struct Shard<P, R> {
     turn: Turn<P, R>,
     ticket: u64,
     in_flight: VecDeque<BatchInFlight>,
+    /// An emptied batch, for the room of its lists.
+    spare_batch: BatchInFlight,
     /// Groups of this turn.
     created: Vec<(GroupWrite, Option<BootstrapReply>)>,
     /// Bootstraps of this turn for groups that are here already.
@@ -145,6 +148,7 @@ impl<P, R> Shard<P, R> {
             queue: RunQueue::default(),
             ticket: 0,
             in_flight: VecDeque::new(),
+            spare_batch: BatchInFlight::default(),
             created: Vec::new(),
             repeated: Vec::new(),
             removals: Vec::new(),
@@ -368,16 +372,17 @@ impl<P, R> Shard<P, R> {
             .front()
             .is_some_and(|batch| batch.ticket <= ticket)
         {
-            let Some(batch) = self.in_flight.pop_front() else {
+            let Some(mut batch) = self.in_flight.pop_front() else {
                 return;
             };
-            for (group, number) in batch.writes {
+            for (group, number) in batch.writes.drain(..) {
                 self.queue.push(group, Step::Durable(number));
             }
             if !batch.descriptions.is_empty() || !batch.installs.is_empty() {
                 self.run_steps();
             }
-            self.turn.out.send.extend(batch.messages);
+            self.turn.out.send.append(&mut batch.messages);
+            (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
             for group in batch.descriptions {
                 self.with(group, Replica::on_description_durable);
             }
@@ -412,7 +417,7 @@ impl<P, R> Shard<P, R> {
 
     /// Gathers what the dirty groups want, in one batch.
     fn collect(&mut self) {
-        let mut batch = BatchInFlight::default();
+        let mut batch = std::mem::take(&mut self.spare_batch);
         let mut writes = Vec::new();
         self.take_removals(&mut batch, &mut writes);
         for (write, reply) in self.created.drain(..) {
@@ -445,6 +450,7 @@ impl<P, R> Shard<P, R> {
     fn hand_out(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
+            self.turn.supervision.writers.on_batch(&writes);
             self.ticket += 1;
             batch.ticket = self.ticket;
             batch.queued_at = self.turn.ticks;
@@ -454,20 +460,23 @@ impl<P, R> Shard<P, R> {
                 ticket: self.ticket,
                 writes,
             });
-        } else if let Some(newest) = self.in_flight.back_mut() {
+            return;
+        }
+        if let Some(newest) = self.in_flight.back_mut() {
             newest.writes.append(&mut batch.writes);
             newest.messages.append(&mut batch.messages);
             newest.replies.append(&mut batch.replies);
             newest.installs.append(&mut batch.installs);
         } else {
             out.wants_turn |= !batch.writes.is_empty() || !batch.installs.is_empty();
-            self.settled = batch.writes;
+            self.settled.append(&mut batch.writes);
             self.settled_installs = batch.installs;
             out.send.append(&mut batch.messages);
             let replies = batch.replies.into_iter();
             let started = replies.map(|reply| Answer::Bootstrap(reply, Ok(())));
             out.answers.extend(started);
         }
+        (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
     }
 }
 

@@ -28,24 +28,37 @@ pub(crate) struct PendingBatch {
     pub(crate) is_closed: bool,
 }
 
-/// The items of a few appends.
-const USUAL_ITEM_BYTES: usize = 256;
+/// The lists of a written batch, for the next one.
+#[derive(Debug, Default)]
+pub(crate) struct Lists {
+    items: Vec<u8>,
+    acks: Vec<(u32, u64)>,
+}
 
 impl PendingBatch {
-    /// An empty batch; `buffer` is one to use again.
-    pub(crate) fn new(sequence: u64, mut buffer: PageBuffer) -> Self {
+    /// An empty batch; `buffer` and `lists` are used again.
+    pub(crate) fn new(sequence: u64, mut buffer: PageBuffer, lists: Lists) -> Self {
         buffer.clear();
         buffer.resize(HEADER_BYTES);
         Self {
             sequence,
             buffer,
-            items: Vec::with_capacity(USUAL_ITEM_BYTES),
+            items: lists.items,
             item_count: 0,
             moved_bytes: 0,
-            acks: Vec::new(),
+            acks: lists.acks,
             appends: 0,
             entries: 0,
             is_closed: false,
+        }
+    }
+
+    pub(crate) fn into_lists(mut self) -> Lists {
+        self.items.clear();
+        self.acks.clear();
+        Lists {
+            items: self.items,
+            acks: self.acks,
         }
     }
 

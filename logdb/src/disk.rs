@@ -164,13 +164,13 @@ impl FsDisk {
         options.mode(0o600).custom_flags(libc::O_NOFOLLOW);
         let file = options.open(&path)?;
         // A full disk shows here, before anything is written, and the extents are contiguous.
-        let filled =
-            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
-                Ok(()) => fill(&file, true),
-                Err(Errno::OPNOTSUPP) => fill(&file, false),
-                Err(errno) => Err(errno.into()),
-            };
-        if let Err(error) = filled.and_then(|()| file.sync_all()) {
+        let made = match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)
+        {
+            Ok(()) => fill(&file, true),
+            Err(Errno::OPNOTSUPP) => fill(&file, false),
+            Err(errno) => Err(errno.into()),
+        };
+        if let Err(error) = made.and_then(|()| file.sync_all()) {
             std::fs::remove_file(&path)?;
             return Err(error);
         }

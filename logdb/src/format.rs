@@ -26,7 +26,7 @@
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
 )]
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use crc32fast::Hasher;
 use multiraft_engine::block::{Block, HEADER_BYTES as BLOCK_HEADER_BYTES, MAX_BLOCK_BYTES};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
@@ -159,17 +159,18 @@ pub(crate) fn seal(buffer: &mut PageBuffer, items: &[u8], header: &Header, gener
         (buffer.len() + items.len()) as u64 == header.unpadded_bytes(),
         "the header tells the lengths"
     );
-    let mut head = Vec::with_capacity(HEADER_BYTES);
-    head.extend_from_slice(&MAGIC.to_le_bytes());
-    head.extend_from_slice(&[0; 8]); // the two checksums
-    head.extend_from_slice(&header.item_count.to_le_bytes());
-    head.extend_from_slice(&header.sequence.to_le_bytes());
-    head.extend_from_slice(&generation.segment.0.to_le_bytes());
-    head.extend_from_slice(&header.synced_through.to_le_bytes());
-    head.extend_from_slice(&header.oldest.0.to_le_bytes());
-    head.extend_from_slice(&header.bodies_bytes.to_le_bytes());
-    head.extend_from_slice(&header.items_bytes.to_le_bytes());
-    head.extend_from_slice(&header.file_bytes.to_le_bytes());
+    let mut head = [0; HEADER_BYTES];
+    let mut fields = head.as_mut_slice();
+    fields.put_u32_le(MAGIC);
+    fields.put_u64_le(0); // the two checksums
+    fields.put_u32_le(header.item_count);
+    fields.put_u64_le(header.sequence);
+    fields.put_u64_le(generation.segment.0);
+    fields.put_u64_le(header.synced_through);
+    fields.put_u64_le(header.oldest.0);
+    fields.put_u32_le(header.bodies_bytes);
+    fields.put_u32_le(header.items_bytes);
+    fields.put_u64_le(header.file_bytes);
     let crc = batch_crc(&head, items, generation);
     head[8..12].copy_from_slice(&crc.to_le_bytes());
     let crc = header_crc(&head, generation);

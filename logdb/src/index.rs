@@ -11,7 +11,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 
-use multiraft_engine::traits::StoredGroup;
+use multiraft_engine::prefetch;
+use multiraft_engine::traits::{GroupWrite, StoredGroup};
 use multiraft_engine::types::{GroupId, Index as LogIndex, Term};
 use rustc_hash::FxHashMap;
 
@@ -266,6 +267,17 @@ pub(crate) struct Index {
 impl Index {
     pub(crate) fn group(&self, group: GroupId) -> Option<&Group> {
         self.groups.get(&group).map(Box::as_ref)
+    }
+
+    /// Loads the groups of the writes that follow soon, and then their newest spans.
+    pub(crate) fn prefetch(&self, next: &[GroupWrite]) {
+        let at = |distance: usize| next.get(distance).and_then(|write| self.group(write.group));
+        if let Some(group) = at(6) {
+            prefetch::value(group);
+        }
+        if let Some(span) = at(3).and_then(|group| group.spans.back()) {
+            prefetch::value(span);
+        }
     }
 
     pub(crate) fn groups_from(&self, first: GroupId) -> impl Iterator<Item = (GroupId, &Group)> {

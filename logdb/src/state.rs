@@ -10,7 +10,7 @@ use multiraft_engine::block::Block;
 use multiraft_engine::traits::{GroupWrite, LogError, StoredGroup, WriteBatch};
 use multiraft_engine::types::{GroupId, Index as LogIndex};
 
-use crate::batch::PendingBatch;
+use crate::batch::{Lists, PendingBatch};
 use crate::cache::BatchCache;
 use crate::disk::DiskFile;
 use crate::format::{BlockItem, Item};
@@ -68,6 +68,7 @@ pub(crate) struct State {
     pub(crate) stored: Vec<StoredGroup>,
     /// Batches on their way to the disk, and those written last.
     pub(crate) cache: BatchCache,
+    pub(crate) spare_lists: Lists,
 }
 
 impl State {
@@ -89,6 +90,7 @@ impl State {
             is_compaction_due: false,
             closing: false,
             cache: BatchCache::default(),
+            spare_lists: Lists::default(),
         }
     }
 
@@ -130,7 +132,8 @@ impl State {
     /// `packed` has every block, or none if they are stored as they are.
     fn append_writes(&mut self, writes: &[GroupWrite], packed: Vec<Packed>, batch_bytes: u64) {
         let mut packed = packed.into_iter();
-        for write in writes {
+        for (nth, write) in writes.iter().enumerate() {
+            self.index.prefetch(&writes[nth..]);
             let bytes = match packed.as_slice().get(..write.blocks.len()) {
                 Some(packed) => packed.iter().map(|p| p.bytes.len()).sum::<usize>(),
                 None => write.blocks.iter().map(|b| b.bytes().len()).sum(),
@@ -147,7 +150,11 @@ impl State {
         let fits = |p: &PendingBatch| !p.is_closed && is_small(p);
         if !self.pending.back().is_some_and(fits) {
             let buffer = self.cache.take_buffer();
-            let batch = PendingBatch::new(self.next_sequence, buffer);
+            let batch = PendingBatch::new(
+                self.next_sequence,
+                buffer,
+                std::mem::take(&mut self.spare_lists),
+            );
             self.pending.push_back(batch);
             self.next_sequence += 1;
         }

@@ -20,7 +20,7 @@ use multiraft_engine::traits::{LogError, LogObserver};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::batch::PendingBatch;
+use crate::batch::{Lists, PendingBatch};
 use crate::format::Generation;
 use crate::handoff::{Handoff, Turn, Turns};
 use crate::metrics::Metrics;
@@ -72,6 +72,8 @@ pub struct Writer {
     /// Of the active segment; `None` if it is not known what is in it, since some of it was given up.
     outline: Option<Outline>,
     zeroing: Zeroing,
+    /// Of the last batch. The state gets them when its lock is taken anyway.
+    spare_lists: Lists,
 }
 
 impl Writer {
@@ -83,6 +85,7 @@ impl Writer {
             unchecked_bytes: 0,
             outline,
             zeroing,
+            spare_lists: Lists::default(),
         }
     }
 
@@ -147,6 +150,7 @@ impl Writer {
         let (batch, header, bytes, file, offset) = {
             let mut state = self.shared.state.lock();
             let mut batch = state.pending.pop_front().expect("nobody else takes one");
+            state.spare_lists = std::mem::take(&mut self.spare_lists);
             let oldest = state.table.oldest_needed(state.durable);
             let active = state.table.active();
             let header = batch.header(state.durable, oldest, active.file_bytes);
@@ -182,6 +186,7 @@ impl Writer {
             self.unchecked_bytes - padded_bytes
         };
         self.on_written(&batch, header.oldest, padded_bytes, is_checked);
+        self.spare_lists = batch.into_lists();
         if is_checked {
             self.shared.reserve.refresh_room();
         }
@@ -272,6 +277,7 @@ impl Turns for Writer {
         self.prove_tail();
         let state = &mut *self.shared.state.lock();
         state.cache.release(state.durable);
+        (state.spare_lists, self.spare_lists) = Default::default();
     }
 
     fn finish(&mut self) {

@@ -164,7 +164,13 @@ impl<S: State> StateMachine for InMemory<S> {
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Self::Output>, Infallible> {
         let mut outputs = Vec::with_capacity(entries.len());
-        for run in entries.chunk_by(|one, next| one.0 == next.0) {
+        let runs = entries.chunk_by(|one, next| one.0 == next.0);
+        let groups = self.groups.lock();
+        for group in runs.clone().filter_map(|run| groups.get(&run[0].0)) {
+            multiraft_engine::prefetch::value(&**group);
+        }
+        drop(groups);
+        for run in runs {
             let group = self.find_or_begin(run[0].0);
             let apply = |(_, entry): &(GroupId, Entry)| group.lock().apply(entry); // readers come in between
             outputs.extend(run.iter().map(apply));

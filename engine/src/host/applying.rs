@@ -191,16 +191,11 @@ impl<M: StateMachine> Inner<M> {
     /// when the host stops.
     fn tell_round(&self, at: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
         self.metrics.applied.inc_by(round.entries as u64);
-        let mut news = Vec::new();
-        if !round.marks.is_empty() {
-            news.push(ShardInput::Applied(round.marks));
-        }
-        if !round.halted.is_empty() {
-            news.push(ShardInput::Halted(round.halted));
-        }
+        let applied = (!round.marks.is_empty()).then_some(ShardInput::Applied(round.marks));
+        let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
         let detached = round.detached.into_iter();
-        news.extend(detached.map(|(group, place)| ShardInput::Detached(group, place)));
-        let is_open = self.shards[at].push_all(news).is_ok();
+        let detached = detached.map(|(group, place)| ShardInput::Detached(group, place));
+        let is_open = self.shards[at].extend(applied.into_iter().chain(halted).chain(detached));
         let completions = round.completions.into_iter();
         self.tell(
             completions

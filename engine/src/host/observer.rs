@@ -68,15 +68,29 @@ impl<M: StateMachine> LogObserver for Observer<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    fn by_shard(&self, envelopes: Vec<Envelope>) -> impl Iterator<Item = (usize, Vec<Envelope>)> {
-        let mut by_shard: Vec<Vec<Envelope>> = self.shards.iter().map(|_| Vec::new()).collect();
+    fn by_shard(&self, envelopes: Vec<Envelope>, mut push: impl FnMut(usize, Vec<Envelope>)) {
+        let mut shards = envelopes
+            .iter()
+            .map(|envelope| self.shard_of(envelope.group));
+        if let Some(first) = shards.next()
+            && shards.all(|at| at == first)
+        {
+            return push(first, envelopes);
+        }
+        let share = envelopes.len() / self.shards.len() * 5 / 4;
+        let mut by_shard: Vec<Vec<Envelope>> = self
+            .shards
+            .iter()
+            .map(|_| Vec::with_capacity(share))
+            .collect();
         for envelope in envelopes {
             by_shard[self.shard_of(envelope.group)].push(envelope);
         }
-        by_shard
-            .into_iter()
-            .enumerate()
-            .filter(|(_, envelopes)| !envelopes.is_empty())
+        for (at, envelopes) in by_shard.into_iter().enumerate() {
+            if !envelopes.is_empty() {
+                push(at, envelopes);
+            }
+        }
     }
 
     fn push_messages(&self, at: usize, envelopes: Vec<Envelope>) {
@@ -96,9 +110,9 @@ impl<M: StateMachine> Inner<M> {
 impl<M: StateMachine> TransportObserver for Observer<M> {
     fn on_messages(&self, envelopes: Vec<Envelope>) {
         if let Some(inner) = self.0.upgrade() {
-            for (at, envelopes) in inner.by_shard(envelopes) {
+            inner.by_shard(envelopes, |at, envelopes| {
                 inner.push_messages(at, envelopes);
-            }
+            });
         }
     }
 
@@ -107,9 +121,9 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         let Some(inner) = self.0.upgrade().filter(|_| is_small) else {
             return self.on_messages(envelopes);
         };
-        for (at, envelopes) in inner.by_shard(envelopes) {
+        inner.by_shard(envelopes, |at, envelopes| {
             inner.push_and_run(at, || inner.push_messages(at, envelopes));
-        }
+        });
     }
 
     fn on_connection(

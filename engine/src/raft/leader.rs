@@ -17,6 +17,7 @@ use super::read_index::{ReadMode, ReadRounds};
 use super::removal::Farewell;
 use super::{Group, Limits, OnRemoval, Role};
 use crate::block::EntryKind;
+use crate::prefetch;
 use crate::types::{Index, NodeId};
 
 /// For so many ticks the witnesses wait for a voter with data that is late, and for twice as many at most.
@@ -137,6 +138,12 @@ impl Leader {
             self.spared_ticks = ticks;
         }
         is_spared
+    }
+
+    pub(super) fn prefetch(&self) {
+        self.peers.values().for_each(prefetch::value);
+        prefetch::queue(&self.room);
+        self.reads.prefetch();
     }
 
     /// Gives back the room of empty queues.
@@ -321,14 +328,14 @@ impl Group {
         if self.limits.reads != ReadMode::Index {
             leader.reads.note_time(self.now, self.limits.election_ticks);
         }
-        let mut beats = Vec::with_capacity(leader.peers.len());
-        for (&to, peer) in &mut leader.peers {
+        let mut peers = std::mem::take(&mut leader.peers);
+        for (&to, peer) in &mut peers {
             let commit = commit.min(peer.matched);
             peer.on_commit_sent(commit);
-            beats.push((to, commit));
-        }
-        for (to, commit) in beats {
             self.send(to, Message::Heartbeat { commit, read_round });
+        }
+        if let Role::Leader(leader) = &mut self.role {
+            leader.peers = peers;
         }
     }
 

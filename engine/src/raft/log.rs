@@ -13,13 +13,15 @@ mod cache;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 pub use self::cache::cut;
 
-use self::cache::{Cache, cut_blocks};
+use self::cache::{Cache, cut_blocks, push_block};
 use super::conf_change::ConfChange;
 use super::effects::Source;
 use crate::block::{Block, EntryKind};
+use crate::prefetch;
 use crate::traits::{GroupWrite, LogError, StoredGroup};
 use crate::types::{Index, Term};
 
@@ -60,7 +62,7 @@ pub struct RaftLog {
     applied: Index,
     cache: Cache,
     cache_limit: usize,
-    staged: Vec<(EntryKind, Bytes)>,
+    staged: SmallVec<[(EntryKind, Bytes); 1]>,
     staged_bytes: usize,
     unwritten: Vec<Block>,
     truncate_from: Option<Index>,
@@ -119,7 +121,7 @@ impl RaftLog {
             applied: applied.max(stored.compacted.0),
             cache: Cache::default(),
             cache_limit,
-            staged: Vec::new(),
+            staged: SmallVec::new(),
             staged_bytes: 0,
             unwritten: Vec::new(),
             truncate_from: None,
@@ -290,7 +292,7 @@ impl RaftLog {
     fn push(&mut self, block: Block) {
         self.conf_changes.extend(changes_in(&block));
         self.cache.push(block.clone());
-        self.unwritten.push(block);
+        push_block(&mut self.unwritten, block);
     }
 
     /// Moves what is not written yet into `write`.
@@ -476,6 +478,16 @@ impl RaftLog {
         let done = self.durable.min(self.applying).min(acknowledged);
         while self.cache.drop_first(done) {}
         self.cache.bytes()
+    }
+
+    pub(super) fn prefetch_near(&self) {
+        prefetch::queue(&self.terms);
+        prefetch::queue(&self.at_apply);
+        self.cache.prefetch_near();
+    }
+
+    pub(super) fn prefetch_far(&self) {
+        self.cache.prefetch_far();
     }
 
     /// Gives back the room of empty queues.

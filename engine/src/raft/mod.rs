@@ -27,6 +27,7 @@ pub mod lost;
 pub mod membership;
 pub mod message;
 pub mod preferred;
+mod prefetching;
 pub mod progress;
 pub mod proposals;
 pub mod quorum;
@@ -331,6 +332,18 @@ impl Group {
 
     /// What all steps since the last call ask for.
     pub fn take_effects(&mut self, source: &mut dyn Source) -> Effects {
+        self.take_effects_buffer(source)
+            .map_or_else(Effects::default, |all| *all)
+    }
+
+    /// Takes an emptied result of [`Self::take_effects_buffer`] for the next effects, unless some wait already.
+    pub(crate) fn reuse_effects(&mut self, spare: &mut Option<Box<Effects>>) {
+        if self.effects.is_none() {
+            self.effects = spare.take();
+        }
+    }
+
+    pub(crate) fn take_effects_buffer(&mut self, source: &mut dyn Source) -> Option<Box<Effects>> {
         self.learn_kinds(source);
         self.send_appends(source);
         self.hard_state.commit = self.log.commit();
@@ -344,9 +357,7 @@ impl Group {
             }
             Err(error) => self.on_read_error(&error, self.log.applying().next()),
         }
-        self.effects
-            .take()
-            .map_or_else(Effects::default, |all| *all)
+        self.effects.take()
     }
 
     /// Term, vote and commit index, durable or not.

@@ -159,6 +159,10 @@ impl Progress {
         }
     }
 
+    pub(super) fn prefetch(&self) {
+        crate::prefetch::queue(&self.inflight);
+    }
+
     /// Word came in this tick of the leader.
     pub fn on_word(&mut self, tick: u64) {
         self.recent_active = true;

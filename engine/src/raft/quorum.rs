@@ -5,7 +5,12 @@
 
 use std::collections::BTreeSet;
 
+use smallvec::SmallVec;
+
 use crate::types::{Index, NodeId};
+
+/// One for each voter.
+type Indexes = SmallVec<[Index; 7]>;
 
 /// Where an election stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +28,7 @@ pub fn majority_index(
     voters: &BTreeSet<NodeId>,
     matched: impl Fn(NodeId) -> Index,
 ) -> Option<Index> {
-    let mut indexes: Vec<Index> = voters.iter().map(|&id| matched(id)).collect();
+    let mut indexes: Indexes = voters.iter().map(|&id| matched(id)).collect();
     indexes.sort_unstable();
     let quorum = indexes.len() / 2 + 1;
     indexes

@@ -144,6 +144,9 @@ impl<P, R> Replica<P, R> {
         self.raft.step(Input::Tick);
         self.check_invariants(turn);
         self.maybe_refill_again(turn);
+        if let Some(held) = &mut self.held {
+            held.ticks += 1;
+        }
         if self.has_old_question(turn.ticks) {
             self.ask_again();
         }
@@ -189,6 +192,7 @@ impl<P, R> Shard<P, R> {
             self.queue.push(group, Step::Tick);
         }
         self.queue.shrink();
+        (self.spare_batch, turn.spare_effects) = Default::default();
         // A walk over the set takes as long as its capacity is.
         let awake = &mut turn.clocks.awake;
         awake.shrink_to(4 * awake.len());

@@ -10,6 +10,7 @@ use super::changing::Changing;
 use super::clocks::Clock;
 use super::membership::PlacedChange;
 use super::moving::Work;
+use super::pacing::Held;
 use super::requests::{Proposal, Question, Reader};
 use super::retention::Retention;
 use super::snapshots::{ReplicaSource, Snapshots};
@@ -29,6 +30,7 @@ pub(super) struct Replica<P, R> {
     pub(super) raft: Group,
     /// Proposals that the core or another node has, by rising number.
     pub(super) proposals: VecDeque<Proposal<P>>,
+    pub(super) held: Option<Box<Held>>,
     /// Reads that have no index yet.
     pub(super) question: Option<Question<R>>,
     /// Reads that wait until their index is applied.
@@ -67,6 +69,7 @@ impl<P, R> Replica<P, R> {
             group,
             raft,
             proposals: VecDeque::new(),
+            held: None,
             question: None,
             unserved: Vec::new(),
             arrived: Vec::new(),
@@ -157,6 +160,7 @@ impl<P, R> Replica<P, R> {
     ) {
         self.is_dirty = false;
         self.work.add(turn.ticks, 1);
+        self.release_held(turn);
         self.start_reads(turn);
         let mut effects = self.take_effects(turn);
         if let Some((number, mut write)) = effects.write.take() {
@@ -167,7 +171,12 @@ impl<P, R> Replica<P, R> {
             writes.merge(write);
         }
         batch.messages.append(&mut effects.send_when_durable);
-        self.on_effects(turn, effects);
+        self.on_effects(turn, &mut effects);
+        assert!(
+            effects.is_empty(),
+            "the next replica gets none of these effects"
+        );
+        turn.spare_effects = Some(effects);
         self.follow_without_state(turn);
         self.changing.take_if(|changing| changing.is_over());
         if self.retains(turn) {
@@ -186,6 +195,7 @@ impl<P, R> Replica<P, R> {
 
     /// Proposals, reads and changes that wait here get no result from this replica.
     pub(super) fn give_up_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
+        self.held = None;
         self.give_up_proposals(turn, u64::MAX);
         let out = &mut turn.out;
         let readers = self.take_readers();
@@ -219,8 +229,9 @@ impl<P, R> Replica<P, R> {
         });
     }
 
-    fn take_effects(&mut self, turn: &mut Turn<P, R>) -> Effects {
-        let uncommitted = self.raft.uncommitted_bytes();
+    fn take_effects(&mut self, turn: &mut Turn<P, R>) -> Box<Effects> {
+        let uncommitted =
+            self.raft.uncommitted_bytes() + self.held.as_ref().map_or(0, |held| held.bytes);
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
         let is_detached = self.is_changing(|changing| changing.detached.is_some());
@@ -233,7 +244,10 @@ impl<P, R> Replica<P, R> {
         };
         let has_room = turn.applying.has_room();
         self.raft.set_may_apply(has_room && !is_detached);
-        let effects = self.raft.take_effects(&mut source);
+        let effects = self
+            .raft
+            .take_effects_buffer(&mut source)
+            .unwrap_or_default();
         let (at_apply, has_more) = self.raft.at_apply();
         let has_to_wait = has_more && !has_room;
         (turn.applying).note(self.group, &mut self.applying_bytes, at_apply, has_to_wait);
@@ -243,16 +257,16 @@ impl<P, R> Replica<P, R> {
         effects
     }
 
-    fn on_effects(&mut self, turn: &mut Turn<P, R>, effects: Effects) {
-        self.send(turn, effects.send);
-        for outcome in effects.proposals {
+    fn on_effects(&mut self, turn: &mut Turn<P, R>, effects: &mut Effects) {
+        self.send(turn, &mut effects.send);
+        for outcome in effects.proposals.drain(..) {
             self.on_outcome(turn, outcome);
         }
-        self.apply(turn, effects.apply);
-        for ReadOutcome { request, index } in effects.reads {
+        self.apply(turn, std::mem::take(&mut effects.apply));
+        for ReadOutcome { request, index } in effects.reads.drain(..) {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
-        if let Some((term, leader)) = effects.leader {
+        if let Some((term, leader)) = effects.leader.take() {
             self.note_stake(turn);
             if leader.is_some() {
                 self.ask_new_leader(turn);
@@ -264,16 +278,17 @@ impl<P, R> Replica<P, R> {
                 leader,
             });
         }
-        turn.out.learned.extend(effects.learned);
-        if effects.left.is_some() && turn.supervision.has_begun() && self.raft.is_cast_out() {
+        turn.out.learned.append(&mut effects.learned);
+        let left = effects.left.take();
+        if left.is_some() && turn.supervision.has_begun() && self.raft.is_cast_out() {
             self.cast_out(turn);
-        } else if let Some(membership) = effects.left {
+        } else if let Some(membership) = left {
             turn.leaving.insert(self.group, *membership);
             turn.out.wants_turn = true;
         }
         self.advance_rejoin(turn);
-        self.answer_joiners(turn, effects.join_refused);
-        if let Some(index) = effects.unreadable {
+        self.answer_joiners(turn, effects.join_refused.take());
+        if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
         }
         self.maybe_serve_again(turn);

@@ -6,6 +6,7 @@ use std::cell::Cell;
 use rustc_hash::FxHashMap;
 
 use super::replica::Replica;
+use crate::prefetch;
 use crate::types::GroupId;
 
 /// All replicas of a shard, by group.
@@ -43,6 +44,27 @@ impl<P, R> Replicas<P, R> {
     pub(super) fn get(&self, group: &GroupId) -> Option<&Replica<P, R>> {
         self.visit();
         self.by_group.get(group).map(|replica| &**replica)
+    }
+
+    /// Loads the replicas that a loop visits soon, in stages: each one follows the pointers that the one before has loaded.
+    pub(super) fn prefetch(&self, next: &[GroupId]) {
+        let at = |distance: usize| {
+            next.get(distance)
+                .and_then(|group| self.by_group.get(group))
+        };
+        if let Some(replica) = at(4) {
+            prefetch::value(&**replica);
+        }
+        if let Some(replica) = at(3) {
+            prefetch::queue(&replica.proposals);
+            replica.raft.prefetch_near();
+        }
+        if let Some(replica) = at(2) {
+            replica.raft.prefetch_far();
+        }
+        if let Some(replica) = at(1) {
+            replica.raft.prefetch_farthest();
+        }
     }
 
     pub(super) fn get_mut(&mut self, group: &GroupId) -> Option<&mut Replica<P, R>> {

@@ -145,7 +145,8 @@ impl<P, R> Replica<P, R> {
             asked: turn.ticks,
             waiter,
         });
-        self.step(turn, Input::Propose { request, payload });
+        let bytes = payload.len();
+        self.pace(turn, Input::Propose { request, payload }, bytes);
     }
 
     fn why_not_propose(&self, turn: &Turn<P, R>) -> Option<ProposeError> {

@@ -35,6 +35,8 @@ pub(super) struct RunQueue<P, R> {
     steps: Vec<Step<P, R>>,
     /// Stretches of `steps` that are for one group, from the first step to the end.
     stretches: Vec<(GroupId, usize, usize)>,
+    /// The groups of a run, in order.
+    groups: Vec<GroupId>,
 }
 
 impl<P, R> Default for RunQueue<P, R> {
@@ -42,6 +44,7 @@ impl<P, R> Default for RunQueue<P, R> {
         Self {
             steps: Vec::new(),
             stretches: Vec::new(),
+            groups: Vec::new(),
         }
     }
 }
@@ -61,6 +64,7 @@ impl<P, R> RunQueue<P, R> {
         let kept = IDLE_STEPS.max(4 * self.steps.len());
         self.steps.shrink_to(kept);
         self.stretches.shrink_to(kept);
+        self.groups.shrink_to(kept);
     }
 }
 
@@ -96,18 +100,25 @@ impl<P, R> Shard<P, R> {
     ) {
         let mut queue = std::mem::take(&mut self.queue);
         queue.stretches.sort_by_key(|stretch| stretch.0);
-        for stretches in queue.stretches.chunk_by(|one, next| one.0 == next.0) {
+        let by_group = || queue.stretches.chunk_by(|one, next| one.0 == next.0);
+        queue
+            .groups
+            .extend(by_group().map(|stretches| stretches[0].0));
+        for (nth, stretches) in by_group().enumerate() {
+            self.groups.prefetch(&queue.groups[nth..]);
             let group = stretches[0].0;
             let places = stretches.iter().flat_map(|&(_, first, end)| first..end);
             let steps = places.map(|at| std::mem::replace(&mut queue.steps[at], Step::Visit));
             if let Some(replica) = self.groups.get_mut(&group) {
                 replica.is_dirty = true;
+                replica.raft.reuse_effects(&mut self.turn.spare_effects);
                 steps.for_each(|step| replica.take_step(&mut self.turn, step));
                 finish(replica, &mut self.turn);
             } else {
                 steps.for_each(|step| self.step_without_replica(group, step));
             }
         }
+        queue.groups.clear();
         queue.steps.clear();
         queue.stretches.clear();
         self.queue = queue;

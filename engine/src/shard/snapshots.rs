@@ -415,7 +415,10 @@ impl<P, R> Replica<P, R> {
 
     /// Tells the core's word on snapshots apart from all else that it sends: but for witnesses, who
     /// keep no state, they go with their files.
-    pub(super) fn send(&mut self, turn: &mut Turn<P, R>, mut envelopes: Vec<Envelope>) {
+    pub(super) fn send(&mut self, turn: &mut Turn<P, R>, envelopes: &mut Vec<Envelope>) {
+        if envelopes.is_empty() {
+            return;
+        }
         let witnesses = &self.raft.configuration().witnesses;
         let has_file = |envelope: &mut Envelope| {
             matches!(envelope.message, Message::InstallSnapshot { .. })
@@ -423,7 +426,7 @@ impl<P, R> Replica<P, R> {
         };
         let with_files = envelopes.extract_if(.., has_file);
         turn.out.send_snapshots.extend(with_files);
-        turn.out.send.append(&mut envelopes);
+        turn.out.send.append(envelopes);
     }
 
     /// A message of a peer. One with a snapshot but without its file is for a witness only: it would
@@ -436,8 +439,11 @@ impl<P, R> Replica<P, R> {
                 let group = self.group;
                 tracing::warn!(%group, from = %envelope.from, "a snapshot without its file: ignored");
             }
-        } else if !self.refuses_forwarded(turn, &envelope) {
+        } else if !matches!(envelope.message, Message::Propose { .. }) {
             self.step(turn, Input::Message(envelope));
+        } else if !self.refuses_forwarded(turn, &envelope) {
+            let bytes = envelope.message.payload_bytes();
+            self.pace(turn, Input::Message(envelope), bytes);
         }
     }
 

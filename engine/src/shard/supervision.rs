@@ -11,6 +11,7 @@ use crate::types::GroupId;
 /// The state that all shards of a node share with its control plane.
 #[derive(Debug, Default)]
 pub struct Supervision {
+    pub(super) writers: super::pacing::Writers,
     first_own: OnceLock<GroupId>,
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
 }

@@ -12,6 +12,7 @@ use super::cached::Cached;
 use super::clocks::Clocks;
 use super::effects::{Answer, TurnEffects};
 use super::fetches::Fetches;
+use super::pacing::Sharing;
 use super::peer_budget::PeerBudget;
 use super::preferred::Wanted;
 use super::rejoining::Uncounted;
@@ -20,6 +21,7 @@ use super::supervision::Supervision;
 use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Limits;
+use crate::raft::effects::Effects;
 use crate::raft::membership::{Membership, SharedMemberships};
 use crate::snapshot::Travelling;
 use crate::traits::{Log, LogError, PeerAddress, Room};
@@ -41,6 +43,7 @@ pub(super) struct Turn<P, R> {
     pub room: Room,
     /// Whether the groups led here then had more uncommitted bytes than this shard's part of the node's budget.
     pub is_overfull: bool,
+    pub sharing: Sharing,
     /// The log failed: nothing is promised or served any more.
     pub fenced: Option<LogError>,
     /// Numbers proposals and reads; starts anew at each start of the node, so it begins at a drawn
@@ -78,6 +81,8 @@ pub(super) struct Turn<P, R> {
     pub supervision: Arc<Supervision>,
     /// Groups that leave the rest of the disk to others.
     pub declined: Arc<BTreeSet<GroupId>>,
+    /// The buffers that the replicas use for their effects, one after the other.
+    pub spare_effects: Option<Box<Effects>>,
     pub out: TurnEffects<P, R>,
 }
 
@@ -97,6 +102,7 @@ impl<P, R> Turn<P, R> {
             now: Moment::UNKNOWN,
             room: Room::Free,
             is_overfull: false,
+            sharing: Sharing::default(),
             fenced: None,
             next_request: seed >> 1,
             dirty: Vec::new(),
@@ -118,6 +124,7 @@ impl<P, R> Turn<P, R> {
             peer_budget: Arc::default(),
             supervision: Arc::default(),
             declined: Arc::default(),
+            spare_effects: None,
             out: TurnEffects::default(),
             config,
             log,
@@ -134,6 +141,8 @@ impl<P, R> Turn<P, R> {
     /// A turn begins. All its groups get the same answers about room, whichever comes first.
     pub fn begin(&mut self) {
         self.room = self.log.room();
+        let until = self.ticks + u64::from(self.limits.election_ticks);
+        self.sharing.follow(&self.supervision.writers, until);
         self.is_overfull =
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }

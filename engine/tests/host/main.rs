@@ -17,6 +17,7 @@ mod inline;
 mod isolation;
 mod limits;
 mod members;
+mod pacing;
 mod requests;
 mod rests;
 mod retention;

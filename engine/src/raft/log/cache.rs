@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::block::Block;
+use crate::prefetch;
 use crate::types::Index;
 
 /// A gapless run of blocks.
@@ -20,6 +21,16 @@ impl Cache {
 
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub fn prefetch_near(&self) {
+        prefetch::queue(&self.blocks);
+    }
+
+    pub fn prefetch_far(&self) {
+        if let Some(header) = self.blocks.front().and_then(|block| block.bytes().first()) {
+            prefetch::value(header);
+        }
     }
 
     pub fn shrink_to_fit(&mut self) {
@@ -70,9 +81,18 @@ pub fn cut<'a>(
         if bytes > max_bytes && !parts.is_empty() {
             break;
         }
-        parts.push(part);
+        push_block(&mut parts, part);
     }
     parts
+}
+
+/// Most lists keep a single block, and a vector would begin with room for four.
+pub(super) fn push_block(blocks: &mut Vec<Block>, block: Block) {
+    if blocks.is_empty() {
+        *blocks = vec![block];
+    } else {
+        blocks.push(block);
+    }
 }
 
 /// Drops everything from `from` on, cutting the block in which it lies.

@@ -114,7 +114,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
             ready!(shared.poll_drain(cx))?;
         }
         let taken = buf.len().min(MOST_BYTES);
-        if shared.buffer.is_empty() && taken >= 1 << 10 {
+        if shared.buffer.is_empty() {
             shared.buffer.reserve(FIRST_BYTES);
         }
         shared.buffer.extend_from_slice(&buf[..taken]);

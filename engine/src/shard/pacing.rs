@@ -1,0 +1,101 @@
+//! A bound on the bytes that one group has ahead of the others.
+//!
+//! All groups share the log's batches, the links and the apply stage, and each of these serves in order. The leader is the one place
+//! that sees all proposals of a group before they enter any of them. While other groups write on its node, it therefore holds
+//! proposals back as long as a quarter of an append's bytes is not applied.
+//!
+//! - Held proposals keep their order. The core takes them as it would take a delayed message, so no safety rule is involved.
+//! - Pacing refuses nothing. A proposal waits half an election timeout at most, so a slow disk or link causes no timeout by it.
+//! - Held bytes count as uncommitted, for the group's limit and the node's.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+
+use super::replica::Replica;
+use super::turn::Turn;
+use crate::raft::effects::Input;
+use crate::traits::GroupWrite;
+
+/// The groups that write to a node's log, across its shards.
+#[derive(Debug, Default)]
+pub(super) struct Writers {
+    last: AtomicU32,
+    /// Rises when a write follows one of another group.
+    changes: AtomicU64,
+}
+
+impl Writers {
+    /// Notes a batch, which has one write for each of its groups.
+    pub fn on_batch(&self, writes: &[GroupWrite]) {
+        if let Some(write) = writes.first()
+            && (self.last.swap(write.group.0, Relaxed) != write.group.0 || writes.len() > 1)
+        {
+            self.changes.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+/// A shard's view of [`Writers`].
+#[derive(Debug, Default)]
+pub(super) struct Sharing {
+    changes: u64,
+    /// The log counts as shared before this tick.
+    until: u64,
+}
+
+impl Sharing {
+    /// The log counts as shared `until` then, if several groups have written since the last call.
+    pub fn follow(&mut self, writers: &Writers, until: u64) {
+        let changes = writers.changes.load(Relaxed);
+        if std::mem::replace(&mut self.changes, changes) != changes {
+            self.until = until;
+        }
+    }
+}
+
+/// The proposals that a leader holds back.
+#[derive(Debug, Default)]
+pub(super) struct Held {
+    /// With their bytes, and the value of `ticks` at their arrival.
+    inputs: VecDeque<(Input, usize, u64)>,
+    pub bytes: usize,
+    /// The replica's own count, because it may move to another shard.
+    pub ticks: u64,
+}
+
+impl<P, R> Replica<P, R> {
+    fn is_ahead(&self, turn: &Turn<P, R>) -> bool {
+        turn.ticks < turn.sharing.until
+            && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
+    }
+
+    /// Gives the core a local proposal or forwarded ones, now or when it is their turn.
+    pub(super) fn pace(&mut self, turn: &mut Turn<P, R>, input: Input, bytes: usize) {
+        if self.held.is_none() && !self.is_ahead(turn) {
+            return self.step(turn, input);
+        }
+        let held = self.held.get_or_insert_default();
+        held.inputs.push_back((input, bytes, held.ticks));
+        held.bytes += bytes;
+        self.touch(turn);
+    }
+
+    pub(super) fn release_held(&mut self, turn: &Turn<P, R>) {
+        let Some(mut held) = self.held.take() else {
+            return;
+        };
+        while let Some((input, bytes, since)) = held.inputs.pop_front() {
+            let is_overdue = held.ticks - since >= u64::from(turn.limits.election_ticks / 2);
+            let is_over_limit =
+                self.raft.uncommitted_bytes() + held.bytes > turn.limits.uncommitted_bytes;
+            if self.is_ahead(turn) && !is_overdue && !is_over_limit {
+                held.inputs.push_front((input, bytes, since));
+                self.held = Some(held);
+                return;
+            }
+            held.bytes -= bytes;
+            self.tell(turn, input);
+        }
+    }
+}
