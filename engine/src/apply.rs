@@ -3,7 +3,7 @@
 //! Slow rounds run off the shard's loop, so that the machine delays no tick and no other shard. A group whose state
 //! fails is stopped here at once: nothing more of it reaches the machine before its state was replaced.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
@@ -13,6 +13,7 @@ use crate::error::ProposeError;
 use crate::mailbox::IDLE_ITEMS;
 use crate::raft::effects::Snapshot;
 use crate::shard::ApplyTask;
+use crate::small_queue::SmallQueue;
 use crate::snapshot::SnapshotTask;
 use crate::state_machine::{GroupError, Outputs, StateError, StateMachine};
 use crate::types::{GroupId, Index, Term};
@@ -58,14 +59,14 @@ pub struct Place<P> {
     /// The last entry that went into the machine since the start.
     applied: (Index, Term),
     /// By index, with the term in which the proposal was appended there.
-    waiting: VecDeque<(Index, Term, P)>,
+    waiting: SmallQueue<(Index, Term, P)>,
 }
 
 impl<P> Default for Place<P> {
     fn default() -> Self {
         Self {
             applied: <(Index, Term)>::default(),
-            waiting: VecDeque::new(),
+            waiting: SmallQueue::default(),
         }
     }
 }
@@ -247,7 +248,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 }
             }
             if place.waiting.is_empty() {
-                place.waiting = VecDeque::new(); // an idle group keeps no room
+                place.waiting.clear(); // an idle group keeps no room
             }
             let (applied, _) = place.applied;
             match round.marks.last_mut().filter(|mark| mark.0 == group) {
@@ -346,9 +347,13 @@ impl<P> Place<P> {
         } else if term < last_term {
             completions.push((waiter, Err(ProposeError::Replaced)));
         } else {
-            let keep = self.waiting.partition_point(|w| w.0 < index);
-            let given_up = self.waiting.drain(keep..);
-            completions.extend(given_up.map(|w| (w.2, Err(ProposeError::Unknown))));
+            while self.waiting.back().is_some_and(|w| w.0 >= index) {
+                completions.extend(
+                    self.waiting
+                        .pop_back()
+                        .map(|w| (w.2, Err(ProposeError::Unknown))),
+                );
+            }
             self.waiting.push_back((index, term, waiter));
         }
     }
@@ -380,7 +385,7 @@ impl<P> Place<P> {
     fn replace_older<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
         let (_, term) = self.applied;
         if self.waiting.iter().any(|waiter| waiter.1 < term) {
-            let (stale, rest): (VecDeque<_>, _) = std::mem::take(&mut self.waiting)
+            let (stale, rest): (SmallQueue<_>, _) = std::mem::take(&mut self.waiting)
                 .into_iter()
                 .partition(|waiter| waiter.1 < term);
             self.waiting = rest;

@@ -31,6 +31,7 @@ pub mod raft;
 pub mod shard;
 #[doc(hidden)]
 pub mod shortage;
+mod small_queue;
 pub mod snapshot;
 pub mod start;
 pub mod state_machine;

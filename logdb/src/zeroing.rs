@@ -14,7 +14,7 @@ use crate::disk::DiskFile;
 use crate::format::PAGE_BYTES;
 
 /// Zeroes pay while the mean batch is smaller. `docs/benchmarks/log.md` has the measurement.
-const SMALL_BATCH_BYTES: u64 = 64 << 10;
+const SMALL_BATCH_BYTES: u64 = 32 << 10;
 /// One write of zeroes. It delays less than one in a hundred batches of a page.
 const STEP_BYTES: usize = 512 << 10;
 /// The mean covers about this many batches.

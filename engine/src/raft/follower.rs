@@ -63,7 +63,7 @@ impl Group {
     /// their place. Else: 1. entry 5 of term 1 is on its way to the disk; 2. entry 5 of term 2
     /// replaces it; 3. the first write's completion would count the second as durable.
     fn on_cut(&mut self, cut: Index) {
-        for write in &mut self.pending {
+        for write in self.pending.iter_mut() {
             write.last = write.last.min(cut.prev());
         }
     }
@@ -219,7 +219,7 @@ impl Group {
         }
         self.life.become_member();
         self.log.restart_after(index, term);
-        for write in &mut self.pending {
+        for write in self.pending.iter_mut() {
             write.last = Index::ZERO; // its entries are gone
         }
         self.set_membership(*snapshot.membership.clone());

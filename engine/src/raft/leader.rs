@@ -1,7 +1,7 @@
 //! What a leader does besides replicating: heartbeats, staying leader only while it is one, handing
 //! over, following its own configuration.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use super::read_index::{ReadMode, ReadRounds};
 use super::removal::Farewell;
 use super::{Group, Limits, OnRemoval, Role};
 use crate::block::EntryKind;
-use crate::prefetch;
+use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
 /// For so many ticks the witnesses wait for a voter with data that is late, and for twice as many at most.
@@ -68,7 +68,7 @@ pub struct Leader {
     /// Ticks of heartbeats in a row that appends have stood in for.
     spared_ticks: u32,
     /// Last index and bytes of proposals that are not applied yet.
-    room: VecDeque<(Index, usize)>,
+    room: SmallQueue<(Index, usize)>,
     room_bytes: usize,
     room_taken: usize,
 }
@@ -140,12 +140,6 @@ impl Leader {
         is_spared
     }
 
-    pub(super) fn prefetch(&self) {
-        self.peers.values().for_each(prefetch::value);
-        prefetch::queue(&self.room);
-        self.reads.prefetch();
-    }
-
     /// Gives back the room of empty queues.
     pub(super) fn shrink_queues(&mut self) {
         self.room.shrink_to_fit();
@@ -197,7 +191,7 @@ impl Group {
             heartbeat_elapsed: 0,
             last_at_heartbeat: last,
             spared_ticks: 0,
-            room: VecDeque::new(),
+            room: SmallQueue::default(),
             room_bytes: 0,
             room_taken: 0,
         };

@@ -17,11 +17,11 @@ use smallvec::SmallVec;
 
 pub use self::cache::cut;
 
-use self::cache::{Cache, cut_blocks, push_block};
+use self::cache::{Cache, blocks_before, push_block};
 use super::conf_change::ConfChange;
 use super::effects::Source;
 use crate::block::{Block, EntryKind};
-use crate::prefetch;
+use crate::small_queue::SmallQueue;
 use crate::traits::{GroupWrite, LogError, StoredGroup};
 use crate::types::{Index, Term};
 
@@ -52,7 +52,7 @@ const READ_BYTES: usize = 1 << 20;
 pub struct RaftLog {
     compacted: (Index, Term),
     /// First index and term of each run of one term.
-    terms: VecDeque<(Index, Term)>,
+    terms: SmallQueue<(Index, Term)>,
     last: Index,
     durable: Index,
     commit: Index,
@@ -80,7 +80,7 @@ pub struct RaftLog {
     unreadable: Index,
     apply_rule: ApplyRule,
     /// Last index and bytes of what the apply stage has.
-    at_apply: VecDeque<(Index, usize)>,
+    at_apply: SmallQueue<(Index, usize)>,
     /// Configuration changes that are not applied, as far as they came since the start.
     conf_changes: VecDeque<(Index, ConfChange)>,
     /// Behind the first index and up to the second it is not known what kinds of entries the log holds: they
@@ -132,7 +132,7 @@ impl RaftLog {
             is_halted: false,
             unreadable: Index::ZERO,
             apply_rule,
-            at_apply: VecDeque::new(),
+            at_apply: SmallQueue::default(),
             conf_changes: VecDeque::new(),
             unknown: (Index::ZERO, last),
             rewrites: 0,
@@ -271,9 +271,7 @@ impl RaftLog {
         }
         self.rewrites += 1;
         self.cache.truncate(from);
-        let mut unwritten = VecDeque::from(std::mem::take(&mut self.unwritten));
-        cut_blocks(&mut unwritten, from);
-        self.unwritten = unwritten.into();
+        self.unwritten = blocks_before(&self.unwritten, from);
         self.conf_changes.retain(|change| change.0 < from);
         if from <= self.unreadable {
             self.unreadable = Index::ZERO;
@@ -480,14 +478,8 @@ impl RaftLog {
         self.cache.bytes()
     }
 
-    pub(super) fn prefetch_near(&self) {
-        prefetch::queue(&self.terms);
-        prefetch::queue(&self.at_apply);
-        self.cache.prefetch_near();
-    }
-
-    pub(super) fn prefetch_far(&self) {
-        self.cache.prefetch_far();
+    pub(super) fn prefetch(&self) {
+        self.cache.prefetch();
     }
 
     /// Gives back the room of empty queues.

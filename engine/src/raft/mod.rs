@@ -44,7 +44,6 @@ mod strangers;
 mod terms;
 mod uncounted;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rand::rngs::SmallRng;
@@ -65,6 +64,7 @@ use self::progress::{Progress, Wanted};
 use self::read_index::ReadMode;
 use self::terms::LAST_TERM;
 use crate::description::{Description, Standing};
+use crate::small_queue::SmallQueue;
 use crate::traits::{GroupWrite, Room, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
 
@@ -143,7 +143,7 @@ pub struct Group {
     /// Up to where the leader of this term has found our log to agree, last time.
     agreed: (Term, Index),
     write_number: u64,
-    pending: VecDeque<PendingWrite>,
+    pending: SmallQueue<PendingWrite>,
     /// Ticks since the start, up to an election timeout.
     age: u32,
     /// Ticks since a leader was heard.
@@ -238,7 +238,7 @@ impl Group {
             handed_over_in: Term::ZERO,
             agreed: (Term::ZERO, Index::ZERO),
             write_number: 0,
-            pending: VecDeque::new(),
+            pending: SmallQueue::default(),
             // Who was in no term yet has promised nothing that it could have forgotten.
             age: if hard_state.term == Term::ZERO {
                 limits.election_ticks
@@ -428,7 +428,7 @@ impl Group {
     }
 
     fn on_tick(&mut self) {
-        for write in &mut self.pending {
+        for write in self.pending.iter_mut() {
             write.age += 1;
         }
         self.age = (self.age + 1).min(self.limits.election_ticks);

@@ -6,8 +6,7 @@ use crate::prefetch;
 impl Group {
     /// Loads what is one pointer away.
     pub(crate) fn prefetch_near(&self) {
-        prefetch::queue(&self.pending);
-        self.log.prefetch_near();
+        self.log.prefetch();
         if let Role::Leader(leader) = &self.role {
             prefetch::value(&**leader);
         }
@@ -15,14 +14,6 @@ impl Group {
 
     /// Loads what is two pointers away.
     pub(crate) fn prefetch_far(&self) {
-        self.log.prefetch_far();
-        if let Role::Leader(leader) = &self.role {
-            leader.prefetch();
-        }
-    }
-
-    /// Loads what is three pointers away.
-    pub(crate) fn prefetch_farthest(&self) {
-        self.progress().for_each(|(_, peer)| peer.prefetch());
+        self.progress().for_each(|(_, peer)| prefetch::value(peer));
     }
 }

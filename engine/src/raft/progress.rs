@@ -9,10 +9,10 @@
 //!   └─ entry compacted ┴▶ Snapshot ────┘ accepted from where our log begins
 //! ```
 
-use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 use super::effects::SnapshotOutcome;
+use crate::small_queue::SmallQueue;
 use crate::types::Index;
 
 /// How the leader sends to a peer.
@@ -79,7 +79,7 @@ pub struct Progress {
     /// A probe is out, the window is full, or an append was dropped here: send nothing until word comes.
     paused: bool,
     /// Last index and bytes of each append in flight.
-    inflight: VecDeque<(Index, usize)>,
+    inflight: SmallQueue<(Index, usize)>,
     inflight_bytes: usize,
 }
 
@@ -144,7 +144,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             awaited: Index::ZERO,
             paused: false,
-            inflight: VecDeque::new(),
+            inflight: SmallQueue::default(),
             inflight_bytes: 0,
         }
     }
@@ -157,10 +157,6 @@ impl Progress {
             recent_active: true,
             ..Self::new(last)
         }
-    }
-
-    pub(super) fn prefetch(&self) {
-        crate::prefetch::queue(&self.inflight);
     }
 
     /// Word came in this tick of the leader.
@@ -437,7 +433,7 @@ impl Progress {
     fn reset(&mut self, state: ProgressState) {
         self.state = state;
         self.paused = false;
-        self.inflight = VecDeque::new();
+        self.inflight = SmallQueue::default();
         self.inflight_bytes = 0;
     }
 

@@ -80,10 +80,6 @@ struct OpenRound {
 }
 
 impl ReadRounds {
-    pub(super) fn prefetch(&self) {
-        self.echoed.values().for_each(crate::prefetch::value);
-    }
-
     /// One more read, for the next round.
     pub fn push(&mut self, reader: Reader) {
         self.waiting.push(reader);

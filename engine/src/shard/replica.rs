@@ -3,8 +3,6 @@
 //! All inputs but ticks come through [`Replica::step`]. At the end of the turn [`Replica::collect`] puts the replica's writes into the
 //! batch, and all else that it asks for into the [`Turn`].
 
-use std::collections::VecDeque;
-
 use super::cached::Kept;
 use super::changing::Changing;
 use super::clocks::Clock;
@@ -21,6 +19,7 @@ use crate::events::GroupEvent;
 use crate::raft::Group;
 use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
 use crate::raft::membership::DataMembers;
+use crate::small_queue::SmallQueue;
 use crate::traits::LogError;
 use crate::types::{GroupId, Index, Term};
 
@@ -29,7 +28,7 @@ pub(super) struct Replica<P, R> {
     pub(super) group: GroupId,
     pub(super) raft: Group,
     /// Proposals that the core or another node has, by rising number.
-    pub(super) proposals: VecDeque<Proposal<P>>,
+    pub(super) proposals: SmallQueue<Proposal<P>>,
     pub(super) held: Option<Box<Held>>,
     /// Reads that have no index yet.
     pub(super) question: Option<Question<R>>,
@@ -68,7 +67,7 @@ impl<P, R> Replica<P, R> {
         Self {
             group,
             raft,
-            proposals: VecDeque::new(),
+            proposals: SmallQueue::default(),
             held: None,
             question: None,
             unserved: Vec::new(),

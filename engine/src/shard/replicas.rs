@@ -4,10 +4,14 @@
 use std::cell::Cell;
 
 use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 
 use super::replica::Replica;
 use crate::prefetch;
 use crate::types::GroupId;
+
+/// So many replicas are loaded together. They fit into the first level of the CPU cache.
+pub(super) const PREFETCHED: usize = 16;
 
 /// All replicas of a shard, by group.
 pub(super) struct Replicas<P, R> {
@@ -46,24 +50,20 @@ impl<P, R> Replicas<P, R> {
         self.by_group.get(group).map(|replica| &**replica)
     }
 
-    /// Loads the replicas that a loop visits soon, in stages: each one follows the pointers that the one before has loaded.
-    pub(super) fn prefetch(&self, next: &[GroupId]) {
-        let at = |distance: usize| {
-            next.get(distance)
-                .and_then(|group| self.by_group.get(group))
-        };
-        if let Some(replica) = at(4) {
-            prefetch::value(&**replica);
+    /// Loads some replicas, in stages: each one follows the pointers that the one before has loaded.
+    pub(super) fn prefetch(&self, groups: impl Iterator<Item = GroupId>) {
+        let replicas = groups
+            .filter_map(|group| self.by_group.get(&group))
+            .map(Box::as_ref);
+        let replicas: SmallVec<[&Replica<P, R>; PREFETCHED]> = replicas.collect();
+        for replica in &replicas {
+            prefetch::value(*replica);
         }
-        if let Some(replica) = at(3) {
-            prefetch::queue(&replica.proposals);
+        for replica in &replicas {
             replica.raft.prefetch_near();
         }
-        if let Some(replica) = at(2) {
+        for replica in &replicas {
             replica.raft.prefetch_far();
-        }
-        if let Some(replica) = at(1) {
-            replica.raft.prefetch_farthest();
         }
     }
 

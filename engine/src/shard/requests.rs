@@ -85,7 +85,7 @@ impl<P, R> Replica<P, R> {
     /// Proposals that came until this tick may take effect or not: no answer will tell.
     pub(super) fn give_up_proposals(&mut self, turn: &mut Turn<P, R>, tick: u64) {
         let count = self.proposals.partition_point(|p| p.asked <= tick);
-        let old = self.proposals.drain(..count);
+        let old = std::iter::from_fn(|| self.proposals.pop_front()).take(count);
         turn.out
             .refused
             .extend(old.map(|p| (p.waiter, ProposeError::Unknown)));
@@ -95,8 +95,9 @@ impl<P, R> Replica<P, R> {
         let proposal = if self.proposals.front()?.request == request {
             self.proposals.pop_front() // outcomes come in order, unless one is lost
         } else {
-            let at = self.proposals.binary_search_by_key(&request, |p| p.request);
-            self.proposals.remove(at.ok()?)
+            let at = self.proposals.partition_point(|p| p.request < request);
+            self.proposals.get(at).filter(|p| p.request == request)?;
+            self.proposals.remove(at)
         };
         proposal.map(|proposal| proposal.waiter)
     }

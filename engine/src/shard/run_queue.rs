@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::Shard;
 use super::replica::Replica;
+use super::replicas::PREFETCHED;
 use super::turn::Turn;
 use crate::error::{ProposeError, ReadError};
 use crate::raft::effects::Input;
@@ -35,8 +36,6 @@ pub(super) struct RunQueue<P, R> {
     steps: Vec<Step<P, R>>,
     /// Stretches of `steps` that are for one group, from the first step to the end.
     stretches: Vec<(GroupId, usize, usize)>,
-    /// The groups of a run, in order.
-    groups: Vec<GroupId>,
 }
 
 impl<P, R> Default for RunQueue<P, R> {
@@ -44,7 +43,6 @@ impl<P, R> Default for RunQueue<P, R> {
         Self {
             steps: Vec::new(),
             stretches: Vec::new(),
-            groups: Vec::new(),
         }
     }
 }
@@ -64,7 +62,6 @@ impl<P, R> RunQueue<P, R> {
         let kept = IDLE_STEPS.max(4 * self.steps.len());
         self.steps.shrink_to(kept);
         self.stretches.shrink_to(kept);
-        self.groups.shrink_to(kept);
     }
 }
 
@@ -101,11 +98,11 @@ impl<P, R> Shard<P, R> {
         let mut queue = std::mem::take(&mut self.queue);
         queue.stretches.sort_by_key(|stretch| stretch.0);
         let by_group = || queue.stretches.chunk_by(|one, next| one.0 == next.0);
-        queue
-            .groups
-            .extend(by_group().map(|stretches| stretches[0].0));
+        let mut ahead = by_group().map(|stretches| stretches[0].0);
         for (nth, stretches) in by_group().enumerate() {
-            self.groups.prefetch(&queue.groups[nth..]);
+            if nth % PREFETCHED == 0 {
+                self.groups.prefetch(ahead.by_ref().take(PREFETCHED));
+            }
             let group = stretches[0].0;
             let places = stretches.iter().flat_map(|&(_, first, end)| first..end);
             let steps = places.map(|at| std::mem::replace(&mut queue.steps[at], Step::Visit));
@@ -118,7 +115,6 @@ impl<P, R> Shard<P, R> {
                 steps.for_each(|step| self.step_without_replica(group, step));
             }
         }
-        queue.groups.clear();
         queue.steps.clear();
         queue.stretches.clear();
         self.queue = queue;

@@ -1,15 +1,14 @@
 //! The newest blocks of a group's log, in memory.
 
-use std::collections::VecDeque;
-
-use crate::block::Block;
+use crate::block::{Block, ENTRY_HEADER_BYTES, HEADER_BYTES};
 use crate::prefetch;
+use crate::small_queue::SmallQueue;
 use crate::types::Index;
 
 /// A gapless run of blocks.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    blocks: VecDeque<Block>,
+    blocks: SmallQueue<Block>,
     bytes: usize,
 }
 
@@ -23,13 +22,13 @@ impl Cache {
         self.bytes
     }
 
-    pub fn prefetch_near(&self) {
-        prefetch::queue(&self.blocks);
-    }
-
-    pub fn prefetch_far(&self) {
-        if let Some(header) = self.blocks.front().and_then(|block| block.bytes().first()) {
-            prefetch::value(header);
+    pub fn prefetch(&self) {
+        if let Some(start) = self
+            .blocks
+            .front()
+            .and_then(|block| block.bytes().get(..HEADER_BYTES + ENTRY_HEADER_BYTES))
+        {
+            prefetch::value(start);
         }
     }
 
@@ -44,7 +43,9 @@ impl Cache {
 
     /// Drops the entries from `from` on.
     pub fn truncate(&mut self, from: Index) {
-        cut_blocks(&mut self.blocks, from);
+        self.blocks = blocks_before(self.blocks.iter(), from)
+            .into_iter()
+            .collect();
         self.bytes = self.blocks.iter().map(|block| block.bytes().len()).sum();
     }
 
@@ -61,7 +62,7 @@ impl Cache {
     /// The entries from `first` to `last`, as [`cut`] gives them.
     pub fn read(&self, first: Index, last: Index, max_bytes: usize) -> Vec<Block> {
         let start = self.blocks.partition_point(|block| block.last() < first);
-        cut(self.blocks.range(start..), first, last, max_bytes)
+        cut(self.blocks.iter().skip(start), first, last, max_bytes)
     }
 }
 
@@ -95,12 +96,10 @@ pub(super) fn push_block(blocks: &mut Vec<Block>, block: Block) {
     }
 }
 
-/// Drops everything from `from` on, cutting the block in which it lies.
-pub(super) fn cut_blocks(blocks: &mut VecDeque<Block>, from: Index) {
-    while blocks.back().is_some_and(|b| b.first() >= from) {
-        blocks.pop_back();
-    }
-    if let Some(block) = blocks.back_mut().filter(|b| b.last() >= from) {
-        *block = block.slice(block.first(), from.prev());
-    }
+/// The part of a run of blocks that is before `from`.
+pub(super) fn blocks_before<'a>(
+    blocks: impl IntoIterator<Item = &'a Block>,
+    from: Index,
+) -> Vec<Block> {
+    cut(blocks, Index::ZERO, from.prev(), usize::MAX)
 }
