@@ -12,6 +12,7 @@ mod bootstrap;
 mod cached;
 mod changing;
 mod clocks;
+mod durability;
 mod effects;
 mod fetches;
 mod joining;
@@ -375,6 +376,7 @@ impl<P, R> Shard<P, R> {
             let Some(mut batch) = self.in_flight.pop_front() else {
                 return;
             };
+            self.turn.durable = batch.ticket;
             for (group, number) in batch.writes.drain(..) {
                 self.queue.push(group, Step::Durable(number));
             }
@@ -418,6 +420,7 @@ impl<P, R> Shard<P, R> {
     /// Gathers what the dirty groups want, in one batch.
     fn collect(&mut self) {
         let mut batch = std::mem::take(&mut self.spare_batch);
+        batch.ticket = self.ticket + 1;
         let mut writes = Vec::new();
         self.take_removals(&mut batch, &mut writes);
         for (write, reply) in self.created.drain(..) {
@@ -436,11 +439,14 @@ impl<P, R> Shard<P, R> {
         for group in std::mem::take(&mut self.turn.dirty) {
             self.queue.push(group, Step::Visit);
         }
+        let mut in_flight = std::mem::take(&mut self.in_flight);
         self.run_queue(|replica, turn| {
             if turn.fenced.is_none() {
                 replica.collect(turn, &mut batch, &mut writes);
+                replica.await_durable(&mut in_flight, &mut batch);
             }
         });
+        self.in_flight = in_flight;
         batch.replies.append(&mut self.repeated);
         self.hand_out(batch, writes.all);
     }
@@ -451,8 +457,7 @@ impl<P, R> Shard<P, R> {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
             self.turn.supervision.writers.on_batch(&writes);
-            self.ticket += 1;
-            batch.ticket = self.ticket;
+            self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
             self.in_flight.push_back(batch);
             out.write = Some(WriteBatch {

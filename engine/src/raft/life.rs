@@ -74,6 +74,11 @@ enum Stage {
 }
 
 impl Life {
+    /// Whether it is a member that wants no change, and was told of none.
+    pub fn is_settled(&self) -> bool {
+        self.is_member() && self.pursuit().is_none() && self.farewell().is_none()
+    }
+
     /// Step 2.
     pub(super) fn joining(begun_in: Term) -> Self {
         let told = None;

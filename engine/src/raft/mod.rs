@@ -43,6 +43,7 @@ pub mod stateless;
 mod strangers;
 mod terms;
 mod uncounted;
+mod unhurried;
 
 use std::sync::Arc;
 

@@ -1,8 +1,10 @@
 //! Which replicas count ticks: those with work, or with a peer that hears from them. All others rest, and cost nothing.
+//!
+//! A follower that hears its leader gets its ticks with its next input, or [`LAZY_TICKS`] at a time.
 
 use std::collections::BTreeSet;
 
-use rustc_hash::FxHashSet;
+use rustc_hash::FxHashMap;
 
 use super::Shard;
 use super::replica::Replica;
@@ -11,11 +13,13 @@ use super::turn::Turn;
 use crate::raft::effects::Input;
 use crate::types::{GroupId, NodeId};
 
+const LAZY_TICKS: u32 = 4;
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
-    /// Groups that are told of each tick.
-    awake: FxHashSet<GroupId>,
+    /// Groups that are told of each tick, and whether lazily.
+    awake: FxHashMap<GroupId, bool>,
     /// The timers of the others. A timer outlives a rest that ends early, and serves the next one.
     rests: BTreeSet<(u64, GroupId)>,
     /// Nodes that have connected, and the ticks in which their leaders wake.
@@ -27,6 +31,8 @@ pub(super) struct Clocks {
 pub(super) struct Clock {
     /// The replica is among those that are told of each tick.
     is_awake: bool,
+    /// The last tick that a lazy replica was told of.
+    lazy_at: Option<u64>,
     /// The tick in which its rest is over; 0: it does not rest.
     rests_until: u64,
     /// The tick of its timer; 0: it has none.
@@ -47,16 +53,21 @@ impl Clock {
 }
 
 impl Clocks {
-    /// Those that are told of each tick. With nobody else anybody waits for anything.
-    pub(super) fn awake(&self) -> Vec<GroupId> {
-        let mut awake: Vec<GroupId> = self.awake.iter().copied().collect();
+    /// Those that are visited for this tick. With nobody else anybody waits for anything.
+    pub(super) fn due(&self, tick: u64) -> Vec<GroupId> {
+        let visits_all = tick.is_multiple_of(LAZY_TICKS.into());
+        let due = self
+            .awake
+            .iter()
+            .filter(|(_, is_lazy)| visits_all || !**is_lazy);
+        let mut awake: Vec<GroupId> = due.map(|(group, _)| *group).collect();
         awake.sort_unstable();
         awake
     }
 
     /// The group is here from now on, and awake.
     pub(super) fn adopt(&mut self, group: GroupId) {
-        self.awake.insert(group);
+        self.awake.insert(group, false);
     }
 
     /// The group, which is awake, is not here any more.
@@ -81,32 +92,42 @@ impl<P, R> Replica<P, R> {
             || self.is_changing(|it| it.is_awaited() || it.failures.wait_ticks > 0)
     }
 
-    /// The core learns how much of its rest is over at this tick, before anything else happens to it.
+    /// The core learns how much time has passed up to this tick, before anything else happens to it.
     pub(super) fn catch_up(&mut self, tick: u64) {
-        if self.clock.rests_until > 0 {
+        if let Some(told) = &mut self.clock.lazy_at {
+            for _ in std::mem::replace(told, tick)..tick {
+                self.raft.step(Input::Tick);
+            }
+        } else if self.clock.rests_until > 0 {
             let left = self.clock.rests_until.saturating_sub(tick);
             (self.raft).go_on_resting(u32::try_from(left).unwrap_or(u32::MAX));
         }
     }
 
     /// It is told of ticks again, from this one on.
-    fn wake(&mut self, turn: &mut Turn<P, R>) {
+    fn wake(&mut self, turn: &mut Turn<P, R>, is_lazy: bool) {
         self.catch_up(turn.ticks);
         self.clock.rests_until = 0;
         self.clock.is_awake = true;
-        turn.clocks.awake.insert(self.group);
+        self.clock.lazy_at = is_lazy.then_some(turn.ticks);
+        turn.clocks.awake.insert(self.group, is_lazy);
     }
 
     /// The replica was asked what it wants: from now on it is told of ticks, or not.
     pub(super) fn set_clock(&mut self, turn: &mut Turn<P, R>) {
         let rest = self.raft.rest();
-        if rest == 0 || self.is_awaited() || self.snapshots.is_paused(turn.ticks) {
-            if !self.clock.is_awake {
-                self.wake(turn);
+        let is_busy = self.is_awaited() || self.snapshots.is_paused(turn.ticks);
+        if rest == 0 || is_busy {
+            let is_lazy = !is_busy
+                && !self.clock.skips_tick
+                && self.changing.is_none()
+                && self.raft.only_counts(LAZY_TICKS);
+            if !self.clock.is_awake || is_lazy != self.clock.lazy_at.is_some() {
+                self.wake(turn, is_lazy);
             }
         } else if self.clock.rests_until == 0 {
             turn.clocks.forget(self.group);
-            self.clock.is_awake = false;
+            (self.clock.is_awake, self.clock.lazy_at) = (false, None);
             self.clock.rests_until = turn.ticks + u64::from(rest);
             self.set_timer(turn);
             self.proposals.shrink_to_fit();
@@ -132,7 +153,7 @@ impl<P, R> Replica<P, R> {
         if self.clock.rests_until > turn.ticks {
             self.set_timer(turn);
         } else {
-            self.wake(turn);
+            self.wake(turn, false);
         }
     }
 
@@ -141,7 +162,11 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.raft.set_time(turn.now);
-        self.raft.step(Input::Tick);
+        if self.clock.lazy_at.is_some() {
+            self.catch_up(turn.ticks);
+        } else {
+            self.raft.step(Input::Tick);
+        }
         self.check_invariants(turn);
         self.maybe_refill_again(turn);
         if let Some(held) = &mut self.held {
@@ -188,7 +213,7 @@ impl<P, R> Shard<P, R> {
                 replica.on_timer(turn);
             }
         }
-        for group in turn.clocks.awake() {
+        for group in turn.clocks.due(turn.ticks) {
             self.queue.push(group, Step::Tick);
         }
         self.queue.shrink();

@@ -151,6 +151,7 @@ impl<P, R> Shard<P, R> {
         let replica = groups.get_mut(&group).filter(|replica| replica.may_move());
         if let Some(replica) = replica.filter(|_| is_possible) {
             replica.changing().detached = Some(Vec::new());
+            replica.touch(turn); // the move waits for its writes
             turn.out.apply.push(ApplyTask::Detach(group));
             self.moving = Some(Moving {
                 group,

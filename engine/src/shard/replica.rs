@@ -6,6 +6,7 @@
 use super::cached::Kept;
 use super::changing::Changing;
 use super::clocks::Clock;
+use super::durability::UnlistedWrite;
 use super::membership::PlacedChange;
 use super::moving::Work;
 use super::pacing::Held;
@@ -30,6 +31,7 @@ pub(super) struct Replica<P, R> {
     /// Proposals that the core or another node has, by rising number.
     pub(super) proposals: SmallQueue<Proposal<P>>,
     pub(super) held: Option<Box<Held>>,
+    pub(super) unlisted: Option<UnlistedWrite>,
     /// Reads that have no index yet.
     pub(super) question: Option<Question<R>>,
     /// Reads that wait until their index is applied.
@@ -69,6 +71,7 @@ impl<P, R> Replica<P, R> {
             raft,
             proposals: SmallQueue::default(),
             held: None,
+            unlisted: None,
             question: None,
             unserved: Vec::new(),
             arrived: Vec::new(),
@@ -158,6 +161,7 @@ impl<P, R> Replica<P, R> {
         writes: &mut Writes,
     ) {
         self.is_dirty = false;
+        self.catch_up(turn.ticks);
         self.work.add(turn.ticks, 1);
         self.release_held(turn);
         self.start_reads(turn);
@@ -166,7 +170,7 @@ impl<P, R> Replica<P, R> {
             if let Some(snapshot) = effects.install.take() {
                 self.on_install(turn, snapshot, batch, &mut write);
             }
-            batch.writes.push((self.group, number));
+            self.on_write(number, !write.blocks.is_empty(), batch);
             writes.merge(write);
         }
         batch.messages.append(&mut effects.send_when_durable);

@@ -295,7 +295,7 @@ impl<P, R> Shard<P, R> {
         let limit = turn
             .ticks
             .saturating_sub(u64::from(turn.config.forward_ticks));
-        for group in turn.clocks.awake() {
+        for group in turn.clocks.due(turn.ticks) {
             if let Some(replica) = groups.get_mut(&group) {
                 replica.expire_requests(turn, limit);
             }

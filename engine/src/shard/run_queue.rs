@@ -109,6 +109,7 @@ impl<P, R> Shard<P, R> {
             if let Some(replica) = self.groups.get_mut(&group) {
                 replica.is_dirty = true;
                 replica.raft.reuse_effects(&mut self.turn.spare_effects);
+                replica.learn_durable(&self.turn);
                 steps.for_each(|step| replica.take_step(&mut self.turn, step));
                 finish(replica, &mut self.turn);
             } else {

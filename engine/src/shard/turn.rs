@@ -38,6 +38,8 @@ pub(super) struct Turn<P, R> {
     /// The size of a group's snapshot, as the state machine estimates it.
     pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
     pub ticks: u64,
+    /// The ticket of the newest durable batch.
+    pub durable: u64,
     pub now: Moment,
     /// Whether the log takes new entries, as it said when the turn began.
     pub room: Room,
@@ -99,6 +101,7 @@ impl<P, R> Turn<P, R> {
             keeps_state,
             snapshot_bytes: Box::new(|_| 0),
             ticks: 0,
+            durable: 0,
             now: Moment::UNKNOWN,
             room: Room::Free,
             is_overfull: false,
