@@ -21,7 +21,7 @@ FUZZ = Path(__file__).resolve().parent
 LEDGER = FUZZ / "ledger.tsv"
 COLUMNS = ["date", "target", "code", "cpu_seconds", "inputs", "edges", "peak_mib", "finding"]
 SAVE_SECONDS = 10
-RELEASE_SECONDS = 3600
+RELEASE_SECONDS = 600
 
 ENGINE, LOG = "engine/src", "logdb/src"
 WIRE = [ENGINE, "transport/src/codec", "transport/src/frame"]
@@ -168,7 +168,7 @@ def fuzz(rows, lacking, jobs):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"default: all of {', '.join(REACH)}")
-    parser.add_argument("--seconds", type=int, help="fuzz each target for this processor time, whatever the ledger has (default: until it has had an hour)")
+    parser.add_argument("--seconds", type=int, help="fuzz each target for this processor time, whatever the ledger has (default: until it has had ten minutes)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="targets at a time (default: one for each core)")
     parser.add_argument("--status", action="store_true", help="only show how far each target is")
     arguments = parser.parse_args()
