@@ -2,6 +2,8 @@
 # The steps of .ci/run, and their report.
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/multiraft
+# These tests have builds of ten minutes. .ci/run skips them, and .ci/release runs them.
+on_request=(a_release_build_does_the_same a_kubernetes_api_server_finds_an_etcd)
 logs=$(mktemp -d)
 # A failed build ends the run while the lints are still at work.
 trap 'wait; rm -rf "$logs"' EXIT
@@ -19,6 +21,11 @@ step_when_idle() {
     step chrt --idle 0 "$@" >"$(mktemp "$logs/idle.XXX")" 2>&1 &
 }
 
+choose_go() {
+    # Debian's Go is old, and fetches the version that go.mod asks for.
+    [ "$(command -v go)" != /usr/bin/go ] || export GOTOOLCHAIN=auto
+}
+
 # Third-party tools and libraries stay in the cache. This project's crates are built anew, because Cargo compares file
 # times, which mean nothing between two checkouts.
 prepare_machine() {
@@ -26,8 +33,7 @@ prepare_machine() {
     exec 9>"$cache/run.lock"
     flock 9
     PATH=$(.ci/install 9>&-)
-    # Debian's Go is old, and fetches the version that go.mod asks for.
-    [ "$(command -v go)" != /usr/bin/go ] || export GOTOOLCHAIN=auto
+    choose_go
     export CARGO_TARGET_DIR=$cache/target
     cargo clean --workspace --locked
     CARGO_TARGET_DIR=$cache/clippy cargo clean --workspace --locked
@@ -56,6 +62,10 @@ prepare_second_tier() {
     for release; do
         program=$(tests/operations/build-previous "$cache" "$release") && ln -sf "$program" "$operations" || return
     done
+}
+
+test_second_tier() {
+    cargo test --workspace --locked --no-fail-fast --tests -- --ignored "${on_request[@]/#/--skip=}"
 }
 
 # The end of a long log repeats why tests have failed. The status is that of the whole run.
