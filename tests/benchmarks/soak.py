@@ -7,10 +7,12 @@ Usage: soak.py PROGRAM BASE-PORT [MINUTES [TENANTS]]. It needs etcdctl and a rel
 A shorter run has the same events at shorter intervals, and fewer kills. It may end before its figures are steady.
 """
 
+import contextlib
 import http.client
 import itertools
 import json
 import os
+import resource
 import secrets
 import signal
 import subprocess
@@ -35,19 +37,31 @@ NAMES = [f"tenant-{number}" for number in range(TENANTS)]
 SAMPLE_EVERY, CHURN_EVERY, KILL_EVERY = max(SECONDS // 360, 1), max(SECONDS // 30, 5), max(SECONDS // 10, 60)
 MIB = 1 << 20
 # The bound of docs/operations/install.md#disk beyond twice the live data, with default flags and no lagging peer.
-DISK_CONSTANT_MIB = 928 + TENANTS * (512 + 128) / 1024
+LOG_MIB, SEGMENT_MIB = 928, 32
+DISK_CONSTANT_MIB = LOG_MIB + TENANTS * (512 + 128) / 1024
 # The time of a sync varies severalfold on a shared disk. The bound is half of the default of --slow-request.
 P99_BOUND_MS = 50
 TLS = ["--cacert", "certs/ca.pem", "--cert", f"{OPERATOR}.pem", "--key", f"{OPERATOR}.key"]
 WORKLOAD = f"--writes 0.5 --reads 0.5 --lists {10 / SECONDS} --compact-every {CHURN_EVERY} --kinds 20"
 # Segments have their default size. The bucket begins to drop old objects in the first third.
-NODE_FLAGS = [CONFIG, "--segment-size=32MiB", f"--default-group={NAMES[0]}"]
+NODE_FLAGS = [CONFIG, f"--segment-size={SEGMENT_MIB}MiB", f"--default-group={NAMES[0]}"]
 NODE_FLAGS += [f"--backup-interval={2 * SAMPLE_EVERY}s", f"--backup-keep={2 * CHURN_EVERY}s"]
 
 
 def disk_mib(folder: Path) -> float:
     # A file that vanishes meanwhile makes du fail, after it has printed the sum.
     return int(subprocess.run(["du", "-sB1", folder], capture_output=True, check=False).stdout.split()[0]) / MIB
+
+
+def descriptors(node: Node) -> tuple[int, int, int]:
+    """Counts those of the store's trees, of the log's segments, and all others. A deleted file is among the others."""
+    targets = []
+    for link in Path(f"/proc/{node.process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+            targets.append(os.readlink(link))
+    store = sum("/kv/groups/" in target and not target.endswith("(deleted)") for target in targets)
+    log = sum(target.endswith(".seg") for target in targets)
+    return store, log, len(targets) - store - log
 
 
 def create_tenants(nodes: list[Node], names: list[str], flags: str) -> list[str]:
@@ -151,14 +165,23 @@ class Resources:
 
     def __init__(self, nodes: list[Node]) -> None:
         self.nodes, self.disk, self.excess = nodes, Figure("disk, MiB"), -float("inf")
-        self.figures = [*map(Figure, ["memory, MiB", "descriptors", "threads", "bucket, MiB"]), self.disk]
+        file_limit, _ = resource.prlimit(nodes[0].process.pid, resource.RLIMIT_NOFILE)
+        self.figures = [
+            Figure("memory, MiB"),
+            Figure("store descriptors", bound=min(file_limit // 16, 8192)),  # the cache in server/kv/src/store/tree.rs
+            Figure("log descriptors", bound=(LOG_MIB + TENANTS / 2) / SEGMENT_MIB),
+            Figure("other descriptors"),
+            Figure("threads"),
+            Figure("bucket, MiB"),
+            self.disk,
+        ]
         print("second", *(figure.name for figure in self.figures), sep="\t")
 
     def sample(self, second: int) -> None:
         process = Path(f"/proc/{self.nodes[0].process.pid}")
         memory = int((process / "status").read_text().split("RssAnon:")[1].split()[0]) / 1024
         disk = max(disk_mib(node.data) for node in self.nodes)
-        values = [memory, len(os.listdir(process / "fd")), len(os.listdir(process / "task")), disk_mib(FOLDER), disk]
+        values = [memory, *descriptors(self.nodes[0]), len(os.listdir(process / "task")), disk_mib(FOLDER), disk]
         for figure, value in zip(self.figures, values, strict=True):
             figure.samples.append((time.monotonic(), value))
         self.disk.bound = DISK_CONSTANT_MIB + 2 * metric(self.nodes[0].metrics, "groups_bytes") / MIB
