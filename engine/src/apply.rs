@@ -132,7 +132,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         tasks: Vec<ApplyTask<P>>,
     ) -> Result<Applied<P, M::Output>, M::Error> {
         let mut entries = std::mem::take(&mut self.left);
-        entries.reserve(tasks.len());
+        entries.reserve(tasks.len().next_power_of_two());
         let mut round = Applied::default();
         for task in tasks {
             match task {

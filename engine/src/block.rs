@@ -24,6 +24,8 @@ pub const HEADER_BYTES: usize = 32;
 pub const ENTRY_HEADER_BYTES: usize = 5;
 /// The largest block that decodes, bytes. Longer lengths are refused before any allocation.
 pub const MAX_BLOCK_BYTES: usize = 64 << 20;
+/// A block up to this size shares one allocation, and its cache lines, with its reference count.
+const SMALL_BYTES: usize = 112;
 const FLAG_HEADERS_ONLY: u32 = 1;
 /// At least one entry is a configuration change: so that who takes a block over need not look at
 /// each of its entries.
@@ -132,7 +134,7 @@ impl Block {
         let crc = crc32fast::hash(&bytes[4..]);
         bytes[0..4].copy_from_slice(&crc.to_le_bytes());
         Self {
-            bytes: bytes.freeze(),
+            bytes: copy_small(&bytes).unwrap_or_else(|| bytes.freeze()),
             first,
             term,
             count,
@@ -179,6 +181,12 @@ impl Block {
             term,
             count,
         })
+    }
+
+    /// As [`Self::decode`], from a buffer that the block must not keep alive.
+    #[doc(hidden)]
+    pub fn decode_copy(bytes: &[u8]) -> Result<Self, BlockError> {
+        Self::decode(copy_small(bytes).unwrap_or_else(|| Bytes::copy_from_slice(bytes)))
     }
 
     /// The whole length that a block's first bytes announce, before anything else is believed.
@@ -287,6 +295,14 @@ impl Block {
             .collect();
         Self::encode_with_flags(self.first, self.term, &entries, FLAG_HEADERS_ONLY)
     }
+}
+
+fn copy_small(bytes: &[u8]) -> Option<Bytes> {
+    let mut room = [0; SMALL_BYTES];
+    room.get_mut(..bytes.len())?.copy_from_slice(bytes);
+    let mut copy = Bytes::from_owner(room);
+    copy.truncate(bytes.len());
+    Some(copy)
 }
 
 fn conf_change_flag(mut kinds: impl Iterator<Item = EntryKind>) -> u32 {

@@ -487,13 +487,12 @@ fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error
         let stored = blocks
             .get(..length)
             .ok_or(Error::Malformed("a block is longer than the frame"))?;
-        let bytes = if length < SLICED_BYTES {
-            Bytes::copy_from_slice(stored)
+        let block = if length < SLICED_BYTES {
+            Block::decode_copy(stored)?
         } else {
-            blocks.slice(..length)
+            Block::decode(blocks.slice(..length))?
         };
         blocks.advance(length);
-        let block = Block::decode(bytes)?;
         if block.bytes().len() != length {
             return Err(Error::Malformed("bytes after a block"));
         }

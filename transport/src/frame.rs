@@ -225,7 +225,11 @@ pub(crate) fn decode_body_as<T>(
     if checksum(lengths.as_flattened(), &meta) != header.crc {
         return Err(Error::Checksum);
     }
-    let mut items = Vec::with_capacity((meta.len() / HEARTBEAT_BYTES).min(MOST_RESERVED_ITEMS));
+    let mut items = Vec::with_capacity(
+        (meta.len() / HEARTBEAT_BYTES)
+            .min(MOST_RESERVED_ITEMS)
+            .next_power_of_two(),
+    );
     for _ in 0..codec::counted(&mut meta, HEARTBEAT_BYTES)? {
         items.push(convert(Item {
             group: GroupId(codec::u32(&mut meta)?),

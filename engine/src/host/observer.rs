@@ -77,7 +77,7 @@ impl<M: StateMachine> Inner<M> {
         {
             return push(first, envelopes);
         }
-        let share = envelopes.len() / self.shards.len() * 5 / 4;
+        let share = (envelopes.len() / self.shards.len()).next_power_of_two();
         let mut by_shard: Vec<Vec<Envelope>> = self
             .shards
             .iter()

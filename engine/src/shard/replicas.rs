@@ -4,14 +4,10 @@
 use std::cell::Cell;
 
 use rustc_hash::FxHashMap;
-use smallvec::SmallVec;
 
 use super::replica::Replica;
 use crate::prefetch;
 use crate::types::GroupId;
-
-/// So many replicas are loaded together. They fit into the first level of the CPU cache.
-pub(super) const PREFETCHED: usize = 16;
 
 /// All replicas of a shard, by group.
 pub(super) struct Replicas<P, R> {
@@ -50,20 +46,27 @@ impl<P, R> Replicas<P, R> {
         self.by_group.get(group).map(|replica| &**replica)
     }
 
-    /// Loads some replicas, in stages: each one follows the pointers that the one before has loaded.
-    pub(super) fn prefetch(&self, groups: impl Iterator<Item = GroupId>) {
-        let replicas = groups
-            .filter_map(|group| self.by_group.get(&group))
-            .map(Box::as_ref);
-        let replicas: SmallVec<[&Replica<P, R>; PREFETCHED]> = replicas.collect();
-        for replica in &replicas {
-            prefetch::value(*replica);
+    /// Loads the way to these replicas. The misses of several look-ups in a row overlap.
+    pub(super) fn locate(&self, groups: impl Iterator<Item = GroupId>) {
+        for group in groups {
+            if let Some(replica) = self.by_group.get(&group) {
+                prefetch::value(&replica.group);
+            }
         }
-        for replica in &replicas {
+    }
+
+    /// Loads the next three replicas, in stages: each one follows the pointers that the last call has loaded.
+    pub(super) fn prefetch(&self, mut next: impl Iterator<Item = GroupId>) {
+        let mut next = || next.next().and_then(|group| self.by_group.get(&group));
+        let (first, second, third) = (next(), next(), next());
+        if let Some(replica) = first {
+            replica.raft.prefetch_far();
+        }
+        if let Some(replica) = second {
             replica.raft.prefetch_near();
         }
-        for replica in &replicas {
-            replica.raft.prefetch_far();
+        if let Some(replica) = third {
+            prefetch::value(&**replica);
         }
     }
 

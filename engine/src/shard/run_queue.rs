@@ -8,15 +8,17 @@ use bytes::Bytes;
 
 use super::Shard;
 use super::replica::Replica;
-use super::replicas::PREFETCHED;
 use super::turn::Turn;
 use crate::error::{ProposeError, ReadError};
+use crate::prefetch;
 use crate::raft::effects::Input;
 use crate::raft::message::Envelope;
 use crate::types::{GroupId, Index};
 
 /// The queue keeps room for so many steps after a tick without more.
 const IDLE_STEPS: usize = 64;
+/// So many replicas are looked up together, ahead of their prefetch.
+const LOCATED: usize = 16;
 
 /// An input for one replica.
 pub(super) enum Step<P, R> {
@@ -97,11 +99,17 @@ impl<P, R> Shard<P, R> {
     ) {
         let mut queue = std::mem::take(&mut self.queue);
         queue.stretches.sort_by_key(|stretch| stretch.0);
-        let by_group = || queue.stretches.chunk_by(|one, next| one.0 == next.0);
-        let mut ahead = by_group().map(|stretches| stretches[0].0);
-        for (nth, stretches) in by_group().enumerate() {
-            if nth % PREFETCHED == 0 {
-                self.groups.prefetch(ahead.by_ref().take(PREFETCHED));
+        let mut next = queue.stretches.chunk_by(|one, next| one.0 == next.0);
+        let mut ahead = next.clone().skip(3).map(|stretches| stretches[0].0);
+        for (nth, stretches) in next.clone().enumerate() {
+            if nth % LOCATED == 0 {
+                self.groups.locate(ahead.by_ref().take(LOCATED));
+            }
+            next.next();
+            self.groups
+                .prefetch(next.clone().map(|stretches| stretches[0].0));
+            for &(_, first, _) in next.clone().next().unwrap_or_default() {
+                prefetch::value(&queue.steps[first]);
             }
             let group = stretches[0].0;
             let places = stretches.iter().flat_map(|&(_, first, end)| first..end);
