@@ -238,6 +238,7 @@ impl LogDb {
             incarnation,
             metrics: Metrics::default(),
             entries: Counter::default(),
+            large_batch_micros: Counter::default(),
             is_behind: AtomicBool::new(false),
         });
         shared.reserve.refresh_room();
@@ -316,6 +317,12 @@ impl LogDb {
     #[doc(hidden)]
     pub fn durable_entries(&self) -> Counter {
         self.shared.entries.clone()
+    }
+
+    /// The microseconds in which the log has written large batches.
+    #[doc(hidden)]
+    pub fn large_batch_micros(&self) -> Counter {
+        self.shared.large_batch_micros.clone()
     }
 
     /// One round of the background's work: space that comes back, files ahead of need. For who turns the writer too; a log

@@ -35,6 +35,8 @@ use crate::zeroing::Zeroing;
 const CHECK_BYTES: u64 = 1 << 20;
 /// After a batch up to this size, an idle writer lends its thread to the observer.
 const SMALL_BATCH_BYTES: u64 = 32 << 10;
+/// From this size on, a batch's bytes and not its sync decide how long the next one waits.
+const LARGE_BATCH_BYTES: u64 = 256 << 10;
 /// Batches of full size that may wait for the writer before the log refuses new entries.
 const QUEUED_BATCHES: u64 = 8;
 
@@ -48,6 +50,8 @@ pub(crate) struct Shared {
     pub(crate) metrics: Metrics,
     /// Beside [`Metrics`], whose fields are released.
     pub(crate) entries: Counter,
+    /// Microseconds in writes of at least [`LARGE_BATCH_BYTES`].
+    pub(crate) large_batch_micros: Counter,
     /// More waits for the writer than [`QUEUED_BATCHES`] allows.
     pub(crate) is_behind: AtomicBool,
 }
@@ -177,7 +181,13 @@ impl Writer {
             outline.push(&header, batch.items());
         }
         let metrics = &self.shared.metrics;
-        metrics.on_batch(padded_bytes, batch.appends, started.elapsed());
+        let time = started.elapsed();
+        metrics.on_batch(padded_bytes, batch.appends, time);
+        if padded_bytes >= LARGE_BATCH_BYTES {
+            self.shared
+                .large_batch_micros
+                .inc_by(time.as_micros().try_into().unwrap_or(0));
+        }
         self.shared.entries.inc_by(batch.entries);
         let is_checked = self.unchecked_bytes < padded_bytes;
         self.unchecked_bytes = if is_checked {

@@ -14,8 +14,8 @@ use crate::telemetry::process;
 const SATURATED: f64 = 0.8;
 /// With less of its processors, throttling this node would not relieve a busy machine.
 const LEAST_OWN_SHARE: f64 = 0.1;
-/// A mean batch of this size shows that appends queue behind the disk.
-const FULL_BATCH_BYTES: u64 = 512 << 10;
+/// The disk counts as fully used when large batches take this share of the time. The store writes their bytes once more.
+const FULL_LOG_SHARE: f64 = 0.5;
 /// An older sample says nothing about the present.
 const STALE: Duration = Duration::from_secs(1);
 
@@ -26,8 +26,7 @@ struct Sample {
     /// The busy and the total time of the machine's processors.
     machine_ticks: (u64, u64),
     shard_times: Vec<Duration>,
-    log_bytes: u64,
-    log_batches: u64,
+    large_batch_time: Duration,
 }
 
 impl Sample {
@@ -40,7 +39,6 @@ impl Sample {
         };
         let ratio = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
         let (busy, total) = self.machine_ticks;
-        let batches = self.log_batches - before.log_batches;
         let shards = self.shard_times.iter().zip(&before.shard_times);
         let own = share(self.process_time, before.process_time) / cores as f64;
         let machine = ratio(
@@ -50,10 +48,7 @@ impl Sample {
         [
             own,
             if own >= LEAST_OWN_SHARE { machine } else { 0.0 },
-            ratio(
-                self.log_bytes - before.log_bytes,
-                batches.max(1) * FULL_BATCH_BYTES,
-            ),
+            share(self.large_batch_time, before.large_batch_time) / FULL_LOG_SHARE,
         ]
         .into_iter()
         .chain(shards.map(|(now, then)| share(*now, *then)))
@@ -64,15 +59,14 @@ impl Sample {
 /// Each call tells whether a resource was saturated since the call before.
 pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> bool + use<> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let (log, mut last) = (log.metrics(), None);
+    let (large_batches, mut last) = (log.large_batch_micros(), None);
     move || {
         let now = Sample {
             at: Instant::now(),
             process_time: process::cpu_time(),
             machine_ticks: process::machine_ticks().unwrap_or_default(),
             shard_times: host.shard_times(),
-            log_bytes: log.written_bytes.get(),
-            log_batches: log.batches.get(),
+            large_batch_time: Duration::from_micros(large_batches.get()),
         };
         let before = last
             .take()
@@ -90,22 +84,21 @@ mod tests {
     #[test]
     fn the_busiest_resource_counts() {
         let at = Instant::now();
-        let sample = |seconds, process, busy, shard, log_bytes| Sample {
+        let sample = |seconds, process, busy, shard, log| Sample {
             at: at + Duration::from_secs(seconds),
             process_time: Duration::from_secs(process),
             machine_ticks: (busy, seconds * 100),
             shard_times: vec![Duration::ZERO, Duration::from_secs(shard)],
-            log_bytes,
-            log_batches: seconds,
+            large_batch_time: Duration::from_secs(log),
         };
         let start = sample(0, 0, 0, 0, 0);
         for (end, is_saturated) in [
-            (sample(10, 30, 700, 7, 3 << 20), false),
-            (sample(10, 36, 700, 7, 3 << 20), true),
-            (sample(10, 30, 900, 7, 3 << 20), true),
-            (sample(10, 1, 900, 1, 3 << 20), false),
-            (sample(10, 30, 700, 9, 3 << 20), true),
-            (sample(10, 30, 700, 7, 5 << 20), true),
+            (sample(10, 30, 700, 7, 3), false),
+            (sample(10, 36, 700, 7, 3), true),
+            (sample(10, 30, 900, 7, 3), true),
+            (sample(10, 1, 900, 1, 3), false),
+            (sample(10, 30, 700, 9, 3), true),
+            (sample(10, 30, 700, 7, 5), true),
         ] {
             assert_eq!(end.utilisation(&start, 4) > SATURATED, is_saturated);
         }
