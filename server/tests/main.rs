@@ -46,5 +46,5 @@ mod tls;
 mod watch;
 mod watch_progress;
 
-/// A node fills three segments with zeros when it starts.
+/// A node allocates three segments when it starts.
 const SEGMENT_SIZE: Option<&str> = Some("1MiB");

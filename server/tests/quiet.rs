@@ -5,6 +5,7 @@
     reason = "a test may stop where it stands"
 )]
 
+mod allocations;
 mod bench;
 
 /// A test that other load would disturb holds this for writing, and all others for reading.

@@ -18,7 +18,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
 
 from json_calls import Endpoint
-from support import PROGRAM, Node, main, run, spawn
+from support import PROGRAM, SMALL_SEGMENTS, Node, main, run, spawn
 from update import readable, table
 
 COLUMNS = ["Workload", "Requests/s", "p99, ms", "CPU per request, µs", "Memory, MiB"]
@@ -26,6 +26,7 @@ SYSTEMS = "multiraft", "etcd"
 
 
 def start_multiraft(nodes, endpoints):
+    SMALL_SEGMENTS.clear()  # nodes are measured with their defaults
     for node in nodes:
         node.start()
     run(PROGRAM, "cluster", "init", "--endpoint", endpoints)

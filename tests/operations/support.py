@@ -21,7 +21,7 @@ if len(sys.argv) < 3:
 PROGRAM, BASE_PORT = Path(sys.argv[1]).resolve(), int(sys.argv[2])
 PATIENCE_SECONDS = 120
 SKIPPED = 77
-# A node fills three segments with zeros when it starts.
+# A node allocates three segments when it starts.
 SMALL_SEGMENTS = {"MULTIRAFT_SEGMENT_SIZE": "1MiB"}
 # The pages whose commands are run, in that order.
 RUNBOOKS = ("install", "monitoring", "backup", "recovery", "upgrade")
