@@ -1,10 +1,15 @@
 //! Client certificates that name a tenant and a generation of its credentials.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use multiraft_server_service::access::certificate::{TENANT_URI, tenant_uri};
 use multiraft_server_service::access::tenant_authority::{NAME, key_identifier};
+use pem::{EncodeConfig, LineEnding, Pem};
+use pkcs8::PrivateKeyInfoRef;
 use rcgen::{Certificate, ExtendedKeyUsagePurpose, Issuer, KeyIdMethod, KeyPair, SanType};
+use sec1::der::Encode;
+use sec1::{EcParameters, EcPrivateKey};
 use x509_parser::prelude::parse_x509_pem;
 
 use super::{
@@ -42,7 +47,10 @@ impl OwnAuthority {
         params.key_identifier_method =
             KeyIdMethod::PreSpecified(key_identifier(directory_id, tenant_id, generation));
         Ok(Self {
-            files: KeyAndCertificate::of(&params.self_signed(&key).map_err(failure)?, &key),
+            files: KeyAndCertificate {
+                certificate: params.self_signed(&key).map_err(failure)?.pem(),
+                key: sec1_pem(&key).map_err(|error| Failure::node("certs", error))?,
+            },
             issuer: Issuer::new(params, key),
         })
     }
@@ -57,6 +65,17 @@ impl OwnAuthority {
         let certificate = params.signed_by(&key, &self.issuer).map_err(failure)?;
         Ok(KeyAndCertificate::of(&certificate, &key))
     }
+}
+
+/// A key as `EC PRIVATE KEY`. Most releases of Kamaji cannot sign with a key in PKCS #8.
+fn sec1_pem(key: &KeyPair) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let outer = PrivateKeyInfoRef::try_from(key.serialized_der())?;
+    let mut inner = EcPrivateKey::try_from(outer.private_key.as_bytes())?;
+    // PKCS #8 names the curve outside the key.
+    inner.parameters = Some(EcParameters::NamedCurve(outer.algorithm.parameters_oid()?));
+    let block = Pem::new("EC PRIVATE KEY", inner.to_der()?);
+    let lines = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    Ok(pem::encode_config(&block, lines))
 }
 
 /// The cluster's authority for clients.

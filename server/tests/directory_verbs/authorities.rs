@@ -5,6 +5,9 @@ use std::process::Stdio;
 
 use multiraft_server_service::access::certificate::tenant_uri;
 use multiraft_server_service::access::tenant_authority::NAME;
+use pkcs8::der::Encode;
+use pkcs8::der::asn1::OctetStringRef;
+use pkcs8::{AlgorithmIdentifierRef, PrivateKeyInfoRef};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyIdMethod, KeyPair, SanType,
     date_time_ymd,
@@ -16,6 +19,7 @@ use super::{Shell, api};
 use crate::support::lines::Lines;
 use crate::support::running::Running;
 
+const EC_PUBLIC_KEY: &str = "1.2.840.10045.2.1";
 const OPERATOR: &str = "multiraft-operator";
 
 /// The entries of a tenant's Secret.
@@ -26,9 +30,26 @@ fn secret(shell: &Shell, group: &str) -> Value {
         .clone()
 }
 
+/// Reads the authority's key as Kamaji does: in SEC 1, with its curve.
+fn key_of(secret: &Value) -> KeyPair {
+    let block = pem::parse(secret["ca.key"].as_str().unwrap()).unwrap();
+    assert_eq!(block.tag(), "EC PRIVATE KEY");
+    let key = sec1::EcPrivateKey::try_from(block.contents()).unwrap();
+    let curve = key.parameters.unwrap().named_curve().unwrap();
+    let algorithm = AlgorithmIdentifierRef {
+        oid: EC_PUBLIC_KEY.parse().unwrap(),
+        parameters: Some((&curve).into()),
+    };
+    let wrapped = PrivateKeyInfoRef::new(algorithm, OctetStringRef::new(block.contents()).unwrap());
+    KeyPair::try_from(wrapped.to_der().unwrap()).unwrap()
+}
+
 /// The subject and key identifier of one Secret's authority, with the key of another.
 fn issuer(named: &Value, signing: &Value) -> Issuer<'static, KeyPair> {
-    let key = KeyPair::from_pem(signing["ca.key"].as_str().unwrap()).unwrap();
+    issuer_with(named, key_of(signing))
+}
+
+fn issuer_with(named: &Value, key: KeyPair) -> Issuer<'static, KeyPair> {
     Issuer::from_ca_cert_pem(named["ca.crt"].as_str().unwrap(), key).unwrap()
 }
 
@@ -159,14 +180,14 @@ fn other_issuers_are_refused(shell: &Shell, node: &str, orders: &Value, billing:
             it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             it.key_identifier_method = KeyIdMethod::PreSpecified(vec![0; 17]);
         });
-        let key = serde_json::json!({"ca.key": KeyPair::generate().unwrap().serialize_pem()});
-        let twin = issuer(orders, &key);
+        let key = KeyPair::generate().unwrap();
+        let twin = issuer_with(orders, KeyPair::try_from(key.serialize_der()).unwrap());
         let chain = params.signed_by(twin.key(), &own).unwrap().pem();
         clients.push(sign(shell, &operator, &twin, &chain));
         clients.push(sign(
             shell,
             &operator,
-            &issuer(&serde_json::json!({"ca.crt": chain}), &key),
+            &issuer_with(&serde_json::json!({"ca.crt": chain}), key),
             &chain,
         ));
     }
