@@ -1,11 +1,14 @@
 //! Seats with equal arguments found one cluster on an order, and report ready only when they can be counted on.
 
 use std::path::Path;
+use std::process::Stdio;
 
 use super::Shell;
 use crate::support::Process;
 use crate::support::cli::until;
+use crate::support::lines::Lines;
 use crate::support::pages::{page, until_page};
+use crate::support::running::Running;
 
 /// Seats with one pair of certificates, which have not started, and an operator's shell at the first.
 pub(super) fn blank_seats(dir: &Path, count: u32) -> (Vec<Process>, Shell<'_>) {
@@ -134,4 +137,19 @@ async fn a_survivor_outside_the_join_list_prevents_a_second_cluster() {
     .await;
     all_ready(&seats).await;
     assert!(shell.done("node list").contains("10001"));
+}
+
+#[tokio::test]
+async fn the_order_names_the_seat_that_it_waits_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut seats, shell) = blank_seats(dir.path(), 2);
+    start_waiting(&mut seats[0]).await;
+    let mut init = shell.command("cluster init --waiting-seat --data-dir 1 --timeout 1h");
+    let mut init = Running::spawn(init.stdout(Stdio::null()).stderr(Stdio::piped()));
+    let mut lines = Lines::of(init.0.stderr.take().unwrap());
+    let awaited = format!("waits at 127.0.0.1:{}", seats[1].raft_port);
+    assert!(lines.any(|line| line.contains(&awaited)));
+    seats[1].start();
+    assert!(init.ended().unwrap().success());
+    assert!(!lines.any(|line| line.contains(&awaited)));
 }

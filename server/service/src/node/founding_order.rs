@@ -31,6 +31,10 @@ const LOOK_PERIOD: Duration = Duration::from_millis(50);
 /// A directory with so many voters outlives the loss of a disk.
 const SAFE_VOTERS: usize = 3;
 
+/// The obstacle of a seat that has not looked at an order yet.
+pub(super) const NO_RESPONSE: &str =
+    "the seat has not responded to the order: is its process running?";
+
 #[derive(Message)]
 struct Notice {
     /// Why an order was not accepted.
@@ -43,15 +47,23 @@ struct Notice {
 
 /// Has the seat in a data directory found the cluster. Returns when that seat is enrolled, also by an existing cluster.
 ///
-/// A new directory gets the rest of `patience` to grow.
+/// A new directory gets the rest of `patience` to grow. `on_wait` gets each new reason for waiting.
 pub async fn order(
     data_dir: &Path,
     request: &InitRequest,
     patience: Duration,
+    mut on_wait: impl FnMut(&str),
 ) -> Result<AdoptResponse, NodeError> {
     founding::found(NonZeroU64::MIN, request, 1, Vec::new()).map_err(|status| refused(&status))?;
     let (files, began) = (SeatFiles(data_dir), Instant::now());
     let (mut is_ordered, mut can_grow, mut last_seen) = (false, false, began);
+    let mut reported = String::new();
+    let mut report = |reason: &str| {
+        if reason != reported {
+            on_wait(reason);
+            reason.clone_into(&mut reported);
+        }
+    };
     let obstacle = loop {
         if let Some(records) = files.read(records::FILE)? {
             files.remove(ORDER)?;
@@ -68,6 +80,7 @@ pub async fn order(
             if found.was_done || !(is_small && can_grow) || began.elapsed() > patience {
                 return Ok(found);
             }
+            report("the directory is founded, and is adding voters");
             sleep(LOOK_PERIOD).await;
             continue;
         }
@@ -75,6 +88,9 @@ pub async fn order(
             Some(notice) if began.elapsed() > patience => break notice.obstacle,
             Some(notice) => {
                 (last_seen, can_grow) = (Instant::now(), notice.can_grow);
+                if notice.obstacle != NO_RESPONSE || began.elapsed() > SEAT_PATIENCE {
+                    report(&notice.obstacle);
+                }
                 if !std::mem::replace(&mut is_ordered, true) {
                     files.write(ORDER, request)?;
                 }

@@ -31,7 +31,7 @@ use tonic::Status;
 use super::NodeError;
 use super::doors::{METRICS, listen};
 use super::enrolment::{ID_PATIENCE, RETRY_PAUSE, refused};
-use super::founding_order::SeatFiles;
+use super::founding_order::{NO_RESPONSE, SeatFiles};
 use crate::cluster::joining::{ATTEMPTS_PER_WARNING, contacts, id_for_seat, is_final};
 use crate::config::NodeSettings;
 
@@ -66,10 +66,7 @@ pub(super) async fn wait_for_id(
         None => None,
     };
     multiraft_logdb::create_private_dir(&config.data_dir)?;
-    files.explain(
-        settings,
-        "the seat has not responded to the order: is its process running?",
-    )?;
+    files.explain(settings, NO_RESPONSE)?;
     let is_candidate = AtomicBool::new(false);
     tokio::select! {
         id = ask_for_id(own, settings) => id,
@@ -130,7 +127,7 @@ async fn accept_order(
             Founding::Await(other) => files.explain(
                 settings,
                 &format!(
-                    "no blank seat waits at {}, so a cluster may exist: start all nodes",
+                    "no blank seat waits at {}: start all nodes. If that one has data, a cluster may exist",
                     join[other]
                 ),
             )?,

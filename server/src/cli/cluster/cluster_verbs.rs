@@ -29,6 +29,7 @@ pub(super) async fn init(
             dir,
             &request,
             connection.timeout.unwrap_or(FOUNDING_PATIENCE),
+            |reason| print_note(&format!("waiting: {}", escape(reason.as_bytes()))),
         )
         .await
         .map_err(|error| Failure::node("cluster init", error))?,
