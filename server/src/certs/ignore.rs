@@ -12,20 +12,46 @@ use crate::cli::print_note;
 /// The file with the Kubernetes Secrets of `group credentials`.
 pub(crate) const SECRETS_FILE: &str = "secrets.yaml";
 
-/// Adds a rule to the `.gitignore` beside a file that will hold a private key. A failure is only a warning.
+/// [`ignore_secret`] for a file whose name shows that it holds a private key.
 pub(crate) fn ignore_if_secret(file: &Path) {
-    let rule = if file.extension().is_some_and(|end| end == "key") {
-        "*.key"
-    } else if file.ends_with(SECRETS_FILE) {
-        SECRETS_FILE
-    } else {
-        return;
-    };
+    if usual_rule(file).is_some() {
+        ignore_secret(file);
+    }
+}
+
+/// Adds a rule to the `.gitignore` beside a file. A failure is only a warning.
+pub(crate) fn ignore_secret(file: &Path) {
+    let rule = usual_rule(file).map_or_else(|| exact_rule(file), str::to_owned);
     let rules = file.with_file_name(".gitignore");
-    if let Err(error) = add_rule(&rules, rule) {
+    if let Err(error) = add_rule(&rules, &rule) {
         let (rules, file) = (rules.display(), file.display());
         print_note(&format!("warning: {rules}: {error}; do not commit {file}"));
     }
+}
+
+fn usual_rule(file: &Path) -> Option<&'static str> {
+    if file.extension().is_some_and(|end| end == "key") {
+        Some("*.key")
+    } else {
+        file.ends_with(SECRETS_FILE).then_some(SECRETS_FILE)
+    }
+}
+
+fn exact_rule(file: &Path) -> String {
+    let mut rule = "/".to_owned();
+    for letter in file
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .chars()
+    {
+        match letter {
+            '\\' | '*' | '?' | '[' | ' ' => rule.extend(['\\', letter]),
+            '\n' | '\r' | char::REPLACEMENT_CHARACTER => rule.push('?'),
+            _ => rule.push(letter),
+        }
+    }
+    rule
 }
 
 fn add_rule(rules: &Path, rule: &str) -> io::Result<()> {

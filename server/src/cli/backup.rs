@@ -25,7 +25,7 @@ pub(crate) enum BackupVerb {
     /// Append a random key to a key file, or create the file.
     ///
     /// The first key of the file encrypts, and all keys decrypt. Nothing can be restored without the file, so keep a copy outside
-    /// the cluster.
+    /// the cluster. A rule in the `.gitignore` beside the file keeps it out of git.
     Keygen {
         /// The key file.
         #[arg(value_hint = ValueHint::FilePath)]

@@ -385,3 +385,14 @@ async fn no_group_id_is_given_out_again_after_restores_in_a_row() {
         highest = id("unrecorded");
     }
 }
+
+#[test]
+fn git_ignores_a_key_file_of_any_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let shell = with_bucket(dir.path());
+    for name in ["key", "backup.key", "#keys[1]"] {
+        shell.done(&format!("backup keygen {name}"));
+    }
+    let rules = fs::read_to_string(dir.path().join(".gitignore")).unwrap();
+    assert_eq!(rules, "/key\n*.key\n/#keys\\[1]\n");
+}

@@ -21,6 +21,7 @@ use serde_json::json;
 
 use super::args::{BucketArgs, PointArgs};
 use super::{point_json, print_either};
+use crate::certs::ignore::ignore_secret;
 use crate::cli::export_file::{Destination, partial_file};
 use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_line, print_note};
@@ -28,6 +29,7 @@ use crate::cli::{Failure, print_line, print_note};
 pub(super) fn keygen(file: &Path) -> Result<(), Failure> {
     let (id, earlier) =
         keys::generate(file).map_err(|error| Failure::node("backup keygen", error))?;
+    ignore_secret(file);
     let advice = match earlier {
         0 => "Nothing can be restored without this file: keep a copy outside the cluster.",
         _ => {
