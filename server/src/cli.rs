@@ -11,6 +11,7 @@ mod backup;
 mod certs_args;
 mod client_args;
 pub(crate) mod cluster;
+mod config_verb;
 mod consent;
 mod dev_args;
 mod documentation;

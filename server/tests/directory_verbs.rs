@@ -4,6 +4,7 @@ mod authorities;
 mod backup;
 mod credentials;
 mod disasters;
+mod first_use;
 mod recovery;
 mod seats;
 

@@ -12,7 +12,7 @@ use super::documentation::Documentation;
 use super::group::GroupVerb;
 use super::node::NodeVerb;
 use super::store::StoreCommand;
-use super::{CertsVerb, DevArgs, Failure, KvCommand, LogArgs, TopArgs, print_line, start_logging};
+use super::{CertsVerb, DevArgs, Failure, KvCommand, LogArgs, TopArgs, config_verb, start_logging};
 use crate::bench::BenchVerb;
 use crate::drop_in::EtcdArgs;
 use crate::{VERSION, dev, log_tool, serve};
@@ -88,7 +88,7 @@ pub enum ConfigCommand {
     /// Validate and print the effective settings of `serve`.
     ///
     /// The output is a configuration file with the settings that `serve` would use with the same flags. A comment
-    /// gives the source of each setting.
+    /// gives the source of each setting. Each named file that this user cannot read causes a warning.
     Print(Given),
 }
 
@@ -101,7 +101,7 @@ impl Tree {
             }
             Self::Serve(given) => serve::run(&given).await,
             Self::Etcd(args) => args.run().await,
-            Self::Config(ConfigCommand::Print(given)) => print_line(&given.load()?.to_string()),
+            Self::Config(ConfigCommand::Print(given)) => config_verb::print(&given),
             Self::Kv(verb) => verb.run().await,
             Self::Group(verb) => verb.run().await,
             Self::Node(verb) => verb.run().await,

@@ -4,7 +4,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::Resettable;
 use clap::parser::ValueSource;
@@ -293,6 +293,15 @@ impl Row {
 }
 
 impl Settings {
+    /// The files that a node reads at its start, each with the name of its setting.
+    #[doc(hidden)]
+    pub fn files(&self) -> impl Iterator<Item = (&str, &Path)> {
+        let is_file =
+            |row: &&Row| matches!(row.flag.get_value_names(), Some([name]) if name == "FILE");
+        let rows = self.rows.iter().filter(is_file);
+        rows.flat_map(|row| row.values.iter().map(|path| (row.name(), Path::new(path))))
+    }
+
     /// The settings that differ in `new`, and count only from the next start on.
     pub fn needing_restart(&self, new: &Self) -> Vec<&str> {
         let changed = self
