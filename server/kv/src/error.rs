@@ -89,7 +89,7 @@ pub enum Refusal {
     /// A name that no group can have.
     #[error(
         "multiraft: a group's name has lowercase letters, digits and hyphens, 63 at most, begins with a letter, \
-         ends with none of the hyphens, and is not g and a number"
+         does not end with a hyphen, and does not look like an id such as g7"
     )]
     BadName,
     /// The group's name is not the one that was to be replaced.

@@ -11,6 +11,8 @@ const UNKNOWN_OUTCOME: &str =
     "a write may have taken effect, or may do so later: read before you repeat it";
 const NO_QUORUM: &str =
     "look at `multiraft group status`: are most members of the group running and connected?";
+pub(super) const SEE_HELP: &str = "see the command's --help";
+const COMPACTED_ALREADY: &str = "the history is already compacted up to that revision. To free more space, delete keys and compact again";
 const OTHER_NODE: &str = "name another node in --endpoint";
 const LOG_IN: &str = "the group has authentication enabled: give a valid --user NAME:PASSWORD";
 /// etcd's API has one error for the quota and for the disk.
@@ -39,7 +41,7 @@ pub(super) fn for_timeout(what: &str) -> &'static str {
 pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     let message = status.message();
     if message.starts_with("etcdserver: ") {
-        return for_etcd_error(message);
+        return for_etcd_error(what, message);
     }
     // The node's message has the advice already.
     if message.contains("`multiraft ") {
@@ -66,7 +68,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
         Code::NotFound | Code::AlreadyExists => {
             "`multiraft group list` shows the groups with their names, members and ports"
         }
-        Code::InvalidArgument => "see the verb's --help",
+        Code::InvalidArgument => SEE_HELP,
         Code::Unimplemented => {
             "compare the versions: `multiraft cluster version`, `multiraft --version`"
         }
@@ -75,7 +77,11 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
 }
 
 /// etcd's clients compare these messages, so a node cannot add advice to them.
-fn for_etcd_error(message: &str) -> Option<&'static str> {
+fn for_etcd_error(what: &str, message: &str) -> Option<&'static str> {
+    let compacted = match what {
+        "compact" => COMPACTED_ALREADY,
+        _ => "name a later revision",
+    };
     let causes: [(&dyn ToString, _); _] = [
         (&Refusal::NoSpace, NO_SPACE),
         (&BackendError::Busy, BUSY),
@@ -84,7 +90,7 @@ fn for_etcd_error(message: &str) -> Option<&'static str> {
         (&BackendError::Stopped, OTHER_NODE),
         (&AuthRefusal::UserEmpty, LOG_IN),
         (&AuthRefusal::AuthFailed, LOG_IN),
-        (&Refusal::Compacted, "name a later revision"),
+        (&Refusal::Compacted, compacted),
         (&Refusal::Corrupt, "look at `multiraft cluster status`"),
     ];
     let is_cause = |(cause, _): &(&dyn ToString, _)| cause.to_string() == message;

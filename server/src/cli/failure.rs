@@ -170,7 +170,7 @@ impl Failure {
             Self::Connect { source, .. } => Some(advice::for_connection(&chain(source))),
             Self::Timeout { what, .. } => Some(advice::for_timeout(what)),
             Self::Status { what, status, .. } => advice::for_status(what, status),
-            Self::Usage { .. } => Some("see the verb's --help"),
+            Self::Usage { .. } => Some(advice::SEE_HELP),
             Self::NoSuchKey { .. } => Some("list the keys with `multiraft kv get --keys-only`"),
             Self::LogDamaged { .. } => Some(
                 "a node may not start on this log, or the named groups stand still there; keep the \

@@ -22,6 +22,18 @@ fn parse_client(line: &str) -> ClientCommand {
 }
 
 #[test]
+fn no_help_text_has_words_that_only_the_code_uses() {
+    let mut commands = vec![super::tree::with_aliases()];
+    while let Some(mut command) = commands.pop() {
+        commands.extend(command.get_subcommands().cloned());
+        let help = command.render_long_help().to_string();
+        let mut words = help.split(|letter: char| !letter.is_alphabetic());
+        let found = words.find(|word| ["verb", "verbs", "wish"].contains(word));
+        assert_eq!(found, None, "{help}");
+    }
+}
+
+#[test]
 fn the_command_line_is_consistent() {
     Cli::command().debug_assert();
     tree::with_aliases().debug_assert();

@@ -1,6 +1,8 @@
 //! What the command line tells a new operator.
 
+use super::Shell;
 use super::backup::with_bucket;
+use crate::support::Cluster;
 
 #[test]
 fn config_print_warns_of_each_unreadable_file() {
@@ -21,4 +23,15 @@ fn config_print_warns_of_each_unreadable_file() {
         let warning = file.replace('=', ": this user cannot read ");
         assert!(warnings.contains(&warning), "{warnings}");
     }
+}
+
+#[test]
+fn a_repeated_compaction_and_an_old_read_get_their_own_advice() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let shell = Shell::at(dir.path(), &cluster.nodes[0]);
+    for line in ["group create 1", "kv put a 1", "kv compact"] {
+        shell.done(line);
+    }
+    shell.says("kv compact", 1, "is already compacted");
+    shell.says("kv get a --rev 1", 1, "name a later revision");
 }

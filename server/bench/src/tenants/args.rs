@@ -68,7 +68,7 @@ pub struct TenantsArgs {
     /// The process ids of servers on this machine, whose CPU time, writes and memory are reported.
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub(super) pids: Vec<u32>,
-    /// Find the most tenants whose write p99 stays within so many milliseconds, without a failure.
+    /// Find the most tenants whose write p99 stays within this limit, without a failure.
     ///
     /// The search takes up to about ten runs. --tenants is its upper limit.
     #[arg(long, value_name = "MILLISECONDS", conflicts_with = "html", value_parser = value_parser!(u64).range(1..))]

@@ -16,7 +16,7 @@ use crate::page::{self, Axis, Curve};
 use crate::usage::Servers;
 use crate::{BenchError, Latency, plot};
 
-const AXIS: &str = "one in so many is slower";
+const AXIS: &str = "N, where 1 call in N is slower";
 
 /// Collects the results of all tenants.
 #[derive(Default)]

@@ -263,8 +263,12 @@ fn map(groups: &[Health], width: usize) -> Vec<String> {
         let (sign, _, name) = LOOKS[same[0] as usize];
         paint(same[0], &format!("{sign} {} {name}", same.len()))
     });
+    let scale = match each {
+        1 => String::new(),
+        _ => format!(", {each} per character"),
+    };
     let head = format!(
-        "{} GROUPS, {each} a cell  {}",
+        "{} GROUPS{scale}  {}",
         groups.len(),
         counts.collect::<Vec<_>>().join("  ")
     );

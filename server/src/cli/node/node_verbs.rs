@@ -128,7 +128,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
         .await?
         .survey;
     let mut rows = table(&[
-        "node", "zone", "health", "wish", "replicas", "leaders", "disk", "API", "Raft",
+        "node", "zone", "health", "mode", "replicas", "leaders", "disk", "API", "Raft",
     ]);
     for node in &survey.nodes {
         rows.add_row(row(node));

@@ -25,7 +25,7 @@ pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node]) -> Vec<String> {
         let line = node.map(|node| node_line(node, &own.to_lowercase()));
         zones.entry(&record.zone).or_default().extend(line);
     }
-    let mut lines = vec![leader(survey), node_head(&columns("HEALTH", "WISH"))];
+    let mut lines = vec![leader(survey), node_head(&columns("HEALTH", "MODE"))];
     for (zone, members) in zones {
         lines.push(match zone {
             "" => "without a zone".to_owned(),
