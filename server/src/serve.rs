@@ -1,5 +1,6 @@
 //! One node in this process: its signals, and what it tells systemd.
 
+mod greeting;
 mod restart;
 
 use multiraft_logdb::{raise_open_files, stored_identity};
@@ -20,15 +21,21 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
     settings.config.data_dir = node_dir(&settings.config.data_dir);
     let logging = start_logging(&settings.logging, LevelFilter::INFO)?;
     raise_file_limit();
+    let is_blank = matches!(stored_identity(&settings.config.log_dir()), Ok(None));
     // A blank seat may wait for ever, and has nothing to hand over.
-    let is_waiting = settings.tuning.waits_for_cluster
-        && matches!(stored_identity(&settings.config.log_dir()), Ok(None));
+    let is_waiting = settings.tuning.waits_for_cluster && is_blank;
     let started = tokio::select! {
         started = Node::start_tuned(&settings.config, settings.tuning.clone()) => started,
         () = signals.recv(), if is_waiting => return Ok(()),
     };
     let node = started.map_err(|error| Failure::node("serve", error))?;
     notify(NotifyState::Ready);
+    let next = if is_blank && settings.tuning.join.is_empty() {
+        greeting::FOUND
+    } else {
+        greeting::INSPECT
+    };
+    greeting::log(node.about(), next);
     let reloading = async {
         while hang_up.recv().await.is_some() {
             match reload(given, &settings, &node, &logging) {

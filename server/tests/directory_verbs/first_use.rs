@@ -1,7 +1,7 @@
 //! What the command line tells a new operator.
 
-use super::Shell;
 use super::backup::with_bucket;
+use super::{Shell, api};
 use crate::support::Cluster;
 
 #[test]
@@ -34,4 +34,14 @@ fn a_repeated_compaction_and_an_old_read_get_their_own_advice() {
     }
     shell.says("kv compact", 1, "is already compacted");
     shell.says("kv get a --rev 1", 1, "name a later revision");
+}
+
+#[test]
+fn a_node_logs_its_console_and_a_next_step() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    node.until_logged(&format!("http://{}/", api(node)));
+    node.until_logged(&format!("multiraft cluster init --endpoint {}", api(node)));
+    node.restart_with(&[]);
+    node.until_logged("multiraft cluster status --endpoint");
 }
