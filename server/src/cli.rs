@@ -29,6 +29,7 @@ mod record_text;
 mod status_table;
 mod status_verbs;
 mod store;
+pub(crate) mod table;
 pub(crate) mod tree;
 
 pub(crate) use certs_args::{CertsVerb, HolderArgs};

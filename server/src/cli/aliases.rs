@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, value_parser};
-use comfy_table::{ColumnConstraint, Table};
+use comfy_table::{Cell, ColumnConstraint, Row, Table};
 use indicatif::HumanBytes;
 use multiraft_proto::admin::{Backup, ImportResponse, StatusResponse};
 use multiraft_proto::etcdserverpb::RangeRequest;
@@ -24,6 +24,7 @@ use super::node::node_verbs;
 use super::node::watch_verb::{self, Watch};
 use super::output::print_answer;
 use super::status_table::{node_rows, replica_rows};
+use super::table::constrain;
 use super::{
     AddArgs, ConnectionArgs, DelArgs, DrainArgs, ExportArgs, Failure, GetArgs, ImportArgs,
     JoinArgs, KeyArgs, LeaveArgs, MemberArgs, NodeArgs, PutArgs, RecoverArgs, ReplicaArgs,
@@ -352,6 +353,7 @@ fn old_fields(mut status: StatusResponse) -> StatusResponse {
     for group in &mut status.groups {
         group.name.clear();
         group.command_format = 0;
+        (group.size_bytes, group.quota_bytes) = (None, None);
         group.port = 0;
         group.port_address.clear();
         group.port_failure.clear();
@@ -362,16 +364,20 @@ fn old_fields(mut status: StatusResponse) -> StatusResponse {
     status
 }
 
-/// The tables of nodes and of replicas, without the later columns "state" and "name".
+/// The tables of nodes and of replicas, without the later columns. Their "size" is that of the log.
 fn old_tables(nodes: &[StatusResponse]) -> String {
-    let without_second_column = |mut table: Table| {
-        let column = table.column_mut(1).expect("the table has a header");
-        column.set_constraint(ColumnConstraint::Hidden);
+    let old = |mut table: Table| {
+        let cells = table.header().into_iter().flat_map(Row::cell_iter);
+        let titles: Vec<String> = cells.map(Cell::content).collect();
+        for (at, title) in titles.iter().enumerate() {
+            if ["state", "name", "size", "quota"].contains(&title.as_str()) {
+                constrain(&mut table, at, ColumnConstraint::Hidden);
+            }
+        }
+        table.set_header(titles.iter().map(|title| title.replace("log size", "size")));
         table.to_string()
     };
-    [node_rows(nodes), replica_rows(nodes)]
-        .map(without_second_column)
-        .join("\n")
+    [node_rows(nodes), replica_rows(nodes)].map(old).join("\n")
 }
 
 /// Unlike `kv get`, it escapes the value and ends it with a newline, also in a pipe.

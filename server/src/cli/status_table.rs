@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use comfy_table::presets::UTF8_FULL_CONDENSED;
-use comfy_table::{ContentArrangement, Table};
+use comfy_table::Table;
 use indicatif::HumanBytes;
 use multiraft_proto::admin::follower_status::State;
 use multiraft_proto::admin::group_status::Role;
@@ -11,21 +10,19 @@ use multiraft_proto::admin::{GroupStatus, LogStatus, NodeCondition, StatusRespon
 use multiraft_server_client::text::members_text;
 
 use super::escape;
+use super::table::{fitted, table};
 
 pub(super) const NO_GROUPS: &str =
     "there are no groups here: start one with `multiraft group create`";
-
-pub(super) fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(UTF8_FULL_CONDENSED);
-    table.set_content_arrangement(ContentArrangement::Dynamic);
-    table.set_header(header.iter().copied());
-    table
-}
+/// The columns of `group list` that a narrow terminal loses.
+pub(super) const OPTIONAL_IN_LIST: [&str; 4] = ["policy", "port", "members", "leader"];
 
 /// A row for each node: who it is, where it listens, what it holds, whom it reaches.
 pub fn node_table(nodes: &[StatusResponse]) -> String {
-    node_rows(nodes).to_string()
+    let optional = [
+        "data", "cluster", "log", "Raft", "version", "leads", "groups", "peers up", "free",
+    ];
+    fitted(node_rows(nodes), &optional)
 }
 
 pub(super) fn node_rows(nodes: &[StatusResponse]) -> Table {
@@ -72,7 +69,14 @@ pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupS
     let mut newest: BTreeMap<u32, &GroupStatus> = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
         let known = newest.entry(group.group_id).or_insert(group);
-        let rank = |group: &GroupStatus| (group.term, group.leader_id != 0, !group.name.is_empty());
+        let rank = |group: &GroupStatus| {
+            (
+                group.term,
+                group.leader_id != 0,
+                !group.name.is_empty(),
+                group.size_bytes,
+            )
+        };
         if rank(group) > rank(known) {
             *known = group;
         }
@@ -87,8 +91,9 @@ pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
         return NO_GROUPS.to_owned();
     }
     let has_ports = newest.values().any(|group| group.port != 0);
+    let header = ["group", "name", "members", "leader", "port"];
     let columns = if has_ports { 5 } else { 4 };
-    let mut table = table(&["group", "name", "members", "leader", "port"][..columns]);
+    let mut table = table(&[&header[..columns], &["size", "quota"]].concat());
     for (id, group) in newest {
         let port = Some(group.port).filter(|port| *port != 0);
         let row = [
@@ -98,9 +103,9 @@ pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
             leader_text(group),
             port.map(|port| port.to_string()).unwrap_or_default(),
         ];
-        table.add_row(row.into_iter().take(columns));
+        table.add_row(row.into_iter().take(columns).chain(usage(group)));
     }
-    table.to_string()
+    fitted(table, &OPTIONAL_IN_LIST)
 }
 
 /// A row for each replica, those of one group together.
@@ -108,7 +113,18 @@ pub(super) fn group_table(nodes: &[StatusResponse]) -> String {
     if nodes.iter().all(|node| node.groups.is_empty()) {
         return NO_GROUPS.to_owned();
     }
-    replica_rows(nodes).to_string()
+    let optional = [
+        "snapshot",
+        "log size",
+        "log",
+        "applied",
+        "members",
+        "term",
+        "committed",
+        "leader",
+        "quota",
+    ];
+    fitted(replica_rows(nodes), &optional)
 }
 
 pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
@@ -123,9 +139,11 @@ pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
         "applied",
         "behind",
         "log",
-        "size",
+        "log size",
         "snapshot",
         "members",
+        "size",
+        "quota",
     ]);
     let mut replicas: Vec<(u32, &GroupStatus)> = nodes
         .iter()
@@ -133,6 +151,7 @@ pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
         .collect();
     replicas.sort_by_key(|(node, group)| (group.group_id, *node));
     for (node, group) in replicas {
+        let [size, quota] = usage(group);
         table.add_row([
             group.group_id.to_string(),
             escape(group.name.as_bytes()),
@@ -147,6 +166,8 @@ pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
             HumanBytes(group.log_bytes).to_string(),
             number_or_none(group.snapshot_index),
             members_text(&group.members),
+            size,
+            quota,
         ]);
     }
     table
@@ -171,6 +192,16 @@ pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
         ]);
     }
     table.to_string()
+}
+
+/// The size and the quota. A witness and an older node report neither.
+pub(super) fn usage(group: &GroupStatus) -> [String; 2] {
+    let size = group.size_bytes.map(|bytes| HumanBytes(bytes).to_string());
+    let quota = group.quota_bytes.map(|bytes| match bytes {
+        0 => "none".to_owned(),
+        bytes => HumanBytes(bytes).to_string(),
+    });
+    [size, quota].map(Option::unwrap_or_default)
 }
 
 pub(super) fn leader_text(group: &GroupStatus) -> String {
@@ -281,6 +312,8 @@ mod tests {
             first_index: 1,
             last_index: 9,
             log_bytes: 1024,
+            size_bytes: Some(3 << 20),
+            quota_bytes: Some(0),
             followers: vec![
                 follower(2, State::Replicate, 4),
                 follower(3, State::Snapshot, 9),
@@ -313,7 +346,8 @@ mod tests {
     }
 
     /// The cells of the rows below the header.
-    fn cells(table: &str) -> Vec<Vec<String>> {
+    fn cells(mut table: Table) -> Vec<Vec<String>> {
+        let table = table.force_no_tty().to_string();
         let rows = table.lines().filter(|line| line.starts_with('│')).skip(1);
         rows.map(|row| {
             row.split(['│', '┆'])
@@ -325,7 +359,7 @@ mod tests {
 
     #[test]
     fn replicas_of_a_group_stand_together() {
-        let rows = cells(&group_table(&[
+        let rows = cells(replica_rows(&[
             status(2, Role::Witness),
             status(1, Role::Leader),
         ]));
@@ -347,6 +381,8 @@ mod tests {
                 "1.00 KiB",
                 "none",
                 "1 2:witness",
+                "3.00 MiB",
+                "none",
                 ""
             ]
             .map(str::to_owned)
@@ -356,7 +392,7 @@ mod tests {
 
     #[test]
     fn a_node_tells_how_many_groups_it_leads() {
-        let rows = cells(&node_table(&[
+        let rows = cells(node_rows(&[
             status(1, Role::Leader),
             status(2, Role::Follower),
         ]));

@@ -45,3 +45,22 @@ fn a_node_logs_its_console_and_a_next_step() {
     node.restart_with(&[]);
     node.until_logged("multiraft cluster status --endpoint");
 }
+
+#[tokio::test]
+async fn the_tables_of_groups_show_size_and_quota() {
+    let (mut cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let shell = Shell::at(dir.path(), &cluster.nodes[0]);
+    shell.done("group create orders");
+    shell.done(&format!("kv put --group orders a {}", "v".repeat(50 << 10)));
+    shell.done("group compact-log orders");
+    assert_eq!(cluster.nodes[0].stop(), Some(0));
+    cluster.nodes[0].start();
+    shell.awaits("group list", "KiB ┆ 2.00 GiB").await;
+    shell.done("cluster init");
+    shell.done("group set orders --quota 1MiB");
+    for line in ["group list", "group status orders"] {
+        shell.awaits(line, "KiB ┆ 1.00 MiB").await;
+        shell.says(line, 0, "┆ 50.");
+    }
+    assert_eq!(shell.group("orders")["quotaBytes"], "1048576");
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 use multiraft_engine::traits::{Log, PeerAddress};
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
+use multiraft_proto::admin::group_status::Role;
 use multiraft_proto::admin::{LogStatus, PeerStatus, StatusRequest, StatusResponse};
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
 use tonic::Status;
@@ -13,7 +14,7 @@ use tonic::Status;
 use super::Operations;
 use crate::error::BackendError;
 use crate::groups::condition::condition;
-use crate::groups::convert;
+use crate::groups::{Backend, convert};
 
 const REVISION_PATIENCE: Duration = Duration::from_millis(100);
 
@@ -59,6 +60,10 @@ impl Operations {
                 name.unwrap_or_default(),
             );
             shown.revision = revision.unwrap_or(0);
+            if shown.role() != Role::Witness {
+                shown.size_bytes = Some(self.node.host.machine().bytes_now(group.group));
+                shown.quota_bytes = Some(self.node.gate.backend().group_quota(group.group));
+            }
             if let Some(&port) = ports.get(&group.group) {
                 shown.port = port.into();
                 match self.node.gate.backend().port_state(group.group, port) {

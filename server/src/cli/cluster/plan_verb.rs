@@ -8,7 +8,7 @@ use multiraft_server_client::text::group_label;
 
 use crate::cli::output::print_answer;
 use crate::cli::record_text::{move_text, under_way};
-use crate::cli::status_table::table;
+use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
 /// The arguments of `multiraft cluster plan`.
@@ -78,6 +78,7 @@ fn text(plan: &PlanResponse) -> String {
     rows.add_rows(moves.iter().map(|step| row(step, under_way(step))));
     rows.add_rows(steps.iter().map(|step| row(step, "planned".to_owned())));
     rows.add_rows(blocked.iter().map(blocked_row));
+    let rows = fitted(rows, &["size"]);
     format!(
         "{rows}\n{} under way, {} planned, {} blocked.",
         moves.len(),

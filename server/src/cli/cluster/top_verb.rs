@@ -23,6 +23,11 @@ use crate::stop::StopSignals;
 const PERIOD: Duration = Duration::from_secs(2);
 /// Lines of the map at most. A cell shows the worst of its groups.
 const MAP_LINES: usize = 4;
+/// The width of the screen in a pipe, and the least one in a terminal.
+const PIPE_WIDTH: usize = 100;
+const LEAST_WIDTH: usize = 40;
+/// The width of a node's line without the directory's columns.
+const NODE_LINE_WIDTH: usize = 78;
 /// Sign, colour and name of each [`Health`].
 const LOOKS: [(&str, AnsiColors, &str); 6] = [
     ("·", AnsiColors::Green, "well"),
@@ -56,12 +61,7 @@ struct Seen {
 pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Failure> {
     let first = look(connection).await?;
     if *once || connection.json || !stdout().is_terminal() {
-        return print_answer(
-            "top",
-            connection.json,
-            &first.overview,
-            &screen(&first, 100).join("\n"),
-        );
+        return print_once(&first, connection);
     }
     let mut signals = StopSignals::new()?;
     execute!(
@@ -90,6 +90,18 @@ pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
     ended
 }
 
+fn print_once(seen: &Seen, connection: &ConnectionArgs) -> Result<(), Failure> {
+    let text = screen(seen, screen_width()).join("\n");
+    print_answer("top", connection.json, &seen.overview, &text)
+}
+
+fn screen_width() -> usize {
+    match stdout().is_terminal().then(terminal::size) {
+        Some(Ok((width @ 1.., _))) => usize::from(width).max(LEAST_WIDTH),
+        Some(_) | None => PIPE_WIDTH,
+    }
+}
+
 async fn look(args: &ConnectionArgs) -> Result<Seen, Failure> {
     let client = Client::connect_any(&args.options()).await?;
     let (mut console, mut directory) = (client.console(), client.directory());
@@ -104,9 +116,9 @@ async fn look(args: &ConnectionArgs) -> Result<Seen, Failure> {
 }
 
 fn draw(seen: &Result<Seen, Failure>) -> Result<(), Failure> {
-    let (width, height) = terminal::size()?;
+    let (_, height) = terminal::size()?;
     let lines = match seen {
-        Ok(seen) => screen(seen, usize::from(width).max(40)),
+        Ok(seen) => screen(seen, screen_width()),
         Err(failure) => vec![
             paint(Health::NoLeader, "No node answers. Trying again."),
             failure.to_string(),
@@ -154,11 +166,11 @@ fn screen(Seen { overview, survey }: &Seen, width: usize) -> Vec<String> {
     let mut lines = problems(&overview.problems, width);
     lines.push(String::new());
     if let Some(survey) = survey {
-        lines.extend(directory::nodes(survey, &overview.nodes));
+        lines.extend(directory::nodes(survey, &overview.nodes, width));
         lines.extend(directory::moves(survey));
     } else {
-        lines.push(node_head(""));
-        lines.extend(overview.nodes.iter().map(|node| node_line(node, "")));
+        lines.push(node_head("", width));
+        lines.extend(overview.nodes.iter().map(|node| node_line(node, "", width)));
     }
     lines.extend(backup_line(&overview.nodes));
     lines.push(String::new());
@@ -226,14 +238,21 @@ fn backup_line(nodes: &[Node]) -> Option<String> {
     ))
 }
 
-fn node_head(columns: &str) -> String {
-    format!(
-        "NODE  {columns}STATE     GROUPS   LEADS    CPU      MEMORY         LOG   DISK FREE  CERT"
-    )
+fn node_head(columns: &str, width: usize) -> String {
+    let sizes = optional_sizes(["MEMORY", "LOG"], columns, width);
+    format!("NODE  {columns}STATE     GROUPS   LEADS    CPU{sizes}   DISK FREE  CERT")
+}
+
+/// The cells that a narrow terminal loses.
+fn optional_sizes([memory, log]: [&str; 2], columns: &str, width: usize) -> String {
+    if NODE_LINE_WIDTH + columns.len() > width {
+        return String::new();
+    }
+    format!("{memory:>11}{log:>11}")
 }
 
 /// The `columns` stand after the node's id.
-fn node_line(node: &Node, columns: &str) -> String {
+fn node_line(node: &Node, columns: &str, width: usize) -> String {
     if !node.silence.is_empty() {
         return paint(
             Health::NoLeader,
@@ -243,8 +262,9 @@ fn node_line(node: &Node, columns: &str) -> String {
     let log = node.log.unwrap_or_default();
     let [memory, file, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
         .map(|bytes| ByteSize(bytes).to_string());
+    let sizes = optional_sizes([&memory, &file], columns, width);
     format!(
-        "{:>4}  {columns}{:<9}{:>7}{:>8}{:>6.0}%{memory:>12}{file:>12}{free:>12}  {}",
+        "{:>4}  {columns}{:<9}{:>7}{:>8}{:>6.0}%{sizes}{free:>12}  {}",
         node.node_id,
         node.condition().as_str_name().to_lowercase(),
         node.groups,

@@ -12,7 +12,10 @@ use serde_json::Value;
 
 use crate::cli::output::{json_line, print_line, print_note};
 use crate::cli::record_text::{move_text, settings, time_until};
-use crate::cli::status_table::{NO_GROUPS, leader_text, list_table, newest_replicas, table};
+use crate::cli::status_table::{
+    NO_GROUPS, OPTIONAL_IN_LIST, leader_text, list_table, newest_replicas, usage,
+};
+use crate::cli::table::{fitted, table};
 use crate::cli::{Failure, GroupListArgs, escape, status_verbs};
 
 /// A group's record, and its most current replica if one has responded.
@@ -63,13 +66,14 @@ fn text(rows: &[Row]) -> String {
         return NO_GROUPS.to_owned();
     }
     let mut table = table(&[
-        "group", "name", "members", "leader", "port", "state", "policy",
+        "group", "name", "members", "leader", "port", "state", "policy", "size", "quota",
     ]);
     for (record, replica) in rows {
         let port = record.policy.map_or(0, |policy| policy.port);
         let port = [port, replica.map_or(0, |replica| replica.port)]
             .into_iter()
             .find(|port| *port != 0);
+        let [size, quota] = replica.map(usage).unwrap_or_default();
         table.add_row([
             record.group_id.to_string(),
             escape(record.name.as_bytes()),
@@ -81,9 +85,11 @@ fn text(rows: &[Row]) -> String {
             port.map(|port| port.to_string()).unwrap_or_default(),
             state_text(record),
             settings(record).join(", "),
+            size,
+            quota,
         ]);
     }
-    table.to_string()
+    fitted(table, &OPTIONAL_IN_LIST)
 }
 
 fn state_text(record: &GroupRecord) -> String {
@@ -116,6 +122,8 @@ fn json(
             commit_index: replica.commit_index,
             members: replica.members.clone(),
             port: replica.port,
+            size_bytes: replica.size_bytes,
+            quota_bytes: replica.quota_bytes,
             ..GroupStatus::default()
         });
         let replica = local

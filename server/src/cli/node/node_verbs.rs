@@ -14,7 +14,7 @@ use crate::cli::group::member_verbs::members_are;
 use crate::cli::output::{print_answer, print_line, print_note};
 use crate::cli::progress::show_progress;
 use crate::cli::record_text::{print_changed, print_warnings, time_text, wish_text};
-use crate::cli::status_table::table;
+use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, DrainArgs, Failure, consent, escape};
 
 pub(super) async fn wish(
@@ -140,6 +140,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
         );
     }
     print_warnings(&survey.conflicts);
+    let rows = fitted(rows, &["Raft", "leaders", "disk", "zone", "replicas"]);
     print_answer(
         "node list",
         connection.json,

@@ -13,7 +13,7 @@ use crate::cli::record_text::{move_text, under_way};
 const MOST_LISTED: usize = 6;
 
 /// The directory's leader, and the nodes by zone.
-pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node]) -> Vec<String> {
+pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Vec<String> {
     let columns = |health: &str, wish: &str| format!("{health:<9}{wish:<13}");
     let mut zones = BTreeMap::<&str, Vec<String>>::new();
     for state in &survey.nodes {
@@ -22,10 +22,10 @@ pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node]) -> Vec<String> {
         };
         let own = columns(state.health().as_str_name(), record.wish().as_str_name());
         let node = nodes.iter().find(|node| node.node_id == record.node_id);
-        let line = node.map(|node| node_line(node, &own.to_lowercase()));
+        let line = node.map(|node| node_line(node, &own.to_lowercase(), width));
         zones.entry(&record.zone).or_default().extend(line);
     }
-    let mut lines = vec![leader(survey), node_head(&columns("HEALTH", "MODE"))];
+    let mut lines = vec![leader(survey), node_head(&columns("HEALTH", "MODE"), width)];
     for (zone, members) in zones {
         lines.push(match zone {
             "" => "without a zone".to_owned(),
@@ -74,4 +74,32 @@ fn section(title: &str, count: u32, rows: impl Iterator<Item = String>) -> Vec<S
     };
     let head = [String::new(), format!("{count} {title}{hint}")];
     head.into_iter().chain(rows.take(MOST_LISTED)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::cluster::{NodeRecord, NodeState};
+
+    use super::*;
+
+    #[test]
+    fn the_lines_of_nodes_fit_the_terminal() {
+        let state = NodeState {
+            record: Some(NodeRecord::default()),
+            ..NodeState::default()
+        };
+        let survey = SurveyResponse {
+            nodes: vec![state],
+            ..SurveyResponse::default()
+        };
+        let all = [Node {
+            certificate_days: Some(3650),
+            ..Node::default()
+        }];
+        for width in 80..=100 {
+            let lines = nodes(&survey, &all, width);
+            assert!(lines.iter().all(|line| line.len() <= width), "{lines:?}");
+            assert_eq!(lines[1].contains("MEMORY"), width == 100);
+        }
+    }
 }

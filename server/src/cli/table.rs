@@ -1,0 +1,111 @@
+//! Tables that fit the terminal. A pipe gets all columns, and one line for each row.
+
+use comfy_table::presets::UTF8_FULL_CONDENSED;
+use comfy_table::{Cell, ColumnConstraint, ContentArrangement, Table, Width};
+
+/// A cell of up to this width stays on one line.
+const SHORT_CELL: u16 = 12;
+/// The spaces around a cell's text.
+const PADDING: u16 = 2;
+
+pub(super) fn table(header: &[&str]) -> Table {
+    let mut table = Table::new();
+    table.load_style(UTF8_FULL_CONDENSED);
+    table.set_content_arrangement(ContentArrangement::Dynamic);
+    table.set_header(header.iter().copied());
+    table
+}
+
+/// Renders a table. The `optional` columns are hidden in their order, until no word has to be split.
+pub(crate) fn fitted(mut table: Table, optional: &[&str]) -> String {
+    let Some(width) = table.width().filter(|width| *width > 0) else {
+        return table.force_no_tty().to_string();
+    };
+    let mut shown = columns(&table);
+    let all = shown.len();
+    for title in optional {
+        if spare_width(&shown, width).is_none()
+            && let Some(at) = shown.iter().position(|column| column.title == *title)
+        {
+            constrain(&mut table, shown.remove(at).index, ColumnConstraint::Hidden);
+        }
+    }
+    if let Some(mut spare) = spare_width(&shown, width) {
+        shown.sort_by_key(|column| column.full - column.least);
+        for column in &shown {
+            let extra = spare.min(column.full - column.least);
+            spare -= extra;
+            let fixed = Width::Fixed(column.least + extra + PADDING);
+            constrain(&mut table, column.index, ColumnConstraint::Absolute(fixed));
+        }
+    }
+    match all - shown.len() {
+        0 => table.to_string(),
+        hidden => format!(
+            "{table}\nHidden columns: {hidden}. A wider terminal or `| less -S` shows them."
+        ),
+    }
+}
+
+pub(super) fn constrain(table: &mut Table, column: usize, constraint: ColumnConstraint) {
+    let column = table.column_mut(column).expect("the header has the column");
+    column.set_constraint(constraint);
+}
+
+struct Column {
+    index: usize,
+    title: String,
+    /// The width that splits no word and no short cell.
+    least: u16,
+    /// The width that wraps nothing.
+    full: u16,
+}
+
+fn columns(table: &Table) -> Vec<Column> {
+    let column = |(index, full): (usize, u16)| {
+        let cells = table.column_cells_with_header_iter(index).flatten();
+        let cells: Vec<String> = cells.map(Cell::content).collect();
+        let words = cells.iter().flat_map(|cell| cell.split(' '));
+        let longest = words.map(|word| word.chars().count()).max().unwrap_or(0);
+        let longest = u16::try_from(longest).unwrap_or(full);
+        Column {
+            index,
+            title: cells.into_iter().next().unwrap_or_default(),
+            least: longest.max(SHORT_CELL).min(full),
+            full,
+        }
+    };
+    let widths = table.column_max_content_widths();
+    widths.into_iter().enumerate().map(column).collect()
+}
+
+/// What the columns and their borders leave of a width. `None`: they do not fit.
+fn spare_width(columns: &[Column], width: u16) -> Option<u16> {
+    columns.iter().try_fold(width - 1, |left, column| {
+        left.checked_sub(column.least)?.checked_sub(PADDING + 1)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_are_hidden_before_a_word_is_split() {
+        let (address, path) = ("node-1.storage.example:8080", "/var/lib/multiraft/node-1");
+        for width in 57..140 {
+            let mut rows = table(&["API", "data", "free", "state"]);
+            rows.add_row([address, path, "2.00 GiB", "STUCK, look at its disk"]);
+            rows.set_width(width);
+            let text = fitted(rows, &["absent", "data", "free"]);
+            let border = text.lines().next().unwrap_or_default();
+            assert!(border.chars().count() <= width.into(), "{text}");
+            assert!(
+                text.contains(address) && text.contains("2.00 GiB"),
+                "{text}"
+            );
+            assert_eq!(text.contains(path), width >= 85, "{text}");
+            assert_eq!(text.contains("Hidden columns: 1"), width < 85, "{text}");
+        }
+    }
+}
