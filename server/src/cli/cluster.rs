@@ -71,7 +71,15 @@ pub(crate) enum ClusterVerb {
     /// Show the cluster's health and problems.
     ///
     /// The output is one screen of `top`.
-    Status(ConnectionArgs),
+    Status {
+        /// Exit with 1 while a group takes no writes.
+        ///
+        /// Such a group has no leader, is at its quota, or has no disk space. The directory counts as a group.
+        #[arg(long)]
+        check: bool,
+        #[command(flatten)]
+        connection: ConnectionArgs,
+    },
     /// Show the versions of the endpoints and their peers.
     ///
     /// The output also says whether an upgrade is complete.
@@ -162,7 +170,11 @@ impl ClusterVerb {
                 };
                 adopt(request, &connection).await
             }
-            Self::Status(connection) => {
+            Self::Status {
+                check: true,
+                connection,
+            } => top_verb::check(&connection).await,
+            Self::Status { connection, .. } => {
                 top_verb::top(&TopArgs {
                     once: true,
                     connection,

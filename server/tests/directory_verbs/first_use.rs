@@ -3,6 +3,7 @@
 use super::backup::with_bucket;
 use super::{Shell, api};
 use crate::support::Cluster;
+use crate::support::cli::until;
 
 #[test]
 fn config_print_warns_of_each_unreadable_file() {
@@ -63,4 +64,27 @@ async fn the_tables_of_groups_show_size_and_quota() {
         shell.says(line, 0, "┆ 50.");
     }
     assert_eq!(shell.group("orders")["quotaBytes"], "1048576");
+}
+
+#[tokio::test]
+async fn the_check_fails_while_a_group_takes_no_writes() {
+    let (mut cluster, dir) = (Cluster::start(2), tempfile::tempdir().unwrap());
+    let shell = Shell::at(dir.path(), &cluster.nodes[0]);
+    let ends_with = async |want: i32, words: &str| {
+        until("the check's result", || {
+            let (code, out, error) = shell.run("cluster status --check");
+            (code == Some(want) && error.contains(words), out + &error)
+        })
+        .await;
+    };
+    cluster.bootstrap(1).await;
+    shell.done("cluster init");
+    shell.done(&format!("kv put --group 1 a {}", "v".repeat(50 << 10)));
+    shell.done("group set 1 --quota 40KiB");
+    ends_with(1, "1 group cannot take writes").await;
+    shell.done("group set 1 --quota 1MiB");
+    ends_with(0, "").await;
+    cluster.nodes[1].kill();
+    ends_with(1, "1 group cannot take writes").await;
+    shell.done("cluster status");
 }

@@ -84,6 +84,7 @@ pub(super) fn overview(
     groups.retain(|(id, _)| directory.is_none() || !is_directory(*id));
     OverviewResponse {
         node_id,
+        full_groups: count_full(&groups, reports, full),
         role: String::new(),
         problems,
         groups: Some(pack(&groups)),
@@ -94,6 +95,20 @@ pub(super) fn overview(
         )),
         nodes,
     }
+}
+
+/// The groups with a leader that take no new data. Their states are newer than `at_quota`.
+fn count_full(
+    groups: &[(u32, Health)],
+    reports: &BTreeMap<u32, Report>,
+    at_quota: &BTreeMap<u32, String>,
+) -> u32 {
+    let without_room = reports.values().flat_map(|report| &report.without_room);
+    let full: BTreeSet<_> = without_room.chain(at_quota.keys()).collect();
+    let found = groups.iter().filter(|(id, health)| {
+        matches!(health, Health::Quota | Health::Damaged) && full.contains(id)
+    });
+    u32::try_from(found.count()).unwrap_or(u32::MAX)
 }
 
 /// Lists the conflicts, and shows their groups as damaged.
@@ -233,5 +248,17 @@ mod tests {
             (u32::MAX, NoLeader),
         ];
         assert_eq!(unpack(&merged).collect::<Vec<_>>(), want);
+    }
+
+    #[test]
+    fn a_group_is_full_at_its_quota_or_without_disk_space() {
+        let near = Health::Quota;
+        let groups = [(1, near), (2, near), (3, near), (4, Healthy), (5, NoLeader)];
+        let report = Report {
+            without_room: vec![1, 5],
+            ..Report::default()
+        };
+        let at_quota = [2, 4].map(|id| (id, String::new())).into();
+        assert_eq!(count_full(&groups, &[(1, report)].into(), &at_quota), 2);
     }
 }

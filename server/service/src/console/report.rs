@@ -109,9 +109,11 @@ impl Reporter {
             .iter()
             .map(|summary| (summary.group.0, health(summary)))
             .collect();
+        let mut without_room = Vec::new();
         for (group, bytes, is_corrupt) in host.machine().survey() {
-            let is_filling = is_near_quota(bytes, gate.backend().group_quota(group))
-                || gate.backend().quorum_lacks_room(group);
+            let lacks_room = gate.backend().quorum_lacks_room(group);
+            without_room.extend(lacks_room.then_some(group.0));
+            let is_filling = is_near_quota(bytes, gate.backend().group_quota(group)) || lacks_room;
             if (is_corrupt || is_filling)
                 && let Ok(at) = groups.binary_search_by_key(&group.0, |(id, _)| *id)
             {
@@ -181,6 +183,7 @@ impl Reporter {
             peers: self.operations.peer_statuses(self.node().transport.peers()),
             groups: Some(pack(&groups)),
             names,
+            without_room,
             activity: Some(self.activity()),
             ..Report::default()
         }

@@ -1,5 +1,6 @@
 //! `multiraft top`: the console's first screen in a terminal.
 
+mod check;
 mod directory;
 
 use std::io::{IsTerminal, Write, stdout};
@@ -16,6 +17,7 @@ use multiraft_server_client::Client;
 use multiraft_server_service::api::console::merge::{is_directory, unpack};
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
+pub(super) use self::check::check;
 use crate::cli::output::print_answer;
 use crate::cli::{ConnectionArgs, Failure, escape};
 use crate::stop::StopSignals;

@@ -1,0 +1,25 @@
+//! `cluster status --check`: one screen, and a failure while a group takes no writes.
+
+use multiraft_proto::console::Health;
+use multiraft_server_client::text::groups;
+use multiraft_server_service::api::console::merge::unpack;
+
+use super::{Seen, look, print_once};
+use crate::cli::{ConnectionArgs, Failure};
+
+pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
+    let seen = look(connection).await?;
+    // A closed pipe has exit code 0, and must not hide an outage.
+    let printed = print_once(&seen, connection);
+    let what = "cluster status";
+    outage(&seen).map_or(printed, |message| Err(Failure::Refused { what, message }))
+}
+
+fn outage(Seen { overview, survey }: &Seen) -> Option<String> {
+    let states = overview.groups.iter().flat_map(unpack);
+    let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);
+    match leaderless.count() + overview.full_groups as usize {
+        0 => (survey.as_ref()?.leader == 0).then(|| "the directory has no leader".to_owned()),
+        count => Some(format!("{} cannot take writes", groups(count))),
+    }
+}
