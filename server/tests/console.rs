@@ -4,6 +4,7 @@
 
 mod conflicts;
 mod directory;
+mod tenant;
 
 use std::io::{Read, Write};
 use std::process::Command;

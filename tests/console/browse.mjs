@@ -1,6 +1,6 @@
 // Drives Chromium through the console of the cluster that server/tests/console.rs has made, and takes the pictures.
 //
-// node browse.mjs faults|measure|planner|leaderless|quota PID-OF-NODE-1 ADDRESS…
+// node browse.mjs faults|measure|planner|leaderless|quota|tenant PID-OF-NODE-1 ADDRESS…
 
 import assert from 'node:assert/strict';
 import { execSync } from 'node:child_process';
@@ -153,6 +153,22 @@ async function findsFullTenant() {
   await sees('multiraft group set 1000000000 --quota');
 }
 
+async function showsRestoredTenant() {
+  await sees('1 to 8 of 9');
+  await row('Nodes', /^1/).locator('td:nth-child(5)', { hasText: /^9$/ }).waitFor(); // the replaced group is no tenant
+  await click('button', '50 rows');
+  await click('link', 'orders', card('Tenants'));
+  await row('Restore points', /Z\d to 41000000000/).waitFor();
+  await row('Restore points', /to 1000000004/).waitFor();
+  await sees(/^Backup lag: \d/);
+  await picture('restore-points');
+  await click('link', 'Browse keys');
+  for (const key of ['a\\u{202e}b', '\\xff\\x00', /^k{80}…k{77}end$/]) await click('button', key);
+  await sees(/^k{3000}end$/);
+  assert.ok(await page.getByRole('group', { name: 'Keys' }).evaluate(table => table.scrollWidth <= table.clientWidth));
+  await picture('odd-keys');
+}
+
 async function browsesKeys() {
   await find('shop');
   await sees('60', row('Watches', '/users/'));
@@ -205,6 +221,7 @@ async function keepsToRoles() {
   await click('link', 'Ask node 2');
   await page.getByLabel('Token').waitFor();
   assert.equal((await page.request.post(`http://${nodes[1]}/console/tenants`, { data: {} })).status(), 401);
+  assert.equal((await page.request.post(`http://${nodes[1]}/console/restore-points/1`, { data: {} })).status(), 401);
   await page.getByLabel('Token').fill('the-token-of-a-mere-reader');
   await click('button', 'Sign in');
   await sees('Node 1 is down');
@@ -297,7 +314,7 @@ async function measure() {
 try {
   await page.goto(`http://${nodes[0]}/`);
   const faults = [findsFaults, listsTenants, browsesKeys, acts, keepsToRoles];
-  for (const part of { faults, measure: [measure], planner: [findsStoppedPlanner], leaderless: [findsNoDirectory], quota: [findsFullTenant] }[task]) await part();
+  for (const part of { faults, measure: [measure], planner: [findsStoppedPlanner], leaderless: [findsNoDirectory], quota: [findsFullTenant], tenant: [showsRestoredTenant] }[task]) await part();
   assert.deepEqual(mistakes, []);
 } catch (error) {
   console.error(mistakes);

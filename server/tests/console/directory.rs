@@ -13,14 +13,14 @@ use crate::support::{Cluster, Process, overview, wait};
 /// The directory has voters in three zones before zone d joins, so the loss of that zone leaves it a leader.
 const ZONES: [&str; 6] = ["a", "b", "c", "a", "d", "d"];
 /// The first id that a directory gives.
-const ORDERS: u32 = 1_000_000_000;
+pub(super) const ORDERS: u32 = 1_000_000_000;
 
-fn run(node: &Process, line: &str) -> String {
+pub(super) fn run(node: &Process, line: &str) -> String {
     done(&[node], &line.split(' ').collect::<Vec<_>>())
 }
 
 /// Repeats a command that needs a record which is still on its way.
-async fn insist(node: &Process, line: &str) {
+pub(super) async fn insist(node: &Process, line: &str) {
     until(line, || {
         multiraft(&[node], &line.split(' ').collect::<Vec<_>>())
     })

@@ -4,6 +4,7 @@
 
 mod feed;
 mod heartbeat;
+mod points;
 mod records;
 
 use std::collections::BTreeMap;
@@ -81,6 +82,8 @@ pub(crate) struct Shipper {
     uploads: Arc<Semaphore>,
     large_transfers: Arc<Semaphore>,
     backlogs: Arc<Semaphore>,
+    /// The console lists one tenant at a time.
+    listings: Arc<Semaphore>,
     gaps: Counter,
     failures: Counter,
     logged: Mutex<Option<Instant>>,
@@ -135,6 +138,7 @@ impl Shipper {
             uploads: Arc::new(Semaphore::new(UPLOADS)),
             large_transfers: Arc::new(Semaphore::new(LARGE_TRANSFERS)),
             backlogs: Arc::new(Semaphore::new(BACKLOGS)),
+            listings: Arc::new(Semaphore::new(1)),
             gaps: Counter::default(),
             failures: Counter::default(),
             logged: Mutex::default(),

@@ -35,6 +35,7 @@ use multiraft_server_client::GroupRef;
 use multiraft_server_client::address::parse_host;
 use multiraft_transport::inquiry::INQUIRY_TIME;
 use prost::Message;
+use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -111,6 +112,21 @@ impl Console {
     /// The table of tenants, as JSON.
     pub async fn tenants(&self) -> Bytes {
         self.look().await.tenants.json.clone()
+    }
+
+    /// The restore points of a group's tenant, the newest first, as JSON for `page/backup.js`.
+    pub async fn restore_points(&self, group: u32) -> Result<Bytes, Status> {
+        let shipper = self.reporter.operations.shipper.as_ref();
+        let shipper =
+            shipper.ok_or_else(|| Status::failed_precondition("this node has no bucket"))?;
+        let points = shipper.restore_points(group).await?;
+        let rows = points.iter().rev().map(|(timeline, range)| {
+let [first, last] = [range.first, range.last].map(|end| {
+json!({"revision": end.revision.to_string(), "time": end.time.to_string()})
+});
+json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "last": last})
+});
+        Ok(rows.collect::<Value>().to_string().into())
     }
 
     /// A group's replicas and problems. Only an operator sees its watches and leases.

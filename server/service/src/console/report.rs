@@ -14,6 +14,7 @@ use multiraft_proto::console::{
     SlowRequest, Transfer,
 };
 use multiraft_server_client::event::describe;
+use multiraft_server_cluster::is_live;
 use tokio::sync::Mutex;
 use tonic::Status;
 
@@ -149,9 +150,7 @@ impl Reporter {
                 group_id: group.0,
                 member_id: member.get(),
             });
-        let is_enrolled = self.operations.agent.is_enrolled();
-        let tenants =
-            (summaries.iter()).filter(|summary| !(is_enrolled && is_directory(summary.group.0)));
+        let tenants = summaries.iter().filter(|it| self.is_tenant(it.group));
         let expiry = self.node().expiries().into_iter().flatten().min();
         let refused_files = self.node().refused_files().into_iter();
         let node = Node {
@@ -187,6 +186,15 @@ impl Reporter {
             activity: Some(self.activity()),
             ..Report::default()
         }
+    }
+
+    /// The overview counts neither the directory, nor a deleted or replaced group whose data is still kept.
+    fn is_tenant(&self, GroupId(id): GroupId) -> bool {
+        if is_directory(id) {
+            return !self.operations.agent.is_enrolled();
+        }
+        let catalog = self.node().gate.backend().catalog();
+        catalog.group(id).is_none_or(is_live)
     }
 
     async fn space(&self) -> Arc<LogSpace> {

@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{Path, Request, State};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use bytes::Bytes;
 use tonic::{Code, Status};
 
 use crate::access::audit_refusal;
@@ -24,14 +25,18 @@ use crate::methods::console_paths;
 
 /// The rows of the table of tenants. No gRPC method has them.
 const TENANTS: &str = "/console/tenants";
-const FILES: [(&str, &str); 13] = [
+/// The restore points of a tenant, by the id of one of its groups.
+const RESTORE_POINTS: &str = "/console/restore-points/{group}";
+const FILES: [(&str, &str); 15] = [
     ("index.html", include_str!("page/index.html")),
     ("style.css", include_str!("page/style.css")),
     ("actions.js", include_str!("page/actions.js")),
     ("api.js", include_str!("page/api.js")),
+    ("backup.js", include_str!("page/backup.js")),
     ("directory.js", include_str!("page/directory.js")),
     ("dom.js", include_str!("page/dom.js")),
     ("group.js", include_str!("page/group.js")),
+    ("key-text.js", include_str!("page/key-text.js")),
     ("keys.js", include_str!("page/keys.js")),
     ("main.js", include_str!("page/main.js")),
     ("map.js", include_str!("page/map.js")),
@@ -45,7 +50,10 @@ const POLICY: &str = "default-src 'self'; img-src data:; frame-ancestors 'none';
 /// The page, in front of these services.
 pub fn router(services: Router, console: Arc<Console>) -> Router {
     let node = console.node().clone();
-    let mut router = Router::new().route(TENANTS, post(tenants).with_state(console));
+    let mut router = Router::new()
+        .route(TENANTS, post(tenants))
+        .route(RESTORE_POINTS, post(restore_points))
+        .with_state(console);
     for (name, text) in FILES {
         let (path, kind) = match name {
             "index.html" => ("/".to_owned(), "text/html; charset=utf-8"),
@@ -118,12 +126,31 @@ fn admit(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
 }
 
 async fn tenants(State(console): State<Arc<Console>>, head: Parts) -> Response {
-    let admitted = admit(console.node(), TENANTS, &head);
+    rows(console.node(), &head, async { Ok(console.tenants().await) }).await
+}
+
+async fn restore_points(
+    State(console): State<Arc<Console>>,
+    Path(group): Path<u32>,
+    head: Parts,
+) -> Response {
+    rows(console.node(), &head, console.restore_points(group)).await
+}
+
+/// Serves JSON that only the page reads.
+async fn rows(
+    node: &NodeParts,
+    head: &Parts,
+    json: impl Future<Output = Result<Bytes, Status>>,
+) -> Response {
+    let admitted = admit(node, head.uri.path(), head);
     if let Err(status) = admitted.and_then(|()| check_node_port(&head.extensions)) {
         return refusal(&status);
     }
-    let json = console.tenants().await;
-    ([(header::CONTENT_TYPE, "application/json")], json).into_response()
+    match json.await {
+        Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
+        Err(status) => refusal(&status),
+    }
 }
 
 async fn call(

@@ -1,9 +1,11 @@
 // One group on all its nodes.
 
 import { backup, memberActions } from './actions.js';
-import { CONSOLE, call, fromBase64, toText } from './api.js';
+import { CONSOLE, call } from './api.js';
+import { BackupCard } from './backup.js';
 import { deletion, findRecord, recordCards, zoneOf } from './directory.js';
 import { card, fill, groupLink, h, isDirectory, number, remedies, size, soft, table, time } from './dom.js';
+import { keyText } from './key-text.js';
 import { nodeState } from './overview.js';
 import { slowList } from './slow.js';
 
@@ -25,8 +27,13 @@ export const groupTitle = ({ name, groupId }) => isDirectory(groupId) ? 'The dir
 
 export function groupView(main, name) {
   const element = main.appendChild(h('div.stack'));
+  const points = new BackupCard();
   return async cluster => {
     const record = cluster.survey && await findRecord(name);
+    if (record && !isDirectory(record.groupId) && cluster.nodes.some(node => node.backup)) {
+      if (!points.element.isConnected) element.after(points.element);
+      points.show(record.groupId, cluster.tenants);
+    }
     const deleted = deletion(record);
     if (deleted) return fill(element, h('h1', groupTitle(record)), deleted);
     const cards = record && recordCards(cluster.survey, record);
@@ -88,7 +95,7 @@ function leaders({ replicas }) {
 function watches({ replicas }) {
   const all = replicas.flatMap(({ nodeId, watches }) => watches.map(watch => ({ nodeId, ...watch }))).sort((a, b) => b.events - a.events);
   return table('Watches', ['Key', 'At node', 'Events'],
-    all.map(watch => [h('code', toText(fromBase64(watch.key)), watch.isRange && '…'), watch.nodeId, number(watch.events)]));
+    all.map(watch => [h('code', keyText(watch.key), watch.isRange && '…'), watch.nodeId, number(watch.events)]));
 }
 
 function leases({ replicas }) {

@@ -4,6 +4,7 @@ import { referral } from './actions.js';
 import { call, fromBase64, toBase64, toText } from './api.js';
 import { counted, field, fill, h, size, soft, submit, table, toggle } from './dom.js';
 import { findGroup, groupTitle } from './group.js';
+import { keyText, shortKeyText } from './key-text.js';
 
 const PAGE_KEYS = 50;
 const MOST_DUMPED = 16 << 10;
@@ -32,7 +33,7 @@ function browser(groupId) {
     const onclick = () => page([...fromBase64(kvs.at(-1).key), 0], rangeEnd, revision).catch(failed(list));
     fill(list, h('h2', `${more ? `${kvs.length} of ` : ''}${counted(count, 'key')} at revision ${revision}`),
       table('Keys', ['Key', 'Last revision', 'Version'], kvs.map(kv =>
-        [h('button.plain', { onclick: () => open(kv.key, revision) }, toText(fromBase64(kv.key))), kv.modRevision, kv.version])),
+        [h('button.plain.key', { onclick: () => open(kv.key, revision) }, shortKeyText(kv.key)), kv.modRevision, kv.version])),
       more && h('button', { onclick }, 'Next keys'));
   }
 
@@ -63,7 +64,7 @@ function showValue(element, kv, chosen) {
     }
   });
   const [shown, content] = forms.find(([name]) => name === chosen) ?? forms[0];
-  fill(element, h('h2', h('code', toText(fromBase64(kv.key)))),
+  fill(element, h('h2', h('code', keyText(kv.key))),
     h('div.row', forms.map(([name]) => toggle(name, name === shown, () => showValue(element, kv, name))),
       soft(`${size(bytes.length)}, created at revision ${kv.createRevision}`, kv.lease !== '0' && `, lease ${BigInt(kv.lease).toString(16)}`)),
     h('pre', { tabindex: 0 }, content));

@@ -1,7 +1,7 @@
 // The table of tenants. It searches and sorts all rows, and puts one page of them into the document.
 
 import { call } from './api.js';
-import { fill, groupName, h, names, number, size, soft, table } from './dom.js';
+import { fill, groupName, h, names, number, size, soft, table, toggle } from './dom.js';
 import { STATES } from './map.js';
 
 /**
@@ -11,7 +11,8 @@ import { STATES } from './map.js';
  * @typedef {{ title: string, key: (tenant: Tenant) => string | number, cell: (tenant: Tenant) => unknown, startsLow?: boolean }} Column
  */
 
-const PAGE_ROWS = 8;
+/** The choices for the rows of a page. */
+const PAGE_ROWS = [8, 50, 200];
 /** The rows are fetched again after this time for each of them. */
 const FRESH_MS_PER_ROW = 0.5;
 
@@ -46,7 +47,7 @@ const COLUMNS = [
   { title: 'Nodes', startsLow: true, key: ({ nodes }) => nodes.map(node => `${node}`.padStart(10)).join(), cell: ({ nodes }) => nodes.join(', ') },
 ];
 /** The age of the oldest write that is not in the bucket. A cluster without a bucket lacks this column. @type {Column} */
-const BACKUP = { title: 'Backup lag', key: ({ backupLag }) => backupLag ?? Infinity, cell: ({ backupLag }) => backupLag === null ? soft('unknown') : `${number(backupLag)} s` };
+export const BACKUP = { title: 'Backup lag', key: ({ backupLag }) => backupLag ?? Infinity, cell: ({ backupLag }) => backupLag === null ? soft('unknown') : `${number(backupLag)} s` };
 
 /** @type {Tenant[]} */
 let known = [];
@@ -73,6 +74,7 @@ export class TenantTable {
   column = location.hash === '#/load' ? RATE : COLUMNS[0];
   isRising = this.column !== RATE;
   page = 0;
+  pageRows = PAGE_ROWS.find(count => `${count}` === localStorage.getItem('rows')) ?? PAGE_ROWS[0];
 
   search = h('input', { type: 'search', 'aria-label': 'Search tenants', placeholder: 'Search by name or id', oninput: () => this.draw(0) });
   pager = h('div.row');
@@ -97,6 +99,13 @@ export class TenantTable {
     this.draw(0);
   }
 
+  /** @param {number} count */
+  resize(count) {
+    this.pageRows = count;
+    localStorage.setItem('rows', `${count}`);
+    this.draw(0);
+  }
+
   /** The tenants that match the search, in order. */
   matches() {
     const [text, sign] = [this.search.value.trim().toLowerCase(), this.isRising ? 1 : -1];
@@ -109,10 +118,11 @@ export class TenantTable {
   /** @param {number} page */
   draw(page) {
     const all = this.matches();
-    this.page = Math.max(0, Math.min(page, Math.ceil(all.length / PAGE_ROWS) - 1));
-    const first = this.page * PAGE_ROWS;
-    const shown = all.slice(first, first + PAGE_ROWS);
-    fill(this.pager, all.length > PAGE_ROWS && [
+    this.page = Math.max(0, Math.min(page, Math.ceil(all.length / this.pageRows) - 1));
+    const first = this.page * this.pageRows;
+    const shown = all.slice(first, first + this.pageRows);
+    fill(this.pager, all.length > PAGE_ROWS[0] && [
+      PAGE_ROWS.map(count => toggle(`${count} rows`, count === this.pageRows, () => this.resize(count))),
       soft(`${number(first + 1)} to ${number(first + shown.length)} of ${number(all.length)}`),
       h('button', { onclick: () => this.draw(this.page - 1) }, 'Previous'), h('button', { onclick: () => this.draw(this.page + 1) }, 'Next'),
     ]);

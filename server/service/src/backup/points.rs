@@ -1,0 +1,50 @@
+//! The points to which a tenant can be restored, by a listing of the bucket.
+
+use std::sync::Arc;
+
+use multiraft_server_backup::Error;
+use multiraft_server_backup::archive::Archive;
+use multiraft_server_backup::name::Timeline;
+use multiraft_server_backup::plan::{Range, lines, ranges};
+use multiraft_server_cluster::internal::tenant_of;
+use tonic::Status;
+
+use super::Shipper;
+
+impl Shipper {
+    /// The ranges of all groups that a group's tenant has had, the oldest first.
+    pub async fn restore_points(&self, group: u32) -> Result<Vec<(Timeline, Range)>, Status> {
+        let unknown = || Status::not_found(format!("the directory has no group {group}"));
+        let (directory, lineage) = self.lineage(group).ok_or_else(unknown)?;
+        let bucket = Arc::clone(&self.bucket);
+        let permit = Arc::clone(&self.listings).acquire_owned().await;
+        let listing = tokio::task::spawn_blocking(move || {
+            let _permit = permit; // the listing outlasts a viewer that has gone
+            list(&Archive { bucket, directory }, &lineage)
+        });
+        let listed = listing.await.unwrap_or(Err(Error::Closed));
+        listed.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// The ids of the directory and of the tenant's groups.
+    fn lineage(&self, group: u32) -> Option<(u64, Vec<u32>)> {
+        let catalog = self.node.gate.backend().catalog();
+        let directory = catalog.cluster()?.directory_id;
+        let tenant = tenant_of(catalog.group(group)?, directory);
+        let own = catalog
+            .groups()
+            .filter(|it| tenant_of(it, directory) == tenant);
+        Some((directory, own.map(|it| it.group_id).collect()))
+    }
+}
+
+fn list(archive: &Archive, groups: &[u32]) -> Result<Vec<(Timeline, Range)>, Error> {
+    let mut found = Vec::new();
+    for &group in groups {
+        for line in lines(&archive.pieces(group)?) {
+            let timeline = line[0].name.timeline;
+            found.extend(ranges(line).into_iter().map(|range| (timeline, range)));
+        }
+    }
+    Ok(found)
+}
