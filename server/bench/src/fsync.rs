@@ -1,6 +1,7 @@
 //! `multiraft bench fsync`: the append workload with a thread for each group, on the shared log and on a file for each group.
 
 mod files;
+mod other_load;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,6 +13,7 @@ use multiraft_logdb::Writes;
 use serde::Serialize;
 
 use self::files::Files;
+use self::other_load::CpuTimes;
 use crate::append::{self, Compaction, Plan};
 use crate::args::{MAX_WRITERS, seconds};
 use crate::groups::readable;
@@ -83,10 +85,13 @@ pub(crate) fn start(args: FsyncArgs) -> Running {
 fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     args.plot.as_deref().map_or(Ok(()), check_new)?;
     let counts: BTreeSet<u32> = args.groups.iter().copied().collect();
+    let (disk_load, mut cpu_load) = (other_load::on_disk(&args.dir, stop)?, None);
     let (bar, mut rows) = (progress_bar(counts.len()), Vec::new());
     for groups in counts {
         bar.set_message(format!("groups: {groups}"));
+        let before = CpuTimes::now();
         rows.push(measure(args, groups, stop, &bar)?);
+        cpu_load = cpu_load.or(CpuTimes::now().load_since(before));
         bar.inc(1);
     }
     bar.finish_and_clear();
@@ -96,6 +101,11 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     } else {
         print_line(&table(&rows, args.payload))
     };
+    for load in [cpu_load, disk_load].into_iter().flatten() {
+        eprintln!(
+            "warning: other processes {load}. That distorts the figures: repeat the run on an idle machine"
+        );
+    }
     if let Some(path) = &args.plot {
         write_page(path, &plot(&rows)?)?;
     }

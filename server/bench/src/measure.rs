@@ -50,7 +50,7 @@ impl Spent {
     }
 }
 
-fn cpu_s() -> f64 {
+pub(super) fn cpu_s() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     count_f64(time.tv_sec.unsigned_abs()) + count_f64(time.tv_nsec.unsigned_abs()) * 1e-9
 }

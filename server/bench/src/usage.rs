@@ -8,7 +8,7 @@ use crate::measure::{count_f64, number_behind};
 use crate::{BenchError, Figure};
 
 /// Linux reports CPU time in hundredths of a second.
-const TICKS_PER_SECOND: f64 = 100.0;
+pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Sums over processes.
 #[derive(Debug, Clone, Copy, Default)]

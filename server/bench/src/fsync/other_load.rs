@@ -1,0 +1,96 @@
+//! The load of other processes, which distorts the comparison.
+//!
+//! The disk is sampled before the run. During the run, the journal's writes for this process would look like other load.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::measure::{MIB, Spent, count_f64, cpu_s};
+use crate::usage::TICKS_PER_SECOND;
+use crate::{BenchError, Stop};
+
+const DISK_SAMPLE: Duration = Duration::from_millis(500);
+/// An idle machine stays below these limits. The share includes the kernel's threads that work for the benchmark.
+const IDLE_CPU_SHARE: f64 = 0.25;
+const IDLE_MIB_PER_S: f64 = 4.0;
+const IDLE_FLUSHES_PER_S: f64 = 20.0;
+
+/// Seconds of all cores so far.
+#[derive(Clone, Copy)]
+pub(super) struct CpuTimes {
+    others: f64,
+    all: f64,
+}
+
+impl CpuTimes {
+    pub fn now() -> Self {
+        let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        Self::parse(&stat, cpu_s())
+    }
+
+    fn parse(stat: &str, own_s: f64) -> Self {
+        let mut fields = stat.split_whitespace().skip(1);
+        let [user, nice, system, idle, iowait, irq, softirq, steal] = std::array::from_fn(|_| {
+            let ticks = fields.next().and_then(|field| field.parse().ok());
+            count_f64(ticks.unwrap_or(0)) / TICKS_PER_SECOND
+        });
+        let busy = user + nice + system;
+        Self {
+            others: busy - own_s,
+            all: busy + idle + iowait + irq + softirq + steal,
+        }
+    }
+
+    /// Describes the load since `before`, unless the machine was otherwise idle.
+    pub fn load_since(self, before: Self) -> Option<String> {
+        let share = (self.others - before.others) / (self.all - before.all);
+        (share > IDLE_CPU_SHARE).then(|| format!("used {:.0} % of the CPU", share * 100.0))
+    }
+}
+
+/// Describes the load on the disk of `dir`, unless it is idle.
+pub(super) fn on_disk(dir: &Path, stop: &Stop) -> Result<Option<String>, BenchError> {
+    let (began, before) = (Instant::now(), Spent::now(dir, 0));
+    stop.sleep_until(began + DISK_SAMPLE, || Ok(()))?;
+    Ok(disk_load(
+        &Spent::now(dir, 0).since(&before),
+        began.elapsed(),
+    ))
+}
+
+fn disk_load(spent: &Spent, time: Duration) -> Option<String> {
+    let rate = |count| count_f64(count) / time.as_secs_f64();
+    let (mib, flushes) = (rate(spent.device_bytes) / MIB, rate(spent.device_flushes));
+    (mib > IDLE_MIB_PER_S || flushes > IDLE_FLUSHES_PER_S)
+        .then(|| format!("wrote {mib:.1} MiB/s to the disk, with {flushes:.0} flushes/s"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_time_of_other_processes_is_load() {
+        let before = CpuTimes::parse("cpu  100 0 100 100 0 0 0 0 0 0", 1.0);
+        let load =
+            |own_s| CpuTimes::parse("cpu  200 100 200 150 50 0 0 0 0 0", own_s).load_since(before);
+        assert_eq!(load(2.0).as_deref(), Some("used 50 % of the CPU"));
+        assert_eq!(load(3.5), None);
+        let unknown = |own_s| CpuTimes::parse("", own_s);
+        assert_eq!(unknown(2.0).load_since(unknown(1.0)), None);
+    }
+
+    #[test]
+    fn many_bytes_or_flushes_are_load() {
+        for (device_bytes, device_flushes, want) in
+            [(1 << 20, 2, false), (9 << 20, 0, true), (4096, 99, true)]
+        {
+            let spent = Spent {
+                device_bytes,
+                device_flushes,
+                ..Spent::default()
+            };
+            assert_eq!(disk_load(&spent, Duration::from_secs(1)).is_some(), want);
+        }
+    }
+}
