@@ -50,6 +50,7 @@ async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
         );
     }
     assert_eq!(report["wrong_events"], 0);
+    assert!(report["entries_per_fsync"].as_f64() > Some(0.0), "{report}");
     assert!(report["servers"]["pss_mib"].as_u64() > Some(0));
 
     let search = bench(&[node], "--keys 20 --writes 50 --find-capacity 600000");

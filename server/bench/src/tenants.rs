@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use args::Isolation;
 pub use args::TenantsArgs;
+use batching::LogCounters;
 use capacity::Search;
 use groups::Scratch;
 use indicatif::ProgressBar;
@@ -25,6 +26,7 @@ use crate::usage::Usage;
 use crate::{BenchError, CommandError, Form, command_error, print};
 
 mod args;
+mod batching;
 mod capacity;
 mod groups;
 mod report;
@@ -123,6 +125,7 @@ async fn measure(
     }
     bar.finish_and_clear();
 
+    let logs = LogCounters::read(options).await;
     let begin = Instant::now();
     let from = begin + Duration::from_secs(args.warmup);
     let end = from + Duration::from_secs(args.seconds);
@@ -150,7 +153,8 @@ async fn measure(
     }
     bar.finish_and_clear();
     let servers = (!args.pids.is_empty()).then(|| after.since(before, count_f64(args.seconds)));
-    Ok(tally.report(count, args.seconds, missing(), servers))
+    let batching = LogCounters::read(options).await.entries_per_fsync(&logs);
+    Ok(tally.report(count, args.seconds, missing(), servers, batching))
 }
 
 fn progress(message: &'static str, length: u64) -> ProgressBar {

@@ -358,6 +358,9 @@ fn old_fields(mut status: StatusResponse) -> StatusResponse {
         group.port_address.clear();
         group.port_failure.clear();
     }
+    if let Some(log) = &mut status.log {
+        (log.durable_entries, log.fsyncs) = (None, None);
+    }
     for peer in &mut status.peers {
         peer.api_address.clear();
     }

@@ -335,6 +335,7 @@ mod tests {
             pinned_bytes: 3 << 10,
             free_bytes: 2 << 30,
             has_room: false,
+            ..LogStatus::default()
         };
         StatusResponse {
             node_id,

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::measure::{count_f64, new_histogram};
 use crate::page::{self, Axis, Curve};
 use crate::usage::Servers;
-use crate::{BenchError, Latency, plot};
+use crate::{BenchError, Figure, Latency, plot};
 
 const AXIS: &str = "N, where 1 call in N is slower";
 
@@ -68,6 +68,7 @@ impl Tally {
         seconds: u64,
         missing: u64,
         servers: Option<Servers>,
+        entries_per_fsync: Option<Figure>,
     ) -> Report {
         let mut problems = self.problems.lock().clone();
         problems.wrong_events += missing;
@@ -81,6 +82,7 @@ impl Tally {
             calls: figures.collect(),
             problems,
             servers,
+            entries_per_fsync,
         }
     }
 }
@@ -119,6 +121,7 @@ pub(super) struct Report {
     #[serde(flatten)]
     problems: Problems,
     servers: Option<Servers>,
+    entries_per_fsync: Option<Figure>,
 }
 
 impl Report {
@@ -162,6 +165,9 @@ impl Report {
                 "Servers: {:.2} cores, {:.1} MiB/s written, {} MiB of memory (PSS).",
                 servers.cores.0, servers.written_mib_per_s.0, servers.pss_mib
             ));
+        }
+        if let Some(Figure(entries)) = self.entries_per_fsync {
+            lines.push(format!("Log: {entries:.1} entries per fsync."));
         }
         lines.join("\n")
     }

@@ -17,6 +17,8 @@ use crate::console::Console;
 
 /// Helpers for the readers of an overview.
 pub mod merge {
+    #[doc(hidden)]
+    pub use crate::console::merge::durable_entries;
     pub use crate::console::merge::{is_directory, unpack};
 }
 

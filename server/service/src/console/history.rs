@@ -25,6 +25,7 @@ impl History {
                 cpu_time(),
                 node.host.metrics().committed.get(),
                 node.log.metrics().syncs.get(),
+                node.log.durable_entries().get(),
             )
         };
         loop {
@@ -43,6 +44,7 @@ impl History {
                 (&mut series.p99, millis(0.99)),
                 (&mut series.entries, rate(now.2 - before.2)),
                 (&mut series.syncs, rate(now.3 - before.3)),
+                (&mut series.durable_entries, rate(now.4 - before.4)),
             ] {
                 values.truncate(SAMPLES - 1);
                 values.insert(0, value);

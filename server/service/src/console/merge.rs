@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_proto::console::{
-    Activity, GroupLoad, GroupMap, Health, Node, OverviewResponse, Report,
+    Activity, GroupLoad, GroupMap, Health, Node, OverviewResponse, Report, Series,
 };
 
 pub use multiraft_server_cluster::is_directory;
@@ -43,6 +43,16 @@ pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     ids.zip(map.states.bytes().map(|digit| {
         Health::try_from(i32::from(digit.wrapping_sub(b'0'))).unwrap_or(Health::Degraded)
     }))
+}
+
+/// The rates of entries that became durable. An older node counts only committed entries, which come close.
+#[doc(hidden)]
+pub fn durable_entries(series: &Series) -> &[f32] {
+    if series.durable_entries.is_empty() {
+        &series.entries
+    } else {
+        &series.durable_entries
+    }
 }
 
 /// `full` has the names of the groups that have reached their quota.
@@ -169,6 +179,11 @@ fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
             ] {
                 combine(sum, own, std::ops::Add::add);
             }
+            combine(
+                &mut sum.durable_entries,
+                durable_entries(own),
+                std::ops::Add::add,
+            );
             combine(&mut sum.p50, &own.p50, f32::max);
             combine(&mut sum.p99, &own.p99, f32::max);
         }
@@ -260,5 +275,19 @@ mod tests {
         };
         let at_quota = [2, 4].map(|id| (id, String::new())).into();
         assert_eq!(count_full(&groups, &[(1, report)].into(), &at_quota), 2);
+    }
+
+    #[test]
+    fn an_older_node_counts_with_its_committed_entries() {
+        let nodes = [vec![8.0], vec![]].map(|durable_entries| Activity {
+            series: Some(Series {
+                entries: vec![5.0],
+                durable_entries,
+                ..Series::default()
+            }),
+            ..Activity::default()
+        });
+        let sum = activity(nodes.iter()).series.unwrap_or_default();
+        assert_eq!((sum.entries, sum.durable_entries), (vec![10.0], vec![13.0]));
     }
 }

@@ -117,6 +117,8 @@ impl Operations {
             pinned_bytes,
             free_bytes: space.free_bytes,
             has_room: self.node.log.has_room(),
+            durable_entries: Some(self.node.log.durable_entries().get()),
+            fsyncs: Some(self.node.log.metrics().syncs.get()),
         }
     }
 

@@ -14,7 +14,7 @@ use multiraft_proto::console::{
     Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
 use multiraft_server_client::Client;
-use multiraft_server_service::api::console::merge::{is_directory, unpack};
+use multiraft_server_service::api::console::merge::{durable_entries, is_directory, unpack};
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
 pub(super) use self::check::check;
@@ -308,8 +308,7 @@ fn map(groups: &[Health], width: usize) -> Vec<String> {
 
 fn activity(activity: &Activity, width: usize) -> Vec<String> {
     let series = activity.series.clone().unwrap_or_default();
-    let batching = series
-        .entries
+    let batching = durable_entries(&series)
         .iter()
         .zip(&series.syncs)
         .map(|(entries, syncs)| if *syncs > 0.0 { entries / syncs } else { 0.0 })
@@ -319,7 +318,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         ("gets/s", series.gets),
         ("p50 ms", series.p50),
         ("p99 ms", series.p99),
-        ("appends/fsync", batching),
+        ("entries/fsync", batching),
     ];
     let mut lines = Vec::from(rows.map(|(name, values)| {
         let shown = &values[..values.len().min(width - 26)];

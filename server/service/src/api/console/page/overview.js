@@ -48,11 +48,11 @@ function problem(found) {
 
 export function charts(series) {
   if (!series) return [];
-  const batching = series.entries.map((entries, at) => series.syncs[at] ? entries / series.syncs[at] : 0);
+  const batching = series.durableEntries.map((entries, at) => series.syncs[at] ? entries / series.syncs[at] : 0);
   return [
     chart('Puts a second', series.puts), chart('Gets a second', series.gets),
     chart('p50 in ms, slowest node', series.p50), chart('p99 in ms, slowest node', series.p99),
-    chart('Appends for each fsync', batching, `saves ${number(Math.max(0, series.entries[0] - series.syncs[0] || 0))} fsyncs/s`),
+    chart('Entries per fsync', batching, `saves ${number(Math.max(0, series.durableEntries[0] - series.syncs[0] || 0))} fsyncs/s`),
   ];
 }
 

@@ -1,0 +1,53 @@
+//! The entries that share an fsync in the nodes' logs.
+//!
+//! A status holds up a node's log, so the counters are read before the warm-up and after the last call.
+
+use std::collections::BTreeMap;
+
+use multiraft_server_client::Options;
+use multiraft_server_client::cluster::all_statuses;
+
+use super::WHAT;
+use crate::Figure;
+use crate::measure::count_f64;
+
+/// The durable entries and the fsyncs of each node that reports them.
+pub(super) struct LogCounters(BTreeMap<u32, (u64, u64)>);
+
+impl LogCounters {
+    /// The result is empty for etcd, for older nodes, and for a client that may not read a status.
+    pub async fn read(options: &Options) -> Self {
+        let (nodes, _) = all_statuses(WHAT, &options.quiet())
+            .await
+            .unwrap_or_default();
+        let counters = nodes
+            .into_iter()
+            .filter_map(|(id, node)| Some((id, (node.log?.durable_entries?, node.log?.fsyncs?))));
+        Self(counters.collect())
+    }
+
+    /// A node whose counters have fallen has restarted, and is left out.
+    pub fn entries_per_fsync(&self, before: &Self) -> Option<Figure> {
+        let growth = self.0.iter().filter_map(|(id, now)| {
+            let then = before.0.get(id)?;
+            now.0.checked_sub(then.0).zip(now.1.checked_sub(then.1))
+        });
+        let (entries, fsyncs) = growth.fold((0.0, 0.0), |sum, own| {
+            (sum.0 + count_f64(own.0), sum.1 + count_f64(own.1))
+        });
+        (fsyncs > 0.0).then_some(Figure(entries / fsyncs))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nodes_that_ran_throughout_count() {
+        let before = LogCounters([(1, (10, 10)), (2, (0, 0)), (3, (90, 90))].into());
+        let after = LogCounters([(1, (40, 15)), (2, (10, 5)), (3, (5, 5)), (4, (7, 7))].into());
+        assert_eq!(after.entries_per_fsync(&before), Some(Figure(4.0)));
+        assert_eq!(after.entries_per_fsync(&LogCounters([].into())), None);
+    }
+}
