@@ -9,6 +9,7 @@ use multiraft_engine::types::{GroupId, Index};
 use multiraft_logdb::{Report, StoppedLog, VerifyReport, inspect, verify};
 use serde::Serialize;
 
+use crate::cli::table::fitted;
 use crate::cli::{Failure, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, escape, print_line};
 use crate::log_files::{log_dir, place, print_json};
 use crate::log_repair;
@@ -202,5 +203,7 @@ fn tables(report: &Report) -> String {
                 .chain([oldest, runs.join(", ")]),
         );
     }
+    let segments = fitted(segments, &["BATCHES", "USED"]);
+    let groups = fitted(groups, &["OLDEST SEGMENT", "VOTE", "LIVE"]);
     format!("{segments}\n\n{groups}")
 }

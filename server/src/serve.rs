@@ -30,7 +30,8 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
     };
     let node = started.map_err(|error| Failure::node("serve", error))?;
     notify(NotifyState::Ready);
-    let next = if is_blank && settings.tuning.join.is_empty() {
+    let joins = !settings.tuning.join.is_empty() || settings.tuning.join_any.is_some();
+    let next = if is_blank && !joins {
         greeting::FOUND
     } else {
         greeting::INSPECT
