@@ -26,7 +26,7 @@ async fn a_browser_shows_restore_points_and_odd_keys() {
     let long = "k".repeat(3000) + "end";
     for key in ["a\u{202e}b".as_bytes(), b"\xff\0", long.as_bytes()] {
         let put = PutRequest {
-            key: key.into(),
+            key: key.to_vec().into(),
             ..PutRequest::default()
         };
         client.put(to_group(ORDERS, put)).await.unwrap();

@@ -126,7 +126,8 @@ fn admit(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
 }
 
 async fn tenants(State(console): State<Arc<Console>>, head: Parts) -> Response {
-    rows(console.node(), &head, async { Ok(console.tenants().await) }).await
+    let json = Box::pin(async { Ok(console.tenants().await) });
+    rows(console.node(), &head, json).await
 }
 
 async fn restore_points(
