@@ -11,6 +11,7 @@ mod backup;
 mod certs_args;
 mod client_args;
 pub(crate) mod cluster;
+mod config_verb;
 mod consent;
 mod dev_args;
 mod documentation;
@@ -28,6 +29,7 @@ mod record_text;
 mod status_table;
 mod status_verbs;
 mod store;
+pub(crate) mod table;
 pub(crate) mod tree;
 
 pub(crate) use certs_args::{CertsVerb, HolderArgs};
