@@ -62,6 +62,7 @@ impl<P, R> Shard<P, R> {
             && let Some(group) = turn.cached.take_over_budget()
         {
             if let Some(replica) = groups.get_mut(&group) {
+                replica.learn_durable(turn);
                 let before = replica.kept.bytes;
                 let after = replica.raft.evict_entries();
                 replica.kept.is_listed = false;

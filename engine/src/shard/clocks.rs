@@ -152,7 +152,7 @@ impl<P, R> Replica<P, R> {
         self.clock.timer = 0;
         if self.clock.rests_until > turn.ticks {
             self.set_timer(turn);
-        } else {
+        } else if !self.clock.is_awake {
             self.wake(turn, false);
         }
     }

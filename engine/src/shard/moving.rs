@@ -132,6 +132,7 @@ impl<P, R> Replica<P, R> {
         let unserved = self.unserved.iter_mut();
         unserved.for_each(|(_, (at, _))| anew(at));
         anew(self.snapshots.pause_end());
+        anew(&mut self.paced_from);
         self.clock = Clock::adopted();
         self.is_dirty = false; // it was on the list of the other shard
         self.work = Work::default();

@@ -5,7 +5,8 @@
 //! proposals back as long as a quarter of an append's bytes is not applied.
 //!
 //! - Held proposals keep their order. The core takes them as it would take a delayed message, so no safety rule is involved.
-//! - Pacing refuses nothing. A proposal waits half an election timeout at most, so a slow disk or link causes no timeout by it.
+//! - Pacing refuses nothing. It pauses for a group that it cannot serve: one whose proposal has waited half an election timeout, or that
+//!   has sent less than one full append per tick in that time. On a long link or a slow disk, the bound would only add latency.
 //! - Held bytes count as uncommitted, for the group's limit and the node's.
 
 use std::collections::VecDeque;
@@ -14,8 +15,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use super::replica::Replica;
 use super::turn::Turn;
+use crate::raft::Limits;
 use crate::raft::effects::Input;
 use crate::traits::GroupWrite;
+
+/// A pause of pacing lasts so many election timeouts.
+const PAUSE_ELECTIONS: u64 = 10;
 
 /// The groups that write to a node's log, across its shards.
 #[derive(Debug, Default)]
@@ -60,13 +65,25 @@ pub(super) struct Held {
     /// With their bytes, and the value of `ticks` at their arrival.
     inputs: VecDeque<(Input, usize, u64)>,
     pub bytes: usize,
+    released_bytes: u64,
     /// The replica's own count, because it may move to another shard.
     pub ticks: u64,
 }
 
+impl Held {
+    fn is_too_slow(&self, limits: &Limits) -> bool {
+        let most_ticks = u64::from(limits.election_ticks / 2);
+        let least_bytes = self.ticks.saturating_mul(limits.append_bytes as u64);
+        self.inputs
+            .front()
+            .is_some_and(|(_, _, since)| self.ticks - since >= most_ticks)
+            || (self.ticks >= most_ticks && self.released_bytes < least_bytes)
+    }
+}
+
 impl<P, R> Replica<P, R> {
     fn is_ahead(&self, turn: &Turn<P, R>) -> bool {
-        turn.ticks < turn.sharing.until
+        (self.paced_from..turn.sharing.until).contains(&turn.ticks)
             && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
     }
 
@@ -85,16 +102,20 @@ impl<P, R> Replica<P, R> {
         let Some(mut held) = self.held.take() else {
             return;
         };
+        let limits = &turn.limits;
+        if held.is_too_slow(limits)
+            || self.raft.uncommitted_bytes() + held.bytes > limits.uncommitted_bytes
+        {
+            self.paced_from = turn.ticks + PAUSE_ELECTIONS * u64::from(limits.election_ticks);
+        }
         while let Some((input, bytes, since)) = held.inputs.pop_front() {
-            let is_overdue = held.ticks - since >= u64::from(turn.limits.election_ticks / 2);
-            let is_over_limit =
-                self.raft.uncommitted_bytes() + held.bytes > turn.limits.uncommitted_bytes;
-            if self.is_ahead(turn) && !is_overdue && !is_over_limit {
+            if self.is_ahead(turn) {
                 held.inputs.push_front((input, bytes, since));
                 self.held = Some(held);
                 return;
             }
             held.bytes -= bytes;
+            held.released_bytes += bytes as u64;
             self.tell(turn, input);
         }
     }

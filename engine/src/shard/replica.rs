@@ -31,6 +31,8 @@ pub(super) struct Replica<P, R> {
     /// Proposals that the core or another node has, by rising number.
     pub(super) proposals: SmallQueue<Proposal<P>>,
     pub(super) held: Option<Box<Held>>,
+    /// The tick in which a pause of [`super::pacing`] ends.
+    pub(super) paced_from: u64,
     pub(super) unlisted: Option<UnlistedWrite>,
     /// Reads that have no index yet.
     pub(super) question: Option<Question<R>>,
@@ -71,6 +73,7 @@ impl<P, R> Replica<P, R> {
             raft,
             proposals: SmallQueue::default(),
             held: None,
+            paced_from: 0,
             unlisted: None,
             question: None,
             unserved: Vec::new(),

@@ -80,6 +80,33 @@ fn a_slow_quorum_holds_proposals_back_for_half_an_election_timeout() {
 }
 
 #[test]
+fn pacing_pauses_on_a_link_whose_round_trip_takes_a_tick() {
+    let mut nodes = pair();
+    write(&mut nodes, QUIET);
+    let large = || ShardInput::Propose(BUSY, Bytes::from(vec![1; LARGE]), 0);
+    let [leader, follower] = &mut nodes;
+    // A closed loop of three, in which no proposal waits for more than two ticks.
+    let mut done = 3;
+    for want in [1, 1, 1, 1, 3, 3, 3] {
+        leader
+            .inbox
+            .extend(std::iter::repeat_with(large).take(done));
+        leader.inbox.push(ShardInput::Tick);
+        leader.settle();
+        done = ahead(leader);
+        assert_eq!(done, want);
+        leader.deliver_to(follower);
+        follower.settle();
+        follower.deliver_to(leader);
+    }
+    talk(&mut nodes);
+    pass(&mut nodes, 100);
+    write(&mut nodes, QUIET);
+    flood(&mut nodes[0]);
+    assert_eq!(ahead(&nodes[0]), 1, "the pause is over");
+}
+
+#[test]
 fn a_proposal_among_many_groups_takes_few_visits_and_allocations() {
     const LED: u32 = 200;
     let mut nodes = resting_pair(2 * LED);
@@ -98,7 +125,7 @@ fn a_proposal_among_many_groups_takes_few_visits_and_allocations() {
     round();
     let [visits, allocations] = round();
     assert!(
-        visits <= 6 && allocations <= 7,
+        visits <= 5 && allocations <= 9,
         "{visits} visits, {allocations} allocations"
     );
 }
