@@ -147,7 +147,7 @@ async fn a_put_and_a_get_take_few_allocations() {
         .min()
         .unwrap();
     println!("a put takes {put} allocations, and a get {get}");
-    assert!(put <= 100 && get <= 50);
+    assert!(put <= 95 && get <= 50);
     for node in nodes {
         node.shut_down().await.unwrap();
     }

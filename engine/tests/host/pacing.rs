@@ -87,7 +87,7 @@ fn pacing_pauses_on_a_link_whose_round_trip_takes_a_tick() {
     let [leader, follower] = &mut nodes;
     // A closed loop of three, in which no proposal waits for more than two ticks.
     let mut done = 3;
-    for want in [1, 1, 1, 1, 3, 3, 3] {
+    for want in [1, 1, 1, 1, 1, 3, 3, 3] {
         leader
             .inbox
             .extend(std::iter::repeat_with(large).take(done));
