@@ -151,12 +151,12 @@ impl FsDisk {
         Self { writes, ..self }
     }
 
-    /// Makes a synced file. `fill` gets it with the information whether its space could be reserved.
+    /// Makes a synced file. `prepare` gets it with the information whether its space could be reserved.
     fn create_with(
         &self,
         name: &str,
         bytes: u64,
-        fill: impl FnOnce(&File, bool) -> io::Result<()>,
+        prepare: impl FnOnce(&File, bool) -> io::Result<()>,
     ) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.dir.join(name);
         let mut options = OpenOptions::new();
@@ -166,8 +166,8 @@ impl FsDisk {
         // A full disk shows here, before anything is written, and the extents are contiguous.
         let made = match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)
         {
-            Ok(()) => fill(&file, true),
-            Err(Errno::OPNOTSUPP) => fill(&file, false),
+            Ok(()) => prepare(&file, true),
+            Err(Errno::OPNOTSUPP) => prepare(&file, false),
             Err(errno) => Err(errno.into()),
         };
         if let Err(error) = made.and_then(|()| file.sync_all()) {
