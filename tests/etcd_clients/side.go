@@ -250,7 +250,7 @@ func text(answer message) string {
 	}
 	switch answer := answer.(type) {
 	case *pb.LeaseTimeToLiveResponse:
-		if answer.TTL > 0 && answer.TTL <= answer.GrantedTTL {
+		if answer.TTL >= 0 && answer.TTL <= answer.GrantedTTL { // 0 is the last second
 			answer.TTL = answer.GrantedTTL // some of it has passed
 		}
 		sort.Slice(answer.Keys, func(i, j int) bool { return string(answer.Keys[i]) < string(answer.Keys[j]) })
