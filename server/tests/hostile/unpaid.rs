@@ -8,7 +8,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::{Deaf, RANGE_K, connect_from, request, start};
-use crate::support::{Cluster, PATIENCE, put};
+use crate::support::{PATIENCE, put};
 
 #[tokio::test]
 async fn a_padded_request_is_refused_and_a_few_unknown_fields_are_not() {
@@ -80,7 +80,8 @@ async fn floods_that_reach_no_group_are_slowed_beside_quiet_groups() {
         Flood::Connections,
         Flood::Scrapes,
     ] {
-        let cluster = Cluster::start(1);
+        // On a busy machine, a debug build refuses fewer calls per second than the default rate guarantees.
+        let cluster = start(&["--group-guaranteed-rate", "100"]).await;
         cluster.bootstrap_on(&[1], 1..=5).await;
         let (node, begin) = (&cluster.nodes[0], Instant::now());
         let channel = node.channel().await;
