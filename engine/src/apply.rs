@@ -11,6 +11,7 @@ use rustc_hash::FxHashMap;
 use crate::block::Entry;
 use crate::error::ProposeError;
 use crate::mailbox::IDLE_ITEMS;
+use crate::prefetch;
 use crate::raft::effects::Snapshot;
 use crate::shard::ApplyTask;
 use crate::small_queue::SmallQueue;
@@ -134,7 +135,12 @@ impl<M: StateMachine, P> Applier<M, P> {
         let mut entries = std::mem::take(&mut self.left);
         entries.reserve(tasks.len().next_power_of_two());
         let mut round = Applied::default();
-        for task in tasks {
+        let mut tasks = tasks.into_iter();
+        while let Some(task) = tasks.next() {
+            prefetch::blocks(|distance| match tasks.as_slice().get(distance)? {
+                ApplyTask::Apply(_, blocks) => Some(blocks),
+                _ => None,
+            });
             match task {
                 ApplyTask::Await(group, index, term, waiter) => {
                     if self.halted.contains(&group) {

@@ -269,15 +269,20 @@ impl Index {
         self.groups.get(&group).map(Box::as_ref)
     }
 
-    /// Loads the groups of the writes that follow soon, and then their newest spans.
-    pub(crate) fn prefetch(&self, next: &[GroupWrite]) {
-        let at = |distance: usize| next.get(distance).and_then(|write| self.group(write.group));
-        if let Some(group) = at(6) {
-            prefetch::value(group);
+    /// Loads what the writes behind the `nth` need: their groups, their newest spans and their blocks.
+    pub(crate) fn prefetch(&self, writes: &[GroupWrite], nth: usize) {
+        /// The misses of this many look-ups in a row overlap.
+        const LOCATED: usize = 8;
+        let at = |distance: usize| self.group(writes.get(nth + distance)?.group);
+        if nth.is_multiple_of(LOCATED) {
+            (LOCATED..2 * LOCATED)
+                .filter_map(at)
+                .for_each(prefetch::value);
         }
         if let Some(span) = at(3).and_then(|group| group.spans.back()) {
             prefetch::value(span);
         }
+        prefetch::blocks(|distance| Some(&writes.get(nth + distance)?.blocks));
     }
 
     pub(crate) fn groups_from(&self, first: GroupId) -> impl Iterator<Item = (GroupId, &Group)> {

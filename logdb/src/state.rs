@@ -133,7 +133,7 @@ impl State {
     fn append_writes(&mut self, writes: &[GroupWrite], packed: Vec<Packed>, batch_bytes: u64) {
         let mut packed = packed.into_iter();
         for (nth, write) in writes.iter().enumerate() {
-            self.index.prefetch(&writes[nth..]);
+            self.index.prefetch(writes, nth);
             let bytes = match packed.as_slice().get(..write.blocks.len()) {
                 Some(packed) => packed.iter().map(|p| p.bytes.len()).sum::<usize>(),
                 None => write.blocks.iter().map(|b| b.bytes().len()).sum(),

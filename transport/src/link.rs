@@ -16,6 +16,7 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, Weak};
 
 use multiraft_engine::budget::Budget;
+use multiraft_engine::prefetch;
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::traits::{
     ConnectionKind, ConnectionState, PeerAddress, TransportObserver, Unsent,
@@ -404,7 +405,7 @@ impl Link {
     /// With `may_defer`, the load is light, and the caller writes a small frame itself.
     pub(crate) fn push_deferring(
         &self,
-        envelopes: std::vec::Drain<'_, Envelope>,
+        mut envelopes: std::vec::Drain<'_, Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
         let (config, mut direct) = (&self.common.config, None);
@@ -419,7 +420,8 @@ impl Link {
             });
         if let Some(up) = &mut state.connection {
             let had_timer = up.deferral.deadline().is_some();
-            for envelope in envelopes {
+            while let Some(envelope) = envelopes.next() {
+                prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
                 let is_known = codec::is_known(&envelope.message, up.peer.minor);
                 let told = Unsent::of(&envelope);
                 let push = || {

@@ -17,6 +17,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use multiraft_engine::prefetch;
 use multiraft_engine::raft::message::Message;
 use multiraft_engine::types::GroupId;
 
@@ -133,6 +134,7 @@ impl Waiting {
 
     fn pop(&mut self) -> Option<(Item, usize)> {
         let item = self.items.pop_front()?;
+        prefetch::messages(|distance| Some(&self.items.get(distance)?.message));
         let bytes = weight(&item.message);
         self.bytes -= bytes;
         self.taken += 1;

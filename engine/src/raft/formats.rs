@@ -119,17 +119,16 @@ impl Membership {
 impl Group {
     /// Whether the group has to be told which form of commands this node knows.
     pub(super) fn has_news_of_format(&self) -> bool {
+        if self.membership.formats.of(self.node) == self.format {
+            return false;
+        }
         let applies = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
         // Only one change is logged at a time, and the record of incarnations is the more urgent one.
         let is_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // One that cannot apply would not see that it is logged, and ask for ever.
-        applies
-            && is_recorded
-            && !self.holds_format
-            && !self.is_stateless()
-            && self.membership.formats.of(self.node) != self.format
+        applies && is_recorded && !self.holds_format && !self.is_stateless()
     }
 
     /// Has it logged which form of commands this node knows, if the group has another one for it. Asked again

@@ -20,6 +20,8 @@ const LAZY_TICKS: u32 = 4;
 pub(super) struct Clocks {
     /// Groups that are told of each tick, and whether lazily.
     awake: FxHashMap<GroupId, bool>,
+    /// Changes of `awake` in their order; `None` removes. Their cache misses overlap when they are made together.
+    changes: Vec<(GroupId, Option<bool>)>,
     /// The timers of the others. A timer outlives a rest that ends early, and serves the next one.
     rests: BTreeSet<(u64, GroupId)>,
     /// Nodes that have connected, and the ticks in which their leaders wake.
@@ -54,7 +56,13 @@ impl Clock {
 
 impl Clocks {
     /// Those that are visited for this tick. With nobody else anybody waits for anything.
-    pub(super) fn due(&self, tick: u64) -> Vec<GroupId> {
+    pub(super) fn due(&mut self, tick: u64) -> Vec<GroupId> {
+        for (group, is_lazy) in std::mem::take(&mut self.changes) {
+            match is_lazy {
+                Some(is_lazy) => self.awake.insert(group, is_lazy),
+                None => self.awake.remove(&group),
+            };
+        }
         let visits_all = tick.is_multiple_of(LAZY_TICKS.into());
         let due = self
             .awake
@@ -67,12 +75,12 @@ impl Clocks {
 
     /// The group is here from now on, and awake.
     pub(super) fn adopt(&mut self, group: GroupId) {
-        self.awake.insert(group, false);
+        self.changes.push((group, Some(false)));
     }
 
     /// The group, which is awake, is not here any more.
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.awake.remove(&group);
+        self.changes.push((group, None));
     }
 
     /// Whose rest may end with this tick.
@@ -110,7 +118,7 @@ impl<P, R> Replica<P, R> {
         self.clock.rests_until = 0;
         self.clock.is_awake = true;
         self.clock.lazy_at = is_lazy.then_some(turn.ticks);
-        turn.clocks.awake.insert(self.group, is_lazy);
+        turn.clocks.changes.push((self.group, Some(is_lazy)));
     }
 
     /// The replica was asked what it wants: from now on it is told of ticks, or not.

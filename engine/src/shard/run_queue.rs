@@ -101,6 +101,7 @@ impl<P, R> Shard<P, R> {
         queue.stretches.sort_by_key(|stretch| stretch.0);
         let mut next = queue.stretches.chunk_by(|one, next| one.0 == next.0);
         let mut ahead = next.clone().skip(3).map(|stretches| stretches[0].0);
+        let mut done = 0_usize;
         for (nth, stretches) in next.clone().enumerate() {
             if nth % LOCATED == 0 {
                 self.groups.locate(ahead.by_ref().take(LOCATED));
@@ -108,8 +109,15 @@ impl<P, R> Shard<P, R> {
             next.next();
             self.groups
                 .prefetch(next.clone().map(|stretches| stretches[0].0));
-            for &(_, first, _) in next.clone().next().unwrap_or_default() {
-                prefetch::value(&queue.steps[first]);
+            for _ in stretches {
+                let step =
+                    |distance: usize| queue.steps.get(queue.stretches.get(done + distance)?.1);
+                step(LOCATED).inspect(|step| prefetch::value(*step));
+                prefetch::messages(|distance| match step(distance)? {
+                    Step::Message(envelope) => Some(&envelope.message),
+                    _ => None,
+                });
+                done += 1;
             }
             let group = stretches[0].0;
             let places = stretches.iter().flat_map(|&(_, first, end)| first..end);
