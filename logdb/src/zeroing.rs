@@ -15,8 +15,8 @@ use crate::format::PAGE_BYTES;
 
 /// Zeroes pay while the mean batch is smaller. `docs/benchmarks/log.md` has the measurement.
 const SMALL_BATCH_BYTES: u64 = 32 << 10;
-/// One write of zeroes. It delays less than one in a hundred batches of a page.
-const STEP_BYTES: usize = 512 << 10;
+/// One write of zeroes. The next batch waits for it, so a larger one raises the p99 of lone puts.
+const STEP_BYTES: usize = 128 << 10;
 /// The mean covers about this many batches.
 const MEAN_BATCHES: u64 = 16;
 
