@@ -3,6 +3,7 @@
 mod multiplied;
 mod ordinary;
 mod random;
+mod slow;
 mod streams;
 mod unpaid;
 

@@ -247,6 +247,9 @@ impl OpenCall {
             return response;
         }
         let held = response.extensions_mut().remove();
+        if let Some(progress) = held.as_ref().and_then(ResponseReservation::progress) {
+            response.extensions_mut().insert(progress);
+        }
         response.map(|body| {
             Body::new(ResponseBody {
                 body,

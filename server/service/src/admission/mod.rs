@@ -47,6 +47,7 @@ mod cost;
 mod fairness;
 pub(crate) mod frames;
 pub(crate) mod pacing;
+pub(crate) mod progress;
 mod rate;
 pub(crate) mod request_body;
 pub mod responses;

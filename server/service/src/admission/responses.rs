@@ -7,7 +7,6 @@
 //! A read that exceeds its group's whole share moves to a second budget, which grows with the node's memory. Smaller responses
 //! never use that one, so unread ones keep a node small on any machine.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,12 +14,12 @@ use bytes::Bytes;
 use bytesize::ByteSize;
 use futures_util::future::OptionFuture;
 use multiraft_engine::types::GroupId;
-use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Response as Reply, Status};
 
 use super::budget::{Budget, Reservation, keeping};
 use super::concurrency::ConcurrencyLimit;
+use super::progress::{Moments, PIECE_BYTES, Progress, STUCK_TIME};
 use crate::error::BackendError;
 
 /// Answers are counted in whole units of this size. An open call takes as much in any case.
@@ -32,8 +31,6 @@ const WRITE_BYTES: usize = 2 << 20;
 /// How long the first of the queue holds up the others before it goes to the back.
 const TURN: Duration = Duration::from_millis(100);
 const POLL_PERIOD: Duration = Duration::from_millis(5);
-/// A client that reads nothing for so long is stuck. A stuck group with half of its room is refused instead of queued.
-pub(crate) const STUCK_TIME: Duration = Duration::from_secs(3);
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
@@ -45,17 +42,25 @@ pub struct ResponseBudget {
     large: Arc<Budget<GroupId>>,
     /// One read of each group is in the node's queue, `None`. The others wait in that of their group.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
-    /// When a large read of a group last got room. Responses of one size replace each other without a change of the amount held.
-    admissions: Arc<Mutex<HashMap<GroupId, Instant>>>,
+    moments: Moments,
 }
 
 /// Goes with an answer as long as it is here: in its extensions, then with its bytes.
 #[derive(Debug, Clone)]
-pub struct ResponseReservation(#[expect(dead_code, reason = "it lives")] Arc<Reservation<GroupId>>);
+pub struct ResponseReservation(Arc<(Reservation<GroupId>, Progress)>);
+
+impl ResponseReservation {
+    /// The extension for [`super::progress::track`], if the response is large.
+    pub(super) fn progress(&self) -> Option<Progress> {
+        let (share, progress) = &*self.0;
+        (share.amount() > PIECE_BYTES).then(|| progress.clone())
+    }
+}
 
 /// An answer that is counted while it is read.
 pub struct PartialResponse {
     share: Reservation<GroupId>,
+    progress: Progress,
     bytes: usize,
     /// The limit of `share`.
     most: usize,
@@ -76,14 +81,20 @@ impl ResponseBudget {
             all: Budget::with_floor(bytes, FLOOR_BYTES),
             reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
             queues: Arc::new(ConcurrencyLimit::new(1)),
-            admissions: Arc::default(),
+            moments: Arc::default(),
         }
+    }
+
+    fn progress(&self, group: GroupId) -> Progress {
+        let moments = Arc::clone(&self.moments);
+        Progress { group, moments }
     }
 
     /// An answer without bytes so far.
     pub fn begin(&self, group: GroupId) -> PartialResponse {
         PartialResponse {
             share: self.all.nothing(group),
+            progress: self.progress(group),
             bytes: 0,
             most: self.all.most(),
             large: None,
@@ -105,14 +116,11 @@ impl ResponseBudget {
         group: GroupId,
         bytes: usize,
     ) -> Result<PartialResponse, Status> {
-        let (mut held, mut progress) = (self.all.held(group), Instant::now());
+        let (mut held, mut changed) = (self.all.held(group), Instant::now());
         // The answer to a get waits behind no list.
         let queue =
             |group| OptionFuture::from((bytes > WRITE_BYTES).then(|| self.queues.take(group)));
         let _first_of_group = queue(Some(group)).await;
-        if let Some(&admission) = self.admissions.lock().get(&group) {
-            progress = progress.max(admission);
-        }
         let mut answer = self.begin_read(group);
         loop {
             let _first = queue(None).await;
@@ -120,16 +128,15 @@ impl ResponseBudget {
             while began.elapsed() < TURN {
                 if answer.reserve(bytes.min(answer.limit())) {
                     if bytes > WRITE_BYTES {
-                        let mut admissions = self.admissions.lock();
-                        admissions.retain(|_, at| at.elapsed() <= STUCK_TIME);
-                        admissions.insert(group, Instant::now());
+                        // Responses of one size replace each other without a change of the amount held.
+                        answer.progress.record();
                     }
                     return Ok(answer);
                 }
                 let before = std::mem::replace(&mut held, self.all.held(group));
                 if held != before || held < self.most() / 2 {
-                    progress = Instant::now();
-                } else if progress.elapsed() > STUCK_TIME {
+                    changed = Instant::now();
+                } else if changed.elapsed() > STUCK_TIME && !answer.progress.is_recent() {
                     return Err(BackendError::Busy.into());
                 }
                 tokio::time::sleep(POLL_PERIOD).await;
@@ -175,9 +182,10 @@ impl ResponseBudget {
         let bytes = response.encoded_len();
         let held = match self.hold(group, bytes) {
             Ok(held) => held,
-            Err(_) => Some(ResponseReservation(Arc::new(
+            Err(_) => Some(ResponseReservation(Arc::new((
                 self.reserve.take(group, bytes)?,
-            ))),
+                self.progress(group),
+            )))),
         };
         Some(counted(response, held))
     }
@@ -251,7 +259,8 @@ impl PartialResponse {
     /// The answer is whole.
     pub fn end(mut self) -> Option<ResponseReservation> {
         self.share.shrink_to(self.bytes);
-        (self.bytes >= UNIT_BYTES).then(|| ResponseReservation(Arc::new(self.share)))
+        (self.bytes >= UNIT_BYTES)
+            .then(|| ResponseReservation(Arc::new((self.share, self.progress))))
     }
 }
 
@@ -268,6 +277,8 @@ pub fn counted<T>(response: T, held: Option<ResponseReservation>) -> Reply<T> {
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
     use futures_util::FutureExt;
+
+    use parking_lot::Mutex;
 
     use super::*;
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
-use futures_util::future;
+use futures_util::{TryFutureExt, future};
 use h2::Reason;
 use http_body_util::Either;
 use hyper::body::Incoming;
@@ -52,6 +52,7 @@ use crate::access::{Principal, SharedAccess, audit_refusal};
 use crate::admission::address::Outcome;
 use crate::admission::connection::{CloseReason, ConnectionUsage, OpenCall};
 use crate::admission::pacing::{BATCH_FRAMES, Batches};
+use crate::admission::progress;
 use crate::admission::request_body::RequestBody;
 use crate::admission::{Admission, request_body};
 use crate::error::{BackendError, ELSEWHERE};
@@ -387,12 +388,20 @@ impl<K> Client<K> {
     }
 }
 
+type Responding = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
+
 impl<K: KeysService> hyper::service::Service<Request<Incoming>> for Client<K> {
     type Response = Response<Body>;
     type Error = h2::Error;
-    type Future = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
+    type Future = future::MapOk<Responding, fn(Response<Body>) -> Response<Body>>;
 
-    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        self.respond(request).map_ok(progress::track)
+    }
+}
+
+impl<K: KeysService> Client<K> {
+    fn respond(&self, mut request: Request<Incoming>) -> Responding {
         let peers = self.dispatcher.forwarder.as_ref();
         if let Some(forwarder) =
             peers.filter(|_| self.is_tunnel && methods::is_for_peers(request.uri().path()))
@@ -433,7 +442,8 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
-        .timer(TokioTimer::new())
+        // This timer also runs between two requests. `ConnectionUsage::judge` closes idle connections.
+        .header_read_timeout(None)
         .max_buf_size(HEAD_BYTES);
     builder
         .http2()

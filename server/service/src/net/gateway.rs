@@ -112,8 +112,9 @@ impl Endpoint {
     pub async fn respond(&self, response: Response<Body>) -> Response<Body> {
         let is_stream = self.method.is_server_streaming();
         let refusal = Status::from_header_map(response.headers());
+        let (head, body) = response.into_parts();
         let mut messages = Messages {
-            body: response.into_body(),
+            body,
             rest: Bytes::new(),
         };
         let first = match refusal {
@@ -127,7 +128,11 @@ impl Endpoint {
             Err(status) => Err(status),
         };
         match body {
-            Ok(body) => reply(StatusCode::OK, body),
+            Ok(body) => {
+                let mut response = reply(StatusCode::OK, body);
+                *response.extensions_mut() = head.extensions;
+                response
+            }
             Err(status) => failure(&status, is_stream),
         }
     }

@@ -18,7 +18,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::encoding::EncodedResponse;
-use crate::admission::responses::{ResponseBudget, STUCK_TIME};
+use crate::admission::progress::STUCK_TIME;
+use crate::admission::responses::ResponseBudget;
 
 /// The most bytes of events that HTTP/2 is given at once.
 const PIECE_BYTES: usize = 32 << 10;
