@@ -1,4 +1,4 @@
-# Three nodes, for Kubernetes 1.28 or newer. docs/operations/install.md tells how to make the image and the secret.
+# Three nodes, for Kubernetes 1.28 or newer. manifest.md tells how to make the image and the secret.
 # WARNING: prefer the chart (docs/operations/kubernetes.md). These pods know no zones, and one that loses its volume returns under
 # its old id until MULTIRAFT_JOIN is set.
 apiVersion: v1

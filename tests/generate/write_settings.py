@@ -15,13 +15,13 @@ HEAD = f"""# Settings
 
 Each setting of `multiraft serve` is a flag, a field of the configuration file, and an environment variable: `--api-port`,
 `api-port` and `MULTIRAFT_API_PORT`. [Configuration](configuration.md) describes the sources and reloading.
-The tables have summaries, and `multiraft serve --help` has the full descriptions.
+The tables have summaries, and `multiraft serve --help` has the full descriptions. SIGHUP reloads the settings with a †.
 """
 TABLE = """
 ## {heading}
 
-| Setting | Default | Reloaded by SIGHUP | Description |
-|---|---|---|---|
+| Setting | Default | Description |
+|---|---|---|
 """
 # A heading of the help, and the indented lines below it.
 SECTION = re.compile(r"^(\w[\w ]*):\n((?:(?:  .*)?\n)*)", re.MULTILINE)
@@ -48,7 +48,7 @@ def row(name: str, value: str, help_text: str, reloaded: set[str]) -> str:
     if choices := re.findall(r"^ +- ([\w-]+)", help_text, re.MULTILINE):
         description += " Values: " + ", ".join(f"`{choice}`" for choice in choices) + "."
     default = f"`{notes['default']}`" if "default" in notes else ""
-    return f"| `--{name}{value}` | {default} | {'yes' if name in reloaded else ''} | {description} |\n"
+    return f"| `--{name}{value}`{'†' if name in reloaded else ''} | {default} | {description} |\n"
 
 
 def render(program: Path) -> str:

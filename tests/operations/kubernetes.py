@@ -22,7 +22,7 @@ from client_service import Writer, proxy, serve
 from control_plane import SELF_SIGNED, ControlPlane, api, core, etcd_clients
 from kubelet import Kubelet, build_image
 from network import OWN_ADDRESS, isolated
-from support import DEPLOY, PROGRAM, REPOSITORY, attempt, blocks, need, run, shell_blocks, until
+from support import DEPLOY, PROGRAM, REPOSITORY, attempt, need, run, shell_blocks, until
 
 (INSTALL,), (CONNECT,), (BACK_UP,) = map(steps, ("Install", "Connect", "Backup and alerts"))
 (OWN_SECRETS,), (TAKE_OVER,) = map(steps, ("Your own certificates", "Take over the plain manifest"))
@@ -97,7 +97,7 @@ def wrong_values_are_named():
 
 
 def run_the_manifest(cluster):
-    install, create_group = blocks("install-on-kubernetes")
+    install, create_group = shell_blocks((DEPLOY / "manifest.md").read_text())
     cluster.shell(install)
     cluster.await_rollout()
     until("the budget covers three pods", lambda: cluster.budget()["expectedPods"] == 3)

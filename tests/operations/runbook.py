@@ -190,11 +190,9 @@ def test(*machines):
     os.environ["DPKG_DEB_COMPRESSOR_TYPE"] = "none"
     Path("prelude").write_text(blocks("install")[1])  # the variables and functions of all later commands
     sections = {section: text for section, text in manual().items() if blocks(section)}
-    assert len(sections) == 10, f"a section has lost its commands, or is new: {list(sections)}"
+    assert len(sections) == 9, f"a section has lost its commands, or is new: {list(sections)}"
     for section, text in sections.items():
         assert ":8080/#/" in text, f"{section} has no link to the console"
-        if section == "install-on-kubernetes":
-            continue  # kubernetes.py runs it
         left, began = blocks(section), time.monotonic()
         assert section == "install" or not re.search(r"(node-{?|(certify|set_up|retire|--lost|--survivors) )\d", "".join(left)), (
             f"{section} assumes a node's id, which another section may have changed"
