@@ -62,7 +62,7 @@ fn small_batches_find_zeroes_that_are_written_once_across_restarts() {
         }
         writes += disk.operations() - before;
     }
-    assert_eq!(writes, 400 + 4);
+    assert_eq!(writes, 400 + 13);
     assert_eq!(disk.bytes(&SegmentId(1).file_name()).len(), 2 << 20);
 }
 

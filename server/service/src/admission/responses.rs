@@ -278,8 +278,6 @@ pub fn counted<T>(response: T, held: Option<ResponseReservation>) -> Reply<T> {
 mod tests {
     use futures_util::FutureExt;
 
-    use parking_lot::Mutex;
-
     use super::*;
 
     const GROUP: GroupId = GroupId(1);
