@@ -177,6 +177,17 @@ fn a_group_is_led_though_its_last_log_has_lost_the_state() {
     run(2_000_265, &options);
 }
 
+/// The replica's snapshot file has expired, and it crashes while it applies its whole log again.
+#[test]
+fn a_replica_restarts_during_a_refill_from_its_log() {
+    let options = Options {
+        ticks: 2_000,
+        enrolment: Enrolment::Off,
+        ..Options::default()
+    };
+    run(1074, &options);
+}
+
 /// The preferred leader reaches the leader, but no quorum.
 #[test]
 fn a_group_is_led_though_its_preferred_leader_cannot_win() {

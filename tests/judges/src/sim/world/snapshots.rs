@@ -3,7 +3,7 @@
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::snapshot::{SnapshotDone, SnapshotStore, SnapshotTask};
-use multiraft_engine::traits::GroupWrite;
+use multiraft_engine::traits::{GroupWrite, Log};
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{Disk, SnapshotDir};
@@ -120,6 +120,19 @@ impl World {
             | SnapshotTask::Skip(_)
             | SnapshotTask::Postpone(_) => None,
         };
+        // A refill takes back the state that has stood in for a deleted file. An older file, or the whole log, replaces it.
+        if let (SnapshotTask::Restore(..), Some(&index)) = (&task, node.relied_on.get(&group))
+            && node.machine.keeps(group, index)
+            && process
+                .store
+                .of(group)
+                .iter()
+                .all(|file| file.index < index)
+            && (taken_over.is_some()
+                || process.log.stored_bytes(group, Index(1), Index(1)) > Some(0))
+        {
+            node.relied_on.remove(&group);
+        }
         let Ok(done) = task.run(&*node.machine, &*process.store);
         if let SnapshotDone::Kept { removed, .. } = &done {
             assert!(
