@@ -3,12 +3,14 @@
 import argparse
 import contextlib
 import fcntl
+import itertools
 import json
 import os
 import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -32,6 +34,11 @@ class Step:
     needs: str | None = None
     # False for a step that uses one core and measures no time.
     is_alone: bool = True
+    # Neighbouring steps of one series share a row of the table if their results are equal.
+    series: str | None = None
+
+    def file(self, folder: Path, suffix: str) -> Path:
+        return folder / f"{self.name.replace('/', '-')}.{suffix}"
 
 
 class Result(NamedTuple):
@@ -45,7 +52,7 @@ class Job:
 
     def __init__(self, step: Step, root: Path, out: Path) -> None:
         self.step, self.began = step, time.monotonic()
-        path = out / f"{step.name.replace('/', '-')}.log"
+        path = step.file(out, "log")
         print(f"{time.strftime('%X')} {step.name}: {path}", flush=True)
         env = {name: value for name, value in os.environ.items() if not name.startswith(OVERRIDES + BUILD_OVERRIDES)}
         env["RELEASE_OUT"] = str(out)
@@ -80,8 +87,10 @@ class Release:
 
     def record(self, step: Step, outcome: str, seconds: float = 0) -> None:
         new = self.file.with_suffix(".new")
-        new.write_text(json.dumps(self.results() | {step.name: Result(outcome, self.commit, round(seconds))}))
-        new.replace(self.file)
+        with self.file.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            new.write_text(json.dumps(self.results() | {step.name: Result(outcome, self.commit, round(seconds))}))
+            new.replace(self.file)
 
     def has_passed(self, name: str) -> bool:
         return self.results()[name][:2] == (PASSED, self.commit)
@@ -112,12 +121,14 @@ class Release:
     def run(self, names: list[str], again: bool) -> None:
         self.check_tree()
         self.out.mkdir(parents=True, exist_ok=True)
-        with (self.home / "lock").open("w") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise Refusal("another run is in progress") from None
-            waiting = self.plan(names, again)
+        locks, waiting = self.home / "locks", self.plan(names, again)
+        locks.mkdir(exist_ok=True)
+        with contextlib.ExitStack() as held:
+            for step in waiting:
+                try:
+                    fcntl.flock(held.enter_context(step.file(locks, "lock").open("w")), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    raise Refusal(f"another run has the step {step.name}") from None
             # An interruption must not leave the old pass of a step that was to be repeated.
             for step in waiting:
                 self.record(step, "not run")
@@ -144,18 +155,26 @@ class Release:
             for job in jobs:
                 job.stop()
 
+    def summaries(self) -> Iterator[tuple[list[str], Result]]:
+        """Yields the steps of each row of the table, and their common result."""
+        results = self.results()
+        for _, steps in itertools.groupby(self.steps, lambda step: (step.series or step.name, results[step.name][:2])):
+            names = [step.name for step in steps]
+            yield names, results[names[0]]._replace(seconds=sum(results[name].seconds for name in names))
+
     def report(self) -> bool:
         """Prints the table. Returns whether each step has passed, on this commit or on an ancestor."""
         history = set(self.git("rev-list", self.commit).split())
         rows, passed = [("Step", "Result", "Commit", "Time")], []
-        for name, (outcome, commit, seconds) in self.results().items():
+        for names, (outcome, commit, seconds) in self.summaries():
+            name = names[0] if len(names) == 1 else f"{names[0]} to {names[-1].rpartition('/')[2]}"
             if outcome != PASSED:
                 verdict = f"FAILED: {outcome}"
             elif commit not in history:
                 verdict = "FAILED: other branch"
             else:
                 verdict = PASSED if commit == self.commit else "passed earlier"
-                passed.append(commit)
+                passed += [commit] * len(names)
             rows.append((name, verdict, commit[:8], f"{seconds // 60}:{seconds % 60:02}" if seconds else ""))
         widths = [max(map(len, column)) for column in zip(*rows)]
         for row in rows[0], ["-" * width for width in widths], *rows[1:]:

@@ -93,10 +93,20 @@ class Runner(unittest.TestCase):
         self.steps = [step("it", '[ -z "$SEEDS" ]')]
         self.assertEqual(self.release(), (0, "it"))
 
-    def test_a_second_run_is_refused(self) -> None:
-        with (self.home / "lock").open("w") as lock:
+    def test_a_second_run_gets_only_the_other_steps(self) -> None:
+        (self.home / "locks").mkdir()
+        with (self.home / "locks/soak.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             self.assertEqual(self.release(), (2, ""))
+            self.assertEqual(self.release("seeds"), (1, "seeds/1 seeds/10"))
+
+    def test_a_series_shares_a_row_only_for_equal_results(self) -> None:
+        self.steps = [Step(f"seeds/{seed}", ["test", seed, "!=", "3"], series="seeds") for seed in "123456"]
+        self.assertEqual(self.release()[0], 1)
+        rows = {name: row[0] for name, row in self.table.items() if name.startswith("seeds")}
+        self.assertEqual(rows, {"seeds/1 to 2": "passed", "seeds/3": "FAILED: exit 1", "seeds/4 to 6": "passed"})
+        del self.steps[2]
+        self.assertEqual(self.release("--status")[0], 0)
 
     def test_single_threaded_steps_share_the_machine(self) -> None:
         meet = "touch ../{}; timeout 60 sh -c 'until [ -e ../{} ]; do sleep 0.01; done'"
