@@ -9,6 +9,9 @@
 //! - A file that is deleted or replaced while it is open goes on for who has it open.
 //! - After a failed sync nothing is known: the kernel may have marked the lost pages clean
 //!   (fsyncgate), so the same sync is never tried again.
+//!
+//! Direct I/O takes one system call and no copy into the page cache, and measured faster for 4 KiB writes. `io_uring` measured slower
+//! with one write in flight, and many systems forbid it.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -21,6 +21,8 @@
 //! - Bodies come first: a block's offset is known while the batch still grows.
 //! - Batches begin on a page: no write ever touches a page that holds promised bytes, so a torn
 //!   write cannot damage them. The page cache writes whole pages anyway: the padding is free.
+//!
+//! With LZ4, a block is stored compressed if that is shorter. Its item has both lengths, and its checksum covers the uncompressed block.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

@@ -17,6 +17,8 @@
 //!
 //! What entries say is checked when they are read, against the checksum that their item tells (`index::Position`);
 //! after a crash also in the background (`scrub`).
+//!
+//! A checkpoint of the whole index is not used, because it would have to be copied under the append lock.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

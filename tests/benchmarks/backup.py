@@ -1,7 +1,18 @@
 #!/usr/bin/env python3
-"""Measures the continuous backup of three nodes, as docs/benchmarks/backup.md describes.
+"""Measures the continuous backup of three nodes, for docs/benchmarks/backup.md.
 
 The figures are printed, and no time is asserted. The nodes and their bucket are on the disk of $TMPDIR.
+
+- `shipping` runs `bench tenants` on a cluster without a bucket, and then on one with a bucket. Each run warms up for one
+  backup interval, and measures the next. `--seconds 120` reduces the noise. Memory is the highest peak RSS of a node.
+- Ten further puts per second sample the delay. It lasts from the response until the first object with that revision has
+  its final name. The last ten samples are exported as a check.
+- `idle` restarts all nodes, waits 30 s, and reads their metrics for one interval. The counts include the directory's
+  three replicas.
+- `restore` and `tenfold` time `group restore --replace`, which ends when the new group has three voters. Memory is the
+  command's peak RSS. The number of keys and all changed keys are compared afterwards.
+- `cluster` wipes the nodes, and times `cluster restore` in a new cluster that ships to the same bucket. Every fiftieth
+  tenant is compared afterwards.
 """
 
 import argparse
@@ -191,7 +202,7 @@ def measure():
 
 
 def parse_options():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("program", help="a release build of multiraft")
     parser.add_argument("base_port", help="the nodes listen on loopback, on the 11 ports above it")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="the measurements")

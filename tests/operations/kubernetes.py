@@ -4,6 +4,13 @@
     MULTIRAFT_TEST_TENANTS=100   the number of Kamaji's tenants
     MULTIRAFT_TEST_TIMES=1       the founding must take under 60 s, and no put over 2 s; for an idle machine
     MULTIRAFT_TEST_CRDS=DIR      the real resource definitions of cert-manager, Kamaji and the Prometheus operator
+
+| Not run | Substitute |
+|---|---|
+| The kubelet, `kubectl exec`, DNS, the proxy of Services, volume drivers | The test, which runs each pod as a process from the image |
+| cert-manager, and Kamaji (read at commit ddbabd8) | Tests that sign and call as they do |
+| Their resource definitions, and the Prometheus operator's | Definitions without a schema |
+| Debian's base image, with `ca-certificates` | A base from local files |
 """
 
 import json

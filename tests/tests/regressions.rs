@@ -62,7 +62,7 @@ fn every_target_has_its_file_and_every_file_is_a_target() {
 fn the_tests_of_the_security_rules_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |file: &str| std::fs::read_to_string(root.join(file)).unwrap();
-    let rules = read("docs/testing/security-tests.md");
+    let rules = read("tests/security.md");
     let named = rules.split('`').filter_map(|text| text.split_once(".rs::"));
     assert!(named.clone().count() > 50);
     for (file, test) in named {

@@ -21,6 +21,9 @@
 //! A follower repeats its request under a new number after a leader change or a timeout.
 //!
 //! [`Input::Time`]: super::effects::Input::Time
+//!
+//! The view that serves a read must have applied the confirmed index. A replica that was removed meanwhile returns an error, not an
+//! empty result. A replica that awaits a snapshot serves no reads.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,7 @@
 //! The node's budget for log entries that only lagging peers need. All shards of a node share it.
+//!
+//! A peer whose link carries more than is written needs only one snapshot, unless the leader changes, or other groups or a low disk
+//! leave too little of the budget.
 
 use std::collections::BTreeMap;
 

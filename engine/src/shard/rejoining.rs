@@ -5,6 +5,11 @@
 //! ```
 //! The replica serves nothing and is not ready until the last step. Each description on the way has a note with its place.
 //! Otherwise: 1. the node restarts as a learner; 2. no caller asks for its vote; 3. the group stays a voter short.
+//!
+//! The replica joins with its recorded role and address, or those of a `Join`. A call that
+//! differs from a stored founding call can name a new address.
+//!
+//! A live member is not replaced (`transport/src/twin.rs`). After any evidence of one, a silent address needs a waiting `Join`.
 
 use super::Shard;
 use super::membership::changed_nodes;

@@ -18,6 +18,8 @@
 //! - A time never resolves to a revision that the group's leader applied later.
 //!
 //! All calls outside `procedures` block, and belong on threads that may do so.
+//!
+//! `BACKUP_SEEDS=100` lengthens the random tests. A new format version needs a further sample from `server/backup/samples/write.sh`.
 
 #![forbid(unsafe_code)]
 #![doc(hidden)]

@@ -9,6 +9,18 @@
 //!
 //! A restore writes the snapshot into a new generation, which supersedes the old one as soon as its directory exists. A tree
 //! without a summary is empty, and its group rejects reads until it is filled.
+//!
+//! A group's own tree frees its space when the group is deleted. A shared tree keeps that garbage until it merges, and a
+//! copy-on-write B-tree writes more bytes for each put.
+//!
+//! These checks find damage:
+//!
+//! | Moment | Check |
+//! |---|---|
+//! | A tree is opened | The manifest, and the table of contents of each file (`store/file.rs`) |
+//! | A read | The checksum of each block and value |
+//! | A load, a snapshot or a backup | The group's digest |
+//! | A scrub | Every byte of every file, against the checksums in the manifest (`store/scrub.rs`) |
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

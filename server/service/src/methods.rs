@@ -1,6 +1,11 @@
 //! The table of all RPC methods: who may call each, who pays for it, and where it may be served.
 //!
-//! A new method needs a row in [`SERVICES`], and a test fails without one.
+//! A new RPC takes four steps:
+//!
+//! 1. Declare the method in `proto/proto`. A new file also needs an entry in `proto/build.rs`.
+//! 2. Add a row to [`SERVICES`]. A test fails without one.
+//! 3. Write the handler in `api/`. A group's data is reached through `Gate`, which applies the admission checks.
+//! 4. Register a new service in `api/router.rs`.
 
 use std::sync::LazyLock;
 

@@ -7,6 +7,8 @@
 //!
 //! Voters are ranked by a working tunnel, by not leaving the group, by their recent calls' outcomes, by being the preferred
 //! leader, and by the node's zone.
+//!
+//! A member that declines a group's call, or takes 400 ms for it, is asked last for 8 s. So is a node that is drained or in maintenance.
 
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::GroupRecord;

@@ -22,6 +22,8 @@
 //! | A tenant has exactly the authorities that it was given and has not revoked. | A recovered directory may lack the newest. |
 //! | A wiped seat becomes ready, but not before its groups have all their voters. | |
 //! | Orders at any blank seats found exactly one cluster. This check has a model of its own, without Raft. | |
+//!
+//! The simulator has its own timers, calls and state machine. It has no reads, streams, witnesses, groups made by hand or older versions.
 
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 

@@ -38,6 +38,9 @@
 //! | | Slow readers, idle connections | deadline | connection | `connection::ConnectionUsage` | `net::dispatch` |
 //!
 //! `docs/limits.md` describes the same limits for operators.
+//!
+//! A new check needs a pool in `Admission::new`, and a row in both tables. It belongs at the first stage that knows its key: `net` knows
+//! the address and the connection, and `groups::gate` the group.
 
 pub(crate) mod address;
 pub(crate) mod budget;

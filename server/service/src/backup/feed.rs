@@ -7,6 +7,9 @@
 //! | An idle group | Only a change of keys, leases or users causes an upload. No index is loaded, and no group is woken. |
 //! | A replica with the alarm CORRUPT | It ships nothing. |
 //! | A failure | The next interval lists and tries again. |
+//!
+//! A node ships a group once it leads it, has applied an entry of its term, and has decrypted the newest records. It first lists the
+//! bases, and the slices after the newest one. The end of their unbroken chain is its position.
 
 use std::io::ErrorKind;
 use std::sync::Arc;

@@ -11,6 +11,8 @@
 //! A node whose log or store has failed keeps its connections, so that its operator can ask what is wrong. Calls are
 //! [forwarded](crate::net::forward) then, and so are those for any group that the node cannot serve. Calls of gRPC's own libraries
 //! that are not forwarded, or that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
+//!
+//! A call's group, name and credentials are resolved once (`groups/gate/call.rs`). A call that has waited, or comes from a peer, is resolved again.
 
 mod responses;
 

@@ -1,5 +1,16 @@
 //! The bugs: a patch for each in `tests/planted`. One copy of the sources gets them all, so that one build has them
 //! all, and the sources themselves none.
+//!
+//! These commands add or update a patch:
+//!
+//! ```sh
+//! git add -u                                                      # staged work stays out of the patch
+//! patch -p1 --no-backup-if-mismatch < tests/planted/B1.patch      # then edit the rejected hunks, or write the new bug
+//! { echo "what the bug does"; git diff -- '*.rs'; } > tests/planted/B1.patch
+//! git restore '*.rs'                                              # removes the bug from the sources
+//! ```
+//!
+//! Guard the bug with `crate::planted::is("B1")` in the engine, or `multiraft_engine::planted::is("B1")` elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -78,7 +89,7 @@ fn patched(root: &Path) -> Result<Patched, String> {
         return Ok(patched);
     }
     Err(format!(
-        "{}The code around these bugs has changed; docs/testing/injected-bugs.md says how to renew a patch.",
+        "{}The code around these bugs has changed; tests/src/bin/planted/patches.rs says how to renew a patch.",
         misfits.concat()
     ))
 }

@@ -1,4 +1,15 @@
 //! The table of partial faults: what × how × where × how long. A cell has a name such as `store-reads:hangs:one:long`.
+//!
+//! | What | Meaning | How |
+//! |---|---|---|
+//! | `log-writes`, `store-writes`, `store-reads`, `snapshots` | Calls on these files, through a preloaded library | `fails` (EIO), `hangs`, `slow` (700 ms) |
+//! | `writes` | All writes of one node, as `hung-disk` and `slow-disk` | `hangs`, `slow` (200 ms) |
+//! | `headroom`, `reserve`, `space` | A tmpfs with 304 MiB, 200 MiB or nothing free (`full-disk`) | `fails` |
+//! | `link`, `incoming` | The node's link to the canary's leader, or the connections that peers dial | `fails` (closed), `hangs`, `slow` (200 ms) |
+//! | `link-out`, `link-in` | One direction of that link, or of all its links (`mute`, `deaf`) | `hangs` |
+//!
+//! WHERE is `one` node or `all` nodes. For a link, it counts the peers of one node. LENGTH is `short`, or `long`: beyond a
+//! `--dead-after` of 5 s. A cell fails unless its fault meets a call or a connection.
 
 use std::fmt;
 

@@ -1,4 +1,9 @@
 //! `etcdserverpb.Lease`: keys that go when their owner is silent.
+//!
+//! - `TimeToLive` returns the leader's figure, rounded down. A follower asks the leader, which adds about 5 ms for a
+//!   sequential client.
+//! - A renewal returns the full TTL if it completes within 0.4 s. Any excess is subtracted, rounded up to whole seconds. If
+//!   no time is left, the node renews the lease again.
 
 use std::pin::Pin;
 use std::sync::Arc;
