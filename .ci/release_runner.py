@@ -36,6 +36,8 @@ class Step:
     is_alone: bool = True
     # Neighbouring steps of one series share a row of the table if their results are equal.
     series: str | None = None
+    # The result counts only on its own commit, because the step checks the files that are published.
+    expires: bool = False
 
     def file(self, folder: Path, suffix: str) -> Path:
         return folder / f"{self.name.replace('/', '-')}.{suffix}"
@@ -172,6 +174,8 @@ class Release:
                 verdict = f"FAILED: {outcome}"
             elif commit not in history:
                 verdict = "FAILED: other branch"
+            elif commit != self.commit and any(step.expires for step in self.steps if step.name in names):
+                verdict = "FAILED: outdated"
             else:
                 verdict = PASSED if commit == self.commit else "passed earlier"
                 passed += [commit] * len(names)

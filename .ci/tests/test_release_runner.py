@@ -77,6 +77,13 @@ class Runner(unittest.TestCase):
         self.assertEqual(self.table["seeds/1"], ["passed earlier", self.first])
         self.assertEqual(self.release(), (0, "seeds/1 seeds/10"))
 
+    def test_the_packages_of_an_earlier_commit_do_not_count(self) -> None:
+        self.steps[1].expires = True
+        self.release()
+        self.shell(f"{COMMIT} fix")
+        self.assertEqual(self.release("--status"), (1, ""))
+        self.assertEqual(self.release("soak"), (0, "build soak"))
+
     def test_a_result_of_another_branch_does_not_count(self) -> None:
         self.release()
         self.shell(f"{COMMIT} other --amend")
