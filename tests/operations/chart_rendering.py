@@ -77,6 +77,21 @@ def check_values(default):
     assert "*.it.storage.svc.example" in found["Certificate/it-api"]["dnsNames"]
 
 
+def check_placement(default):
+    """A user's rules add to those that keep the nodes apart."""
+    required, rack = "requiredDuringSchedulingIgnoredDuringExecution", {"topologyKey": "rack"}
+    affinity = {"podAffinity": {required: [rack]}, "podAntiAffinity": {required: [rack]}}
+    service = {"loadBalancerSourceRanges": ["10.0.0.0/8"]}
+    values = {"enabled": True, "affinity": affinity, "topologySpreadConstraints": [rack], "service": service}
+    Path("values.json").write_text(json.dumps(values))
+    found = specs(template("-fvalues.json"))
+    own, spec = (pods(each)[0]["spec"] for each in (default, found))
+    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": default["StatefulSet/it"]["selector"]}
+    assert spec["affinity"] == affinity | {"podAntiAffinity": {required: [rack, apart]}}
+    assert spec["topologySpreadConstraints"] == [rack, *own["topologySpreadConstraints"]]
+    assert service.items() <= found["Service/it-client"].items()
+
+
 def check_cluster_ids():
     for settings, number in {"cluster_id = 7": 7, 'CLUSTER-ID = ["070"]': 70, "cluster-id = 0": 0}.items():
         assert f"multiraft://{number}/seat/1\n" in template(f"--set-literal=settings={settings}"), settings
@@ -87,6 +102,7 @@ def check_conflicts():
         r"podLabels.app\.kubernetes\.io/name=other": "podLabels cannot",
         "podAnnotations.checksum/settings=fixed": "podAnnotations cannot",
         "extraEnv[0].name=MULTIRAFT_CLUSTER_ID": "extraEnv cannot",
+        "topologySpreadConstraints[0].topologyKey=topology.kubernetes.io/zone": "see requireZones",
         "certificates.peerIssuer.name=ours": "need certificates.certManager",
     }.items():
         done = attempt("helm", "template", "it", CHART, f"--set=image=it,{value}")
@@ -109,6 +125,7 @@ def test():
     check_defaults(default)
     check_reused_values(text)
     check_values(default)
+    check_placement(default)
     check_cluster_ids()
     check_conflicts()
     check_alerts(default["PrometheusRule/it"])

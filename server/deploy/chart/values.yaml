@@ -37,6 +37,9 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# Further rules for the nodes' pods. The chart adds its own for machines and zones.
+affinity: {}
+topologySpreadConstraints: []
 # A pod waits for a machine in a zone with the fewest pods. Otherwise the scheduler only prefers such a zone.
 requireZones: false
 
@@ -49,6 +52,7 @@ upgradeUnready: false
 service:
   type: ClusterIP
   port: 8080
+  loadBalancerSourceRanges: []
   annotations: {}
 
 certificates:

@@ -46,16 +46,23 @@ spec:
         {{- end }}
     spec:
       {{- include "multiraft.pod" . | nindent 6 }}
+      {{- $affinity := deepCopy (.Values.affinity | default dict) }}
       {{- if not .Values.shareMachines }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "multiraft.selector" . | nindent 18 }}
+      {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+      {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "multiraft.selector" . | fromYaml)) }}
+      {{- $rules := append (dig "podAntiAffinity" $required list $affinity) $apart }}
+      {{- $affinity = mergeOverwrite $affinity (dict "podAntiAffinity" (dict $required $rules)) }}
+      {{- end }}
+      {{- with $affinity }}
+      affinity: {{ toJson . }}
       {{- end }}
       topologySpreadConstraints:
+        {{- range .Values.topologySpreadConstraints }}
+        {{- if eq .topologyKey "topology.kubernetes.io/zone" }}
+        {{- fail "topologySpreadConstraints cannot name the zone, which has the chart's own rule: see requireZones" }}
+        {{- end }}
+        - {{ toJson . }}
+        {{- end }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: {{ if .Values.requireZones }}DoNotSchedule{{ else }}ScheduleAnyway{{ end }}
