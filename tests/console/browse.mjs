@@ -163,7 +163,7 @@ async function showsRestoredTenant() {
   await sees(/^Backup lag: \d/);
   await picture('restore-points');
   await click('link', 'Browse keys');
-  for (const key of ['a\\u{202e}b', '\\xff\\x00', /^k{80}…k{77}end$/]) await click('button', key);
+  for (const key of ['a\\u{202e}b\\u{20}', '\\xff\\x00', /^k{80}…k{77}end$/]) await click('button', key);
   await sees(/^k{3000}end$/);
   assert.ok(await page.getByRole('group', { name: 'Keys' }).evaluate(table => table.scrollWidth <= table.clientWidth));
   await picture('odd-keys');

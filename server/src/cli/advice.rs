@@ -14,9 +14,10 @@ const NO_QUORUM: &str =
 pub(super) const SEE_HELP: &str = "see the command's --help";
 const COMPACTED_ALREADY: &str = "the history is already compacted up to that revision. To free more space, delete keys and compact again";
 const OTHER_NODE: &str = "name another node in --endpoint";
+const WRONG_PROTOCOL: &str = "check that --endpoint is the address of the node's API, not that for Raft; a node with TLS needs --cacert";
 const LOG_IN: &str = "the group has authentication enabled: give a valid --user NAME:PASSWORD";
 /// etcd's API has one error for the quota and for the disk.
-const NO_SPACE: &str = "the group is at its quota, unless `multiraft node status` shows a full disk. Delete keys and run \
+const NO_SPACE: &str = "the group is at its quota, unless `multiraft cluster status` shows a full disk or an alarm. Delete keys and run \
     `multiraft kv compact`, or raise the quota with `multiraft group set GROUP --quota SIZE` (without a directory: \
     `serve --group-quota`)";
 const BUSY: &str = "the group is at its rate limit, or the node is busy: try again later. `multiraft group set GROUP \
@@ -44,7 +45,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
         return for_etcd_error(what, message);
     }
     // The node's message has the advice already.
-    if message.contains("`multiraft ") {
+    if message.contains("`multiraft ") || message.ends_with("replaced: try again") {
         return None;
     }
     let concerns_directory = what.starts_with("cluster ") || what.starts_with("node ");
@@ -56,9 +57,8 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
         }
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
         // Nodes do not send this code: the other end is no node, or speaks Raft or TLS there.
-        Code::Unknown => {
-            "check that --endpoint is the address of the node's API, not that for Raft; a node with TLS needs --cacert"
-        }
+        Code::Unknown => WRONG_PROTOCOL,
+        _ if message.contains("frame with invalid size") => WRONG_PROTOCOL,
         _ if concerns_directory => return None,
         Code::Unavailable => NO_QUORUM,
         Code::DeadlineExceeded => for_timeout(what),
@@ -114,6 +114,11 @@ mod tests {
             (BackendError::Timeout.into(), Some(UNKNOWN_OUTCOME)),
             (Status::deadline_exceeded(""), Some(UNKNOWN_OUTCOME)),
             (refused(Refusal::Auth(AuthRefusal::UserEmpty)), Some(LOG_IN)),
+            (
+                Status::internal("frame with invalid size"),
+                Some(WRONG_PROTOCOL),
+            ),
+            (Status::unavailable("deleted or replaced: try again"), None),
             (refused(Refusal::TooLarge), None),
             (refused(Refusal::LeaseNotFound), None),
             (BackendError::UnknownName("a".to_owned()).into(), None),

@@ -14,8 +14,8 @@ use super::table::{fitted, table};
 
 pub(super) const NO_GROUPS: &str =
     "there are no groups here: start one with `multiraft group create`";
-/// The columns of `group list` that a narrow terminal loses.
-pub(super) const OPTIONAL_IN_LIST: [&str; 4] = ["policy", "port", "members", "leader"];
+/// The columns of `group list` that a narrow terminal loses. The leader stays, because it shows an outage.
+pub(super) const OPTIONAL_IN_LIST: [&str; 3] = ["policy", "port", "members"];
 
 /// A row for each node: who it is, where it listens, what it holds, whom it reaches.
 pub fn node_table(nodes: &[StatusResponse]) -> String {

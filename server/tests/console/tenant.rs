@@ -24,7 +24,7 @@ async fn a_browser_shows_restore_points_and_odd_keys() {
     insist(node, "group create orders a b c d e f g h").await;
     let mut client = KvClient::new(node.channel().await);
     let long = "k".repeat(3000) + "end";
-    for key in ["a\u{202e}b".as_bytes(), b"\xff\0", long.as_bytes()] {
+    for key in ["a\u{202e}b ".as_bytes(), b"\xff\0", long.as_bytes()] {
         let put = PutRequest {
             key: key.to_vec().into(),
             ..PutRequest::default()

@@ -1,9 +1,13 @@
 //! What the command line tells a new operator.
 
+use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
+use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use multiraft_proto::etcdserverpb::{AlarmRequest, AlarmType};
+
 use super::backup::with_bucket;
 use super::{Shell, api};
-use crate::support::Cluster;
-use crate::support::cli::until;
+use crate::support::cli::{multiraft, until};
+use crate::support::{Cluster, retried};
 
 #[test]
 fn config_print_warns_of_each_unreadable_file() {
@@ -84,7 +88,37 @@ async fn the_check_fails_while_a_group_takes_no_writes() {
     ends_with(1, "1 group cannot take writes").await;
     shell.done("group set 1 --quota 1MiB");
     ends_with(0, "").await;
+    let mut maintenance = MaintenanceClient::new(cluster.nodes[0].channel().await);
+    for alarm in [AlarmType::Nospace, AlarmType::Corrupt] {
+        let request = |action: AlarmAction| AlarmRequest {
+            action: action.into(),
+            member_id: 1,
+            alarm: alarm.into(),
+        };
+        retried(async || maintenance.alarm(request(AlarmAction::Activate)).await).await;
+        ends_with(1, "1 group cannot take writes").await;
+        shell.awaits("cluster status", "etcdctl alarm disarm").await;
+        retried(async || maintenance.alarm(request(AlarmAction::Deactivate)).await).await;
+        ends_with(0, "").await;
+    }
     cluster.nodes[1].kill();
     ends_with(1, "1 group cannot take writes").await;
     shell.done("cluster status");
+}
+
+#[tokio::test]
+async fn the_check_looks_beyond_an_endpoint_that_is_cut_off() {
+    let mut cluster = Cluster::start(3);
+    cluster.bootstrap(1).await;
+    cluster.nodes[0].restart_with(&["--refuse-node", "2,3"]);
+    let (nodes, check): (Vec<_>, _) = (
+        cluster.nodes.iter().collect(),
+        ["cluster", "status", "--check"],
+    );
+    until("the first node sees an outage", || {
+        let (_, text) = multiraft(&nodes[..1], &check);
+        (text.contains("cannot take writes"), text)
+    })
+    .await;
+    until("the check passes", || multiraft(&nodes, &check)).await;
 }

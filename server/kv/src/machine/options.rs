@@ -1,6 +1,7 @@
 //! The options of a group: its own port, and the alarms that its clients have raised.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use multiraft_engine::types::GroupId;
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -44,6 +45,16 @@ impl KvMachine {
     /// The alarms that clients have raised and not disarmed.
     pub fn client_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, KvError> {
         self.inner.peek(group, |group| group.options.alarms.clone())
+    }
+
+    /// The groups whose puts such an alarm stops. Never waits.
+    #[doc(hidden)]
+    pub fn alarmed_groups(&self) -> Vec<u32> {
+        let slots = self.inner.slots.read();
+        let alarmed = slots
+            .iter()
+            .filter(|(_, slot)| slot.has_client_alarm.load(Ordering::Relaxed));
+        alarmed.map(|(id, _)| id.0).collect()
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
+use multiraft_proto::etcdserverpb::AlarmType;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -103,6 +104,8 @@ pub(super) struct Slot {
     pub is_unverified: AtomicBool,
     /// Whether any member has the alarm CORRUPT.
     pub has_alarm: AtomicBool,
+    /// Whether an alarm of a client stops its puts.
+    pub has_client_alarm: AtomicBool,
     /// The member that this node is.
     member: u64,
     all_unstored_bytes: Arc<AtomicUsize>,
@@ -134,6 +137,7 @@ impl Slot {
             is_uncompared: AtomicBool::new(false),
             is_unverified: AtomicBool::new(false),
             has_alarm: AtomicBool::new(false),
+            has_client_alarm: AtomicBool::new(false),
             member,
             all_unstored_bytes,
         }
@@ -166,6 +170,10 @@ impl Slot {
         set(&self.is_uncompared, &Group::is_uncompared);
         set(&self.has_values, &Group::has_values);
         set(&self.has_alarm, &|group| !group.corrupt.is_empty());
+        set(&self.has_client_alarm, &|group| {
+            let mut alarms = group.options.alarms.iter();
+            alarms.any(|alarm| alarm.alarm() != AlarmType::None)
+        });
         set(&self.is_corrupt, &|group| {
             group.corrupt.contains(&self.member)
         });

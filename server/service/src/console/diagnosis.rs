@@ -6,7 +6,7 @@ mod planner;
 mod serving;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
 use multiraft_proto::admin::NodeCondition;
@@ -104,7 +104,7 @@ fn start(id: u32, nodes: &[Node]) -> Remedy {
     let host = node.map_or("its machine", |node| host_of(&node.raft_address));
     remedy(
         format!(
-            "Start node {id} again: run this on {host}. It catches up by itself. Do not start it if a recovery has declared it lost."
+            "Start node {id} again: run this on {host}, or check its pod. It catches up by itself. Do not start it if a recovery has declared it lost."
         ),
         "systemctl restart multiraft",
     )
@@ -129,6 +129,19 @@ fn at_quota(group_id: u32, name: &str) -> Problem {
     Problem {
         group_id,
         ..problem(Health::NoLeader, title, cause, Vec::new())
+    }
+}
+
+fn with_alarm(group_id: u32, name: &str) -> Problem {
+    let title = format!("{} has an alarm", label(group_id, name));
+    let cause = "One of its clients has raised the alarm, which stops all puts.";
+    let disarm = remedy(
+        "End the alarm as a client of that group.",
+        "etcdctl alarm disarm",
+    );
+    Problem {
+        group_id,
+        ..problem(Health::NoLeader, title, cause, vec![disarm])
     }
 }
 
@@ -170,6 +183,7 @@ pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
     full: &BTreeMap<u32, String>,
+    alarmed: &BTreeSet<u32>,
     name: impl Fn(u32) -> Option<String>,
     directory: Option<&Directory>,
 ) -> Vec<Problem> {
@@ -230,11 +244,27 @@ pub(super) fn of_cluster(
         .iter()
         .all(|problem| problem.health() < Health::Damaged)
     {
-        problems.extend(serving::failing(nodes, name));
+        problems.extend(serving::failing(nodes, &name));
     }
     let listed = groups.iter().filter(is_full).take(MOST_LISTED);
     problems.extend(listed.map(|(id, _)| at_quota(*id, &full[id])));
-    problems.sort_by_key(|problem| (Reverse(problem.health), problem.node_id));
+    let listed = groups
+        .iter()
+        .filter(|(id, _)| alarmed.contains(id))
+        .take(MOST_LISTED);
+    problems.extend(listed.map(|(id, _)| with_alarm(*id, &name(*id).unwrap_or_default())));
+    // A full disk is the cause of its groups' warnings.
+    let full_disks = nodes
+        .iter()
+        .filter(|node| node.condition() == NodeCondition::DiskFull);
+    let full_disks: BTreeSet<_> = full_disks.map(|node| node.node_id).collect();
+    problems.sort_by_key(|it| {
+        (
+            Reverse(it.health),
+            !full_disks.contains(&it.node_id),
+            it.node_id,
+        )
+    });
     partition(nodes, directory)
         .into_iter()
         .chain(problems)

@@ -1,5 +1,7 @@
 //! The reports of all nodes become one overview. A peer's report may say anything.
 
+mod stopped;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +11,7 @@ use multiraft_proto::console::{
 
 pub use multiraft_server_cluster::is_directory;
 
+use self::stopped::Obstacles;
 use super::diagnosis;
 use super::directory::Directory;
 use super::history::SAMPLES;
@@ -87,14 +90,18 @@ pub(super) fn overview(
         let reported = || reports.values().find_map(|report| report.names.get(&id));
         recorded.or_else(reported).cloned()
     };
-    let mut problems = diagnosis::of_cluster(&nodes, &groups, full, name, directory);
+    let obstacles = Obstacles::new(reports, &nodes);
+    let mut problems =
+        diagnosis::of_cluster(&nodes, &groups, full, &obstacles.alarmed, name, directory);
     if groups.iter().any(|(_, health)| *health != Health::Healthy) {
         problems.extend(diagnosis::broken_links(reports));
     }
     groups.retain(|(id, _)| directory.is_none() || !is_directory(*id));
+    let stopped_groups = obstacles.count_stopped(&groups, full);
+    show_as_damaged(&mut groups, &obstacles.alarmed);
     OverviewResponse {
         node_id,
-        full_groups: count_full(&groups, reports, full),
+        stopped_groups,
         role: String::new(),
         problems,
         groups: Some(pack(&groups)),
@@ -107,18 +114,10 @@ pub(super) fn overview(
     }
 }
 
-/// The groups with a leader that take no new data. Their states are newer than `at_quota`.
-fn count_full(
-    groups: &[(u32, Health)],
-    reports: &BTreeMap<u32, Report>,
-    at_quota: &BTreeMap<u32, String>,
-) -> u32 {
-    let without_room = reports.values().flat_map(|report| &report.without_room);
-    let full: BTreeSet<_> = without_room.chain(at_quota.keys()).collect();
-    let found = groups.iter().filter(|(id, health)| {
-        matches!(health, Health::Quota | Health::Damaged) && full.contains(id)
-    });
-    u32::try_from(found.count()).unwrap_or(u32::MAX)
+fn show_as_damaged(groups: &mut [(u32, Health)], affected: &BTreeSet<u32>) {
+    for (_, health) in groups.iter_mut().filter(|(id, _)| affected.contains(id)) {
+        *health = Health::Damaged.max(*health);
+    }
 }
 
 /// Lists the conflicts, and shows their groups as damaged.
@@ -127,11 +126,13 @@ pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Confli
         return;
     }
     diagnosis::add_conflicts(&mut overview.problems, conflicts.iter(), &overview.nodes);
-    let affected: BTreeSet<_> = conflicts.iter().flat_map(Conflict::groups).collect();
+    let affected: BTreeSet<_> = conflicts
+        .iter()
+        .flat_map(Conflict::groups)
+        .copied()
+        .collect();
     let mut groups: Vec<_> = overview.groups.iter().flat_map(unpack).collect();
-    for (_, health) in groups.iter_mut().filter(|(id, _)| affected.contains(id)) {
-        *health = Health::Damaged.max(*health);
-    }
+    show_as_damaged(&mut groups, &affected);
     overview.groups = Some(pack(&groups));
 }
 
@@ -266,15 +267,18 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_full_at_its_quota_or_without_disk_space() {
-        let near = Health::Quota;
-        let groups = [(1, near), (2, near), (3, near), (4, Healthy), (5, NoLeader)];
+    fn a_full_disk_stands_above_the_warnings_that_it_causes() {
         let report = Report {
-            without_room: vec![1, 5],
+            node: Some(Node {
+                node_id: 1,
+                condition: multiraft_proto::admin::NodeCondition::DiskFull.into(),
+                ..Node::default()
+            }),
+            groups: Some(pack(&[(7, Health::Quota)])),
             ..Report::default()
         };
-        let at_quota = [2, 4].map(|id| (id, String::new())).into();
-        assert_eq!(count_full(&groups, &[(1, report)].into(), &at_quota), 2);
+        let merged = overview(1, &[(1, report)].into(), &BTreeMap::new(), None);
+        assert_eq!(merged.problems[0].title, "Node 1 has a full disk");
     }
 
     #[test]

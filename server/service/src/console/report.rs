@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::shard::GroupSummary;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::LogSpace;
@@ -183,9 +184,21 @@ impl Reporter {
             groups: Some(pack(&groups)),
             names,
             without_room,
+            alarmed: host.machine().alarmed_groups(),
+            witnessed: self.witnessed(&summaries),
             activity: Some(self.activity()),
             ..Report::default()
         }
+    }
+
+    fn witnessed(&self, summaries: &[GroupSummary]) -> Vec<u32> {
+        let NodeParts { about, events, .. } = self.node();
+        let witnessed = summaries.iter().filter_map(|summary| {
+            let (members, _) = events.replica(summary.group)?;
+            (members.members.get(&about.node)?.role == MemberRole::Witness)
+                .then_some(summary.group.0)
+        });
+        witnessed.collect()
     }
 
     /// The overview counts neither the directory, nor a deleted or replaced group whose data is still kept.

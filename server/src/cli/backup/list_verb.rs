@@ -1,5 +1,7 @@
 //! `backup list`
 
+use std::io::{IsTerminal, stdout};
+
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use indicatif::HumanBytes;
@@ -79,9 +81,15 @@ fn describe(directory: u64, group: &GroupRecord, line: &[Listed]) -> (Value, Str
         HumanBytes(bytes),
         line.len()
     )];
+    // Both ends together exceed 80 columns.
+    let between = if stdout().is_terminal() {
+        "\n    "
+    } else {
+        " "
+    };
     let (mut kept, mut gaps) = (Vec::new(), Vec::new());
     for (at, Range { first, last }) in ranges.iter().enumerate() {
-        text.push(format!("  from {first} to {last}"));
+        text.push(format!("  from {first}{between}to {last}"));
         kept.push(json!({
             "firstRevision": first.revision, "firstTime": first.time.to_string(),
             "lastRevision": last.revision, "lastTime": last.time.to_string(),

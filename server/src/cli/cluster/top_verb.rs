@@ -2,6 +2,7 @@
 
 mod check;
 mod directory;
+mod lines;
 
 use std::io::{IsTerminal, Write, stdout};
 use std::time::Duration;
@@ -13,11 +14,12 @@ use multiraft_proto::cluster::{SurveyRequest, SurveyResponse};
 use multiraft_proto::console::{
     Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
-use multiraft_server_client::Client;
+use multiraft_server_client::{Client, Options};
 use multiraft_server_service::api::console::merge::{durable_entries, is_directory, unpack};
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
 pub(super) use self::check::check;
+use self::lines::{clipped, wrapped};
 use crate::cli::output::print_answer;
 use crate::cli::{ConnectionArgs, Failure, escape};
 use crate::stop::StopSignals;
@@ -61,7 +63,7 @@ struct Seen {
 }
 
 pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Failure> {
-    let first = look(connection).await?;
+    let first = look(&connection.options()).await?;
     if *once || connection.json || !stdout().is_terminal() {
         return print_once(&first, connection);
     }
@@ -76,7 +78,7 @@ pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
         draw(&Ok(first))?;
         loop {
             tokio::time::sleep(PERIOD).await;
-            draw(&look(connection).await)?;
+            draw(&look(&connection.options()).await)?;
         }
     };
     let ended = tokio::select! {
@@ -104,8 +106,8 @@ fn screen_width() -> usize {
     }
 }
 
-async fn look(args: &ConnectionArgs) -> Result<Seen, Failure> {
-    let client = Client::connect_any(&args.options()).await?;
+async fn look(options: &Options) -> Result<Seen, Failure> {
+    let client = Client::connect_any(options).await?;
     let (mut console, mut directory) = (client.console(), client.directory());
     let (overview, survey) = tokio::join!(
         client.answer("top", console.overview(OverviewRequest {})),
@@ -197,30 +199,19 @@ fn problems(problems: &[Problem], width: usize) -> Vec<String> {
     let Some(worst) = problems.first() else {
         return vec![paint(Health::Healthy, "All is well")];
     };
-    let mut lines: Vec<_> = problems
-        .iter()
-        .map(|problem| paint(problem.health(), &problem.title))
-        .collect();
-    let remedy = worst
-        .remedies
-        .first()
-        .into_iter()
-        .flat_map(|remedy| [&remedy.text, &remedy.command]);
-    let mut details = Vec::new();
-    for text in std::iter::once(&worst.cause)
-        .chain(remedy)
-        .filter(|text| !text.is_empty())
-    {
-        let mut line = " ".to_owned();
-        for word in plain(text).split(' ') {
-            if line.len() + word.len() >= width {
-                details.push(std::mem::replace(&mut line, " ".to_owned()));
-            }
-            line.extend([" ", word]);
-        }
-        details.push(line);
-    }
-    lines.splice(1..1, details);
+    let title = |problem: &Problem| {
+        let lines = wrapped(&problem.title, width).into_iter();
+        lines
+            .map(|line| paint(problem.health(), &line))
+            .collect::<Vec<_>>()
+    };
+    let remedy = worst.remedies.iter().take(1);
+    let remedy = remedy.flat_map(|remedy| [&remedy.text, &remedy.command]);
+    let details = std::iter::once(&worst.cause).chain(remedy);
+    let details = details.flat_map(|text| wrapped(&plain(text), width - 2));
+    let mut lines = title(worst);
+    lines.extend(details.map(|line| format!("  {line}")));
+    lines.extend(problems[1..].iter().flat_map(title));
     lines
 }
 
@@ -258,7 +249,10 @@ fn node_line(node: &Node, columns: &str, width: usize) -> String {
     if !node.silence.is_empty() {
         return paint(
             Health::NoLeader,
-            &format!("{:>4}  {columns}no answer: {}", node.node_id, node.silence),
+            &clipped(
+                format!("{:>4}  {columns}no answer: {}", node.node_id, node.silence),
+                width,
+            ),
         );
     }
     let log = node.log.unwrap_or_default();
@@ -369,5 +363,5 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
             event.time, event.node_id, event.kind, event.text
         ))
     }));
-    lines
+    lines.into_iter().map(|line| clipped(line, width)).collect()
 }

@@ -1,6 +1,7 @@
 //! `cluster status --check`: one screen, and a failure while a group takes no writes.
 
 use multiraft_proto::console::Health;
+use multiraft_server_client::Options;
 use multiraft_server_client::text::groups;
 use multiraft_server_service::api::console::merge::unpack;
 
@@ -8,17 +9,41 @@ use super::{Seen, look, print_once};
 use crate::cli::{ConnectionArgs, Failure};
 
 pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
-    let seen = look(connection).await?;
+    let seen = widest_view(connection.options()).await?;
     // A closed pipe has exit code 0, and must not hide an outage.
     let printed = print_once(&seen, connection);
     let what = "cluster status";
     outage(&seen).map_or(printed, |message| Err(Failure::Refused { what, message }))
 }
 
+/// A node that is cut off sees an outage of groups that the other endpoints serve.
+async fn widest_view(mut options: Options) -> Result<Seen, Failure> {
+    let reached = |seen: &Seen| {
+        seen.overview
+            .nodes
+            .iter()
+            .filter(|node| node.silence.is_empty())
+            .count()
+    };
+    let mut widest = look(&options).await?;
+    for endpoint in std::mem::take(&mut options.endpoints).into_iter().skip(1) {
+        if 2 * reached(&widest) > widest.overview.nodes.len() {
+            break;
+        }
+        options.endpoints = vec![endpoint];
+        if let Ok(seen) = look(&options).await
+            && reached(&seen) > reached(&widest)
+        {
+            widest = seen;
+        }
+    }
+    Ok(widest)
+}
+
 fn outage(Seen { overview, survey }: &Seen) -> Option<String> {
     let states = overview.groups.iter().flat_map(unpack);
     let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);
-    match leaderless.count() + overview.full_groups as usize {
+    match leaderless.count() + overview.stopped_groups as usize {
         0 => (survey.as_ref()?.leader == 0).then(|| "the directory has no leader".to_owned()),
         count => Some(format!("{} cannot take writes", groups(count))),
     }

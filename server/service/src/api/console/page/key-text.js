@@ -4,6 +4,8 @@ import { fromBase64 } from './api.js';
 
 /** The characters that a table shows from each end of a long key. */
 const END_LENGTH = 80;
+/** This includes a space at either end, and stacked marks, which would cover other rows. */
+const INVISIBLE = /(?! )[\p{C}\p{Z}\p{DI}]|^ | $|(?<=\p{M}{3})\p{M}/gu;
 const UTF8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 /** @param {string} letter */
@@ -12,7 +14,7 @@ const hex = letter => Number(letter.codePointAt(0)).toString(16);
 /** @param {string} key In base64. */
 export function keyText(key) {
   try {
-    return UTF8.decode(fromBase64(key)).replaceAll('\\', '\\\\').replace(/(?! )[\p{C}\p{Z}\p{DI}]/gu, letter => `\\u{${hex(letter)}}`);
+    return UTF8.decode(fromBase64(key)).replaceAll('\\', '\\\\').replace(INVISIBLE, letter => `\\u{${hex(letter)}}`);
   } catch {
     return atob(key).replaceAll('\\', '\\\\').replace(/[^ -~]/g, byte => `\\x${hex(byte).padStart(2, '0')}`);
   }

@@ -1,0 +1,95 @@
+//! The groups that have a leader, but take no new data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft_proto::console::{Health, Node, Report};
+
+use super::unpack;
+use crate::console::diagnosis::is_down;
+
+/// What the replicas with data and a leader report. The others may be out of date.
+#[derive(Default)]
+pub(super) struct Obstacles {
+    pub alarmed: BTreeSet<u32>,
+    without_room: BTreeSet<u32>,
+    /// The groups with an undamaged replica.
+    served: BTreeSet<u32>,
+}
+
+impl Obstacles {
+    pub fn new(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Self {
+        let mut all = Self::default();
+        let live = nodes.iter().filter(|node| !is_down(node));
+        for report in live.filter_map(|node| reports.get(&node.node_id)) {
+            let states = report.groups.iter().flat_map(unpack);
+            let sound = states.filter(|(_, health)| *health < Health::Damaged);
+            let mut served: BTreeSet<u32> = sound.map(|(id, _)| id).collect();
+            for id in &report.witnessed {
+                served.remove(id);
+            }
+            let is_served = |id: &&u32| served.contains(*id);
+            all.alarmed.extend(report.alarmed.iter().filter(is_served));
+            all.without_room
+                .extend(report.without_room.iter().filter(is_served));
+            all.served.extend(served);
+        }
+        all
+    }
+
+    /// The states of the `groups` are newer than `at_quota`.
+    pub fn count_stopped(&self, groups: &[(u32, Health)], at_quota: &BTreeMap<u32, String>) -> u32 {
+        let stopped = groups.iter().filter(|(id, health)| match health {
+            Health::NoLeader => false,
+            Health::Damaged if !self.served.contains(id) => true,
+            Health::Quota | Health::Damaged if at_quota.contains_key(id) => true,
+            _ => self.alarmed.contains(id) || self.without_room.contains(id),
+        });
+        u32::try_from(stopped.count()).unwrap_or(u32::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Health::{Damaged, Healthy, NoLeader, Quota};
+    use super::*;
+    use crate::console::merge::{overview, pack};
+
+    #[test]
+    fn a_group_is_stopped_by_what_its_serving_replicas_report() {
+        for case @ (replicas, is_at_quota, want) in [
+            ([(Quota, ""), (Quota, "")], false, 0),
+            ([(Quota, ""), (Quota, "")], true, 1),
+            ([(Healthy, ""), (Healthy, "")], true, 0),
+            ([(Quota, "full"), (Healthy, "")], false, 1),
+            ([(Quota, "full down"), (Quota, "")], false, 0),
+            ([(NoLeader, "full"), (NoLeader, "")], true, 0),
+            ([(Healthy, "alarm"), (Healthy, "alarm")], false, 1),
+            ([(NoLeader, "alarm"), (Healthy, "")], false, 0),
+            ([(Damaged, ""), (Healthy, "")], false, 0),
+            ([(Damaged, ""), (Damaged, "")], false, 1),
+            ([(Damaged, ""), (Healthy, "witness")], false, 1),
+            ([(Damaged, ""), (Healthy, "down")], false, 1),
+        ] {
+            let reports = (1..).zip(replicas).map(|(node_id, (health, words))| {
+                let listed = |word: &str| words.matches(word).map(|_| 7).collect();
+                let node = Node {
+                    node_id,
+                    silence: words.matches("down").collect(),
+                    ..Node::default()
+                };
+                let report = Report {
+                    node: Some(node),
+                    groups: Some(pack(&[(7, health)])),
+                    without_room: listed("full"),
+                    alarmed: listed("alarm"),
+                    witnessed: listed("witness"),
+                    ..Report::default()
+                };
+                (node_id, report)
+            });
+            let at_quota = is_at_quota.then(|| (7, String::new())).into_iter();
+            let merged = overview(1, &reports.collect(), &at_quota.collect(), None);
+            assert_eq!(merged.stopped_groups, want, "{case:?}");
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Text that fits the width of a screen.
+
+/// A word that is longer than a line stays whole.
+pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_terminator(' ') {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < width => line.extend([" ", word]),
+            Some(_) | None => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// `--json` has the whole text.
+pub(super) fn clipped(line: String, width: usize) -> String {
+    if line.chars().count() <= width {
+        return line;
+    }
+    line.chars().take(width - 1).chain(['…']).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::console::{Activity, Event, Node, OverviewResponse, Problem};
+
+    use super::super::{Seen, screen};
+
+    #[test]
+    fn long_problems_silences_and_events_fit_80_columns() {
+        let long = |word: &str| format!("{word} ").repeat(40);
+        let event = Event {
+            text: long("event"),
+            ..Event::default()
+        };
+        let overview = OverviewResponse {
+            problems: vec![Problem {
+                title: long("title"),
+                cause: long("cause"),
+                ..Problem::default()
+            }],
+            nodes: vec![Node {
+                silence: long("silence"),
+                ..Node::default()
+            }],
+            activity: Some(Activity {
+                events: vec![event],
+                ..Activity::default()
+            }),
+            ..OverviewResponse::default()
+        };
+        let seen = Seen {
+            overview,
+            survey: None,
+        };
+        let text = owo_colors::with_override(false, || screen(&seen, 80).join("\n"));
+        assert!(
+            text.lines().all(|line| line.chars().count() <= 80),
+            "{text}"
+        );
+        assert_eq!(
+            ["title", "cause"].map(|word| text.matches(word).count()),
+            [40; 2]
+        );
+    }
+}
