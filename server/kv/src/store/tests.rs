@@ -55,8 +55,14 @@ pub fn noise(seed: u64, bytes: usize) -> bytes::Bytes {
     value.into()
 }
 
+/// One disk exists at a time. A starting `mount` or `umount` has copies of all descriptors, and keeps another test's deleted files.
+static MOUNTED: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 /// A small file system in memory.
-pub struct Disk(tempfile::TempDir);
+pub struct Disk {
+    dir: tempfile::TempDir,
+    _turn: parking_lot::MutexGuard<'static, ()>,
+}
 
 impl Disk {
     /// Why there can be none.
@@ -65,17 +71,20 @@ impl Disk {
     }
 
     fn mount_with(options: &str) -> Result<Self, String> {
-        let disk = Self(tempfile::tempdir().unwrap());
+        let disk = Self {
+            dir: tempfile::tempdir().unwrap(),
+            _turn: MOUNTED.lock(),
+        };
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", options, "none"]);
-        let output = mount.arg(disk.0.path()).output();
+        let output = mount.arg(disk.path()).output();
         let output = output.map_err(|error| error.to_string())?;
         let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         output.status.success().then_some(disk).ok_or(reason)
     }
 
     pub fn path(&self) -> &Path {
-        self.0.path()
+        self.dir.path()
     }
 
     /// Fills it up to so many bytes. What fills it can be removed.
@@ -90,7 +99,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        Command::new("umount").arg(self.0.path()).status().ok();
+        Command::new("umount").arg(self.dir.path()).status().ok();
     }
 }
 
