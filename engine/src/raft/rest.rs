@@ -21,7 +21,8 @@
 //! - A voter was away before the rest, for an election timeout at least, and comes back: it hears nothing, and asks for votes.
 //!   A wiped one may know no present member, so the leader also wakes when its node connects.
 //! - A member is removed, and the append that says so is lost: the leader wakes it, and it asks.
-//! - A successor does not reach a follower: the former leader wakes all its peers when it steps down.
+//! - A successor does not reach a follower: the former leader wakes all its peers when it steps down. If that message is lost, the
+//!   follower rests until its next request, or until it connects to the successor.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
 //! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
 //!

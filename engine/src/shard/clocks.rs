@@ -189,7 +189,8 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// A node has connected. The news waits for a whole tick, because the end of its last connection may be in the mailbox.
-    pub(crate) fn on_peer_up(&mut self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn on_peer_up(&mut self, node: NodeId) {
         self.turn.clocks.connected.push((self.turn.ticks + 2, node));
     }
 

@@ -92,6 +92,36 @@ impl World {
         });
     }
 
+    /// The cut links return, and a host tells its shards so. The simulator does that only where nothing else can help: 1. a leader
+    /// hands over; 2. its wake-up call to a follower is lost or overtaken; 3. the successor does not reach that follower, and rests.
+    /// Further notices would hide other lost wake-ups.
+    pub(super) fn tell_new_connections(&mut self) {
+        let is_lossy = self.faults.has(Fault::Drop) || self.faults.has(Fault::Delay);
+        if self.rests.is_none() || !is_lossy {
+            return;
+        }
+        for replicas in self.statuses() {
+            for (at, leader) in leaders(&replicas) {
+                let sleepers = replicas
+                    .iter()
+                    .filter(|(_, it)| it.is_resting && it.term < leader.term);
+                for (other, sleeper) in sleepers {
+                    let (id, peer) = (self.nodes[*at].id, self.nodes[*other].id);
+                    let is_open = |from| self.network.is_open(from, peer);
+                    if !is_open(id)
+                        && sleeper.leader.is_some_and(is_open)
+                        && let Some(process) = &mut self.nodes[*at].process
+                    {
+                        process
+                            .shards
+                            .iter_mut()
+                            .for_each(|shard| shard.on_peer_up(peer));
+                    }
+                }
+            }
+        }
+    }
+
     /// No replica rests at two looks in a row under a leader that does not lead it.
     pub(super) fn check_sleepers(&mut self) {
         if self.rests.is_none() || !self.tick.is_multiple_of(LOOK_TICKS) {
