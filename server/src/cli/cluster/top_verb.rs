@@ -350,7 +350,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         ),
         String::new(),
     ]);
-    lines.extend(activity.events.iter().take(12).map(|event| {
+    lines.extend(activity.events.iter().take(12).flat_map(|event| {
         let group = if event.group_id == 0 {
             String::new()
         } else if is_directory(event.group_id) {
@@ -358,10 +358,11 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         } else {
             format!("group {}, ", event.group_id)
         };
-        plain(&format!(
+        let line = plain(&format!(
             "{}  node {}  {}  {group}{}",
             event.time, event.node_id, event.kind, event.text
-        ))
+        ));
+        wrapped(&line, width)
     }));
     lines.into_iter().map(|line| clipped(line, width)).collect()
 }

@@ -59,8 +59,8 @@ mod tests {
             "{text}"
         );
         assert_eq!(
-            ["title", "cause"].map(|word| text.matches(word).count()),
-            [40; 2]
+            ["title", "cause", "event"].map(|word| text.matches(word).count()),
+            [40; 3]
         );
     }
 }
