@@ -237,12 +237,10 @@ impl World {
             let wrong = wanted.iter().filter(is_wrong);
             let wrong = wrong.min_by_key(|(_, m)| m.role != MemberRole::Voter);
             let forgotten = self.forgotten_member(present).filter(|&id| is_attended(id));
-            let change = match wrong {
+            let change = match (forgotten, wrong) {
                 _ if present.joint.is_some() => ConfChange::default(),
-                _ if let Some(id) = forgotten => {
-                    ConfChange::new(Transition::Auto, vec![Change::Remove(id)])
-                }
-                Some((&id, member)) => {
+                (Some(id), _) => ConfChange::new(Transition::Auto, vec![Change::Remove(id)]),
+                (None, Some((&id, member))) => {
                     let change = match member.role {
                         MemberRole::Voter => Change::Voter(id),
                         MemberRole::Learner => Change::Learner(id),
@@ -250,7 +248,7 @@ impl World {
                     };
                     with_addresses(wanted, ConfChange::new(Transition::Auto, vec![change]))
                 }
-                None => continue,
+                (None, None) => continue,
             };
             self.ask_change(at, status.group, change);
         }
