@@ -140,7 +140,7 @@ def build(targets):
         if any(module.startswith("server/") for module in REACH[target]):
             command += ["--features", "server"]
         if subprocess.run(command, env=environment, cwd=FUZZ.parent).returncode != 0:
-            sys.exit(f"{target} was not built; if cargo-fuzz is missing: cargo install cargo-fuzz")
+            sys.exit(f"{target} was not built; if cargo-fuzz is missing: cargo install --locked cargo-fuzz")
     return {target: next(out.glob(f"*/release/{target}")) for target in targets}
 
 
