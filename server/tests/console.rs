@@ -173,9 +173,13 @@ fn browse(cluster: &Cluster, task: &str) {
             .iter()
             .map(|node| format!("127.0.0.1:{}", node.api_port)),
     );
+    // Node.js makes an inherited pipe non-blocking, which would cut off the reports of other tests.
+    let ended = driver.output().unwrap();
+    print!("{}", String::from_utf8_lossy(&ended.stdout));
     assert!(
-        driver.status().unwrap().success(),
-        "see failure-{task}.png in {}",
+        ended.status.success(),
+        "{}\nsee failure-{task}.png in {}",
+        String::from_utf8_lossy(&ended.stderr),
         output("console").display()
     );
 }
