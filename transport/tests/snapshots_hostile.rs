@@ -134,11 +134,19 @@ async fn hostile_frames_end_their_connection_and_nothing_else() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn too_many_connections_are_told_to_come_again() {
-    let single = |config: &mut Config| config.snapshots.parallel_receives = 1;
+    let single = |config: &mut Config| {
+        config.snapshots.parallel_receives = 1;
+        config.snapshots.stall_timeout = 3 * PATIENCE;
+        config.silence_timeout = 3 * PATIENCE;
+        config.ping_period = Duration::from_millis(10);
+    };
     let receiver = end(1, single).await;
     let mut idle = Vec::new();
     for from in 2..6 {
-        idle.push(call(&receiver, from).await);
+        let mut stream = call(&receiver, from).await;
+        // A connection takes its slot after the hello. Its first ping shows that it has one.
+        stream.read_u8().await.unwrap();
+        idle.push(stream);
     }
     let mut late = call(&receiver, 7).await;
     late.write_all(&wire::encode(&offer(4, 20))).await.unwrap();
