@@ -26,6 +26,17 @@ def contents(client):
     return found["header"]["revision"], [(kv["key"], kv["mod_revision"], kv.get("lease")) for kv in found.get("kvs", [])]
 
 
+def refusal(client, **fields):
+    """The response to a range. A change of the leader gives 503, so the call is then repeated."""
+
+    def ask():
+        response = client.attempt("kv/range", {"key": b64("a"), **fields})
+        assert response[0] != 503, response
+        return response
+
+    return until("a range gets a response", ask)
+
+
 def outcome(step, cluster):
     """Each member lists the cluster as voters, and has the same keys after a write."""
     write(cluster[-1].client, step)
@@ -120,15 +131,15 @@ def back_up_and_restore(cluster):
     two.ready()
     one.start(cluster)
     one.ready()
-    yield "users", one.client.attempt("kv/range", {"key": b64("a")})
-    yield "status", one.client.call("auth/status")["enabled"]
+    yield "users", refusal(one.client)
+    yield "status", until("the status", lambda: one.client.call("auth/status"))["enabled"]
     text = "cm9vdA.99.9999999999"
     blank = base64.urlsafe_b64encode(hmac.digest(bytes(32), text.encode(), "sha256")).decode().rstrip("=")
-    yield "a token with a blank key", Endpoint(one.port, authorization=f"{text}.{blank}").attempt("kv/range", {"key": b64("a")})
+    yield "a token with a blank key", refusal(Endpoint(one.port, authorization=f"{text}.{blank}"))
     three.ctl("--user=root:secret", "auth", "disable")
     two.restart()
     yield outcome("restore", cluster)
-    yield "history", one.client.attempt("kv/range", {"key": b64("a"), "revision": 3})
+    yield "history", refusal(one.client, revision=3)
 
 
 def recover(cluster):
@@ -218,6 +229,28 @@ def directories_are_not_confused():
     assert pair[1].ends("the same restore") == 1
 
 
+def a_former_majority_keeps_its_writes():
+    """Its members meet the forced cluster while they have a leader of their own."""
+    one, *others = cluster = [Member("multiraft", number) for number in (6, 7, 8)]
+    form(cluster)
+    outcome("common", cluster)
+    for member in cluster:
+        member.kill()
+    one.restart(cluster, "--force-new-cluster")
+    one.kill()
+    for member in others:
+        member.start()
+    write(others[0].client, "later")
+    one.start()
+    for member in others:
+        assert member.ends("this member keeps its data") == 0
+    one.kill()
+    for member in others:
+        member.restart(cluster, "--force-new-cluster")
+        assert member.client.get("later") == "v"
+        member.kill()
+
+
 def test():
     need("openssl")
     for name in "old", "new":
@@ -226,6 +259,7 @@ def test():
     Path("both.pem").write_text(Path("old-ca.pem").read_text() + Path("new-ca.pem").read_text())
     compare(observe)
     directories_are_not_confused()
+    a_former_majority_keeps_its_writes()
 
 
 main(test)

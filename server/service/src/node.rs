@@ -235,7 +235,10 @@ impl Node {
         };
         let engine = engine_config(config, log.incarnation(), &memory);
         let host = Arc::new(start(engine, parts)?);
-        records.supervise(host.supervision());
+        match settings.mode.member() {
+            Some(_) => records.keep_outcasts(host.supervision()),
+            None => records.supervise(host.supervision()),
+        }
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.on_node(transport.clone(), records, &settings);

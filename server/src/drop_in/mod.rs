@@ -160,7 +160,8 @@ async fn run_member(
         biased;
         () = node.removed() => None,
         peer = node.left_out() => {
-            tracing::warn!(%peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
+            let peer = peer.map(tracing::field::display);
+            tracing::warn!(peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
             return Ok(None);
         }
         failed = serving => {

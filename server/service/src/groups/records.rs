@@ -152,9 +152,14 @@ impl LocalRecords {
     /// Tells the shards of the directory, if this node is enrolled.
     pub(crate) fn supervise(&self, supervision: &Arc<Supervision>) {
         if self.is_enrolled() {
-            self.shards.get_or_init(|| Arc::clone(supervision));
-            supervision.begin(FIRST_DIRECTORY);
+            self.keep_outcasts(supervision);
         }
+    }
+
+    /// Makes the shards stop a replica that a recovery has left out, instead of deleting it.
+    pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
+        self.shards.get_or_init(|| Arc::clone(supervision));
+        supervision.begin(FIRST_DIRECTORY);
     }
 
     /// Writes these records, or else the present ones, to the file.

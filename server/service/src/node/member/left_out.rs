@@ -1,7 +1,9 @@
 //! How a member learns that a peer has forced a new cluster without it.
 //!
-//! Raft does not tell it. Else: 1. the other former members start again; 2. they elect a leader among themselves; 3. clients write
-//! to two histories. Only the addresses of the membership are asked, so a forced copy elsewhere stops no member.
+//! Raft tells only a replica that asks, which then stops as an outcast. So the member also polls its peers. Else: 1. the other
+//! former members start again; 2. they elect a leader among themselves; 3. clients write to two histories.
+//!
+//! Only the addresses of the membership are asked, so a forced copy elsewhere stops no member.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,18 +20,18 @@ use crate::groups::local::peers::view_of;
 use crate::node::Node;
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// A leaderless replica soon asks whether it was removed, and would then delete writes that the new cluster may lack.
+/// Former members should stop before they elect a leader.
 const LEADERLESS_PERIOD: Duration = Duration::from_millis(100);
 
 impl Node {
-    /// Returns the address of a peer that has recovered the group without this member.
+    /// Returns when a peer has recovered the group without this member, with its address if a poll has found it.
     #[doc(hidden)]
-    pub async fn left_out(&self) -> PeerAddress {
+    pub async fn left_out(&self) -> Option<PeerAddress> {
         let (mut asking, mut busy) = (
             FuturesUnordered::new(),
             BTreeSet::from([self.parts.about.node]),
         );
-        loop {
+        while !self.parts.host.supervision().is_outcast(EtcdMember::GROUP) {
             let membership = self.parts.events.membership(EtcdMember::GROUP);
             for (peer, member) in membership.unwrap_or_default().members {
                 if busy.insert(peer) {
@@ -37,11 +39,12 @@ impl Node {
                 }
             }
             match asking.next().await {
-                Some((_, Some(address))) => return address,
+                Some((_, Some(address))) => return Some(address),
                 Some((peer, None)) => drop(busy.remove(&peer)),
                 None => sleep(PERIOD).await,
             }
         }
+        None
     }
 
     async fn ask_and_pause(
