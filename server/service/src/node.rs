@@ -228,17 +228,14 @@ impl Node {
             events: events.clone(),
             connections: events.clone(),
         };
-        // As in etcd, an operator replaces a wiped member.
-        let start = match settings.mode.member() {
-            Some(_) => Host::start_without_rejoins,
-            None => Host::start,
-        };
         let engine = engine_config(config, log.incarnation(), &memory);
-        let host = Arc::new(start(engine, parts)?);
-        match settings.mode.member() {
-            Some(_) => records.keep_outcasts(host.supervision()),
-            None => records.supervise(host.supervision()),
-        }
+        let host = Arc::new(if settings.mode.member().is_some() {
+            // As in etcd, an operator replaces a wiped member.
+            Host::start_without_rejoins(engine, parts)
+                .inspect(|host| records.keep_outcasts(host.supervision()))?
+        } else {
+            Host::start(engine, parts).inspect(|host| records.supervise(host.supervision()))?
+        });
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.on_node(transport.clone(), records, &settings);
