@@ -1,4 +1,5 @@
-//! What a control plane changes in the shards of its node. A node without one keeps the defaults.
+//! What a control plane changes in the shards of its node. An etcd member uses it to keep its outcast.
+//! Other nodes keep the defaults.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
