@@ -22,6 +22,7 @@ LEDGER = FUZZ / "ledger.tsv"
 COLUMNS = ["date", "target", "code", "cpu_seconds", "inputs", "edges", "peak_mib", "finding"]
 SAVE_SECONDS = 10
 RELEASE_SECONDS = 600
+MESSAGE_CHARACTERS = 200
 
 ENGINE, LOG = "engine/src", "logdb/src"
 WIRE = [ENGINE, "transport/src/codec", "transport/src/frame"]
@@ -78,6 +79,17 @@ def standing(rows, target):
     return sum(int(row["cpu_seconds"]) for row in own if row["code"] == code), own[-1]["finding"] if own else "-"
 
 
+def finding_in(log: str, exit_code: int) -> str:
+    """What ended a run, with the place and message of its panic. The ledger outlasts the machine that has the input."""
+    kinds = re.findall(r"Test unit written to .*/(crash|timeout|oom|leak)-", log)
+    kind = kinds[-1] if kinds else f"exit {exit_code}"
+    panic = re.search(r"panicked at (\S+):\n(.*)", log)
+    if not panic:
+        return kind
+    place = re.sub(r".*/registry/src/[^/]+/", "", panic[1].removeprefix(f"{FUZZ.parent}/"))
+    return f"{kind} at {place}: {' '.join(panic[2].split())[:MESSAGE_CHARACTERS]}"
+
+
 class Run:
     """One process of libFuzzer."""
 
@@ -98,8 +110,7 @@ class Run:
         """Brings the row up to date, and ends the run when it has had its time. Returns whether it goes on."""
         if self.process.poll() is not None:
             self.read_log()
-            kinds = re.findall(r"Test unit written to .*/(crash|timeout|oom|leak)-", self.log.read_text(errors="replace"))
-            self.row["finding"] = kinds[-1] if kinds else f"exit {self.process.returncode}"
+            self.row["finding"] = finding_in(self.log.read_text(errors="replace"), self.process.returncode)
             print(f"{self.row['target']}: {self.row['finding']}, see {self.log}", flush=True)
             return False
         user, system = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
