@@ -9,7 +9,7 @@ use multiraft_engine::snapshot::SnapshotStore;
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::command::{Request, decode};
-use multiraft_kv::{KvMachine, Refusal, Response};
+use multiraft_kv::{KvConfig, KvMachine, Refusal, Response};
 use multiraft_logdb::SnapshotDir;
 use multiraft_logdb::sim::SimDisk;
 
@@ -128,7 +128,16 @@ fn apply(machine: &KvMachine, group: GroupId, entry: &Entry) -> Result<Response,
 fn hand_over(from: &KvMachine, to: &KvMachine, group: GroupId, index: Index) {
     let store = SnapshotDir::open(SimDisk::new(), 1).unwrap();
     let mut view = StateMachine::snapshot(from, group).unwrap();
-    store.save(group, &snapshot_at(index), &mut *view).unwrap();
+    let (snapshot, member) = (snapshot_at(index), KvConfig::default().member);
+    let saved = store.save(group, &snapshot, &mut *view);
+    // A member with the alarm CORRUPT gives its peers no snapshot. Its state is compared all the same.
+    if from.corrupt_members(group).unwrap().contains(&member) {
+        saved.expect_err("a corrupt member withholds its snapshot");
+        let mut view = from.snapshot_group(group).unwrap();
+        store.save(group, &snapshot, &mut view).unwrap();
+    } else {
+        saved.unwrap();
+    }
     let mut file = store.load(group, index).unwrap();
     StateMachine::restore(to, group, index, TERM, &mut *file).unwrap();
 }
