@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand"
 	"strings"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -377,6 +378,7 @@ func sameRights(endpoints []string) (failures []string) {
 
 // ask gives the differences of the answers. The group is asked at each of its nodes in turn.
 func (p pair) ask(name string, requests []message, nodes []*side) (failures []string) {
+	defer progress(name, time.Now())
 	for at, request := range requests {
 		node := p.group
 		if !isLocal(request) {

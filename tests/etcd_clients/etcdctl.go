@@ -103,6 +103,7 @@ var own = regexp.MustCompile(`[0-9a-f]{16}|"(ClusterID|MemberID|RaftTerm)" : \d+
 
 // etcdctl runs a command of etcd's own client to its end.
 func etcdctl(endpoints, line, input string) (string, error) {
+	defer progress("etcdctl "+line, time.Now())
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	command := start(ctx, endpoints, line)

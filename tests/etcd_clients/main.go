@@ -134,7 +134,12 @@ func tryRecipes(ctx context.Context, endpoints []string) (failures []string) {
 		if err := recipes[name](ctx, client); err != nil {
 			failures = append(failures, fmt.Sprintf("not so: %s: %v", name, err))
 		}
-		fmt.Printf("%s (%v)\n", name, time.Since(began).Round(time.Millisecond))
+		progress(name, began)
 	}
 	return failures
+}
+
+// progress reports a finished step. The caller takes a long silence for a hang, however slow the machine is.
+func progress(step string, began time.Time) {
+	fmt.Printf("%s (%v)\n", step, time.Since(began).Round(time.Millisecond))
 }

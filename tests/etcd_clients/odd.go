@@ -69,7 +69,7 @@ func sameOddities(endpoints []string, scenes []scene) (failures []string) {
 			if err := errors.Join(both(etcd, node, (*probe).reset)); err != nil {
 				return append(failures, fmt.Sprintf("%s, -seed %d -seeds 1 odd: no clean-up: %v", scene.name, at, err))
 			}
-			fmt.Printf("%s, seed %d: %d calls (%v)\n", scene.name, at, len(calls), time.Since(began).Round(time.Millisecond))
+			progress(fmt.Sprintf("%s, seed %d: %d calls", scene.name, at, len(calls)), began)
 		}
 	}
 	return failures

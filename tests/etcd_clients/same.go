@@ -67,6 +67,7 @@ func (s *side) advance(revisions int64) {
 
 // compare asks both sides one request after the other, and tells the first difference of their answers, or nothing.
 func (p pair) compare(requests []message) string {
+	defer progress(fmt.Sprintf("%d requests", len(requests)), time.Now())
 	etcd, group := both(p.etcd, p.group, (*side).startWatching)
 	defer etcd.stop()
 	defer group.stop()
