@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use multiraft_engine::description::Standing;
 use multiraft_engine::raft::conf_change::{Change, ConfChange};
 use multiraft_engine::raft::membership::{Configuration, Membership};
+use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 
 use super::{Invariants, Shadow};
@@ -174,6 +175,20 @@ impl Invariants {
         !has_had && !self.wipes.contains_key(&id)
     }
 
+    /// The voters that have never had the group's state, in each half of each membership that may decide.
+    pub fn absent_voters(&self, group: GroupId) -> impl Iterator<Item = (NodeId, &PeerAddress)> {
+        let has_taken_part = move |id: NodeId| {
+            let past = self.past.get(&(id, group)).into_iter().flatten();
+            let mut logs = past.map(|past| &past.log).chain(self.log(id, group));
+            logs.any(Shadow::is_member)
+        };
+        self.deciding(group).flat_map(move |membership| {
+            let addresses = membership.addresses();
+            addresses
+                .filter(move |&(id, _)| !has_taken_part(id) && membership.configuration().votes(id))
+        })
+    }
+
     /// Whether each voter that has kept its disk has applied the newest membership, so that none counts by an earlier one.
     fn is_latest_known(&self, group: GroupId) -> bool {
         let latest = self.latest(group);
@@ -245,6 +260,14 @@ impl Invariants {
         logs.flat_map(move |log| log.changes_after(Index(committed as u64)))
     }
 
+    /// The memberships in force by which a replica may still count votes.
+    fn deciding(&self, group: GroupId) -> impl Iterator<Item = &Membership> {
+        let is_settled = self.is_enrolled && self.is_latest_known(group);
+        let latest = self.latest(group).index;
+        let in_force = self.in_force[&group].all();
+        in_force.filter(move |m| !is_settled || m.index == latest)
+    }
+
     /// The memberships in force, and all that changes can make of them which are logged, or wished for.
     fn possible(&self, group: GroupId, wished: &[ConfChange]) -> Vec<(Membership, Configuration)> {
         let mut changes = vec![ConfChange::default()]; // joint configurations are left
@@ -261,12 +284,7 @@ impl Invariants {
             let configuration = membership.configuration();
             (membership, configuration)
         };
-        let is_settled = self.is_enrolled && self.is_latest_known(group);
-        let latest = self.latest(group).index;
-        let in_force = self.in_force[&group].all();
-        let in_force = in_force
-            .filter(|m| !is_settled || m.index == latest)
-            .cloned();
+        let in_force = self.deciding(group).cloned();
         let mut all: Vec<_> = in_force.map(with_configuration).collect();
         let mut from = 0;
         while from < all.len() && all.len() <= MAX_CONFIGURATIONS {

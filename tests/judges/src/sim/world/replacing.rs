@@ -4,7 +4,7 @@
 //! with the new one's address, or without a vote or data, is removed first.
 
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
-use multiraft_engine::raft::membership::{MemberRole, Membership};
+use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
 use rand::Rng;
@@ -80,11 +80,24 @@ impl World {
     }
 
     /// The roles in which nodes join a group. A former member that runs takes part until it is removed.
+    ///
+    /// An absent voter also joins while its removal is under way: a wipe has counted on its vote.
     pub(super) fn joiners(&self, group: GroupId) -> Membership {
         let mut joiners = self.groups[&group].clone();
-        if !self.has_formers(group) {
-            return joiners;
+        if self.has_formers(group) {
+            self.keep_present_roles(group, &mut joiners);
         }
+        let absent = self.invariants.absent_voters(group);
+        for (id, address) in absent.filter(|(id, _)| !self.is_lost(*id)) {
+            joiners.members.entry(id).or_insert_with(|| Member {
+                role: MemberRole::Learner,
+                address: address.clone(),
+            });
+        }
+        joiners
+    }
+
+    fn keep_present_roles(&self, group: GroupId, joiners: &mut Membership) {
         let present = &self.invariants.latest(group).members;
         for (id, member) in &mut joiners.members {
             match present.get(id) {
@@ -96,7 +109,6 @@ impl World {
         for (&id, member) in present.iter().filter(|(id, _)| !self.is_lost(**id)) {
             joiners.members.entry(id).or_insert_with(|| member.clone());
         }
-        joiners
     }
 
     /// Asks a leader for the next step away from a former member. False: its group has none.
