@@ -181,7 +181,10 @@ impl World {
             self.groups[group].members.contains_key(&id) || self.invariants.may_count(id, *group)
         };
         let groups: Vec<GroupId> = self.groups.keys().copied().filter(is_in).collect();
-        if !groups.iter().all(|&group| self.can_lose(group, id)) {
+        if !groups
+            .iter()
+            .all(|&group| self.can_bear(group, Loss::Everything(id)))
+        {
             return;
         }
         let is_early = |&group: &GroupId| !self.invariants.has_committed(group);
@@ -219,11 +222,6 @@ impl World {
                 }
             }
         }
-    }
-
-    fn can_lose(&self, group: GroupId, id: NodeId) -> bool {
-        let join = self.pending_join(group, id);
-        self.can_bear_with(group, Loss::Everything(id), join.as_ref())
     }
 
     /// A blank node with the next id and with the limits of the one at `at`.

@@ -32,9 +32,14 @@ pub(super) struct Request {
 }
 
 impl World {
-    /// Whether a group can bear a loss now, whatever becomes of all that was asked for.
+    /// Whether a group can bear a loss now, whatever becomes of all that was asked for. That includes the vote that the
+    /// losing node may have asked for.
     pub(super) fn can_bear(&self, group: GroupId, loss: Loss) -> bool {
-        self.can_bear_with(group, loss, None)
+        let join = match loss {
+            Loss::Everything(id) | Loss::State(id) => self.pending_join(group, id),
+            Loss::Nothing => None,
+        };
+        self.can_bear_with(group, loss, join.as_ref())
     }
 
     /// Whether a change of the membership that somebody asked for may still come.
@@ -45,12 +50,7 @@ impl World {
             .any(|request| request.until > self.tick)
     }
 
-    pub(super) fn can_bear_with(
-        &self,
-        group: GroupId,
-        loss: Loss,
-        change: Option<&ConfChange>,
-    ) -> bool {
+    fn can_bear_with(&self, group: GroupId, loss: Loss, change: Option<&ConfChange>) -> bool {
         if self.recoveries.contains_key(&group) {
             return false;
         }

@@ -31,6 +31,7 @@ impl World {
             } else {
                 self.begins_again.remove(&(group, id));
             }
+            self.note_pending_join(group, id);
             self.missing.insert((group, id));
             self.rotten.remove(&(group, id));
         }
@@ -65,6 +66,7 @@ impl World {
         let is_forgotten = self.rng.random();
         if let Some(hard_state) = self.nodes[at].lose(group, is_forgotten) {
             self.invariants.on_lose(id, group, hard_state);
+            self.note_pending_join(group, id);
             self.missing.insert((group, id));
             self.fault(Fault::Lose, Some(id), || format!("g{group}"));
         }
