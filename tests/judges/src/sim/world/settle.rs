@@ -24,6 +24,8 @@ use crate::sim::trace::Kind;
 pub(super) const SETTLE_TICKS: u64 = 200;
 /// However many memberships and disks were broken, and however many steps lead back.
 const LONGEST_RETURN_TICKS: u64 = 20 * SETTLE_TICKS;
+/// A transfer of leadership that was under way at the heal has ended after so many ticks.
+const TRANSFER_TICKS: u64 = 20;
 /// Writes and reads served by each group in the end.
 const FINAL_OPERATIONS: usize = 10;
 
@@ -82,6 +84,10 @@ impl World {
             "all groups serve again only {} ticks after everything works",
             self.healed_ticks
         );
+        // A preferred leader that hands over after `LeadAgain` rightly does not ask for its group.
+        while self.tick < start + TRANSFER_TICKS {
+            self.advance();
+        }
         self.agree_anew();
         for _ in 0..FINAL_OPERATIONS {
             self.serve_everybody(Final::Write, Patience::Expects);
