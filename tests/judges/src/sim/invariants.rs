@@ -452,14 +452,18 @@ impl Invariants {
         history.committed.push(seen);
         self.committed += 1;
         let in_force = &self.in_force[&group];
+        let holds =
+            |id, membership: &Membership| self.has_held(id, group, membership, (index, seen.term));
+        let has_quorum = in_force.is_quorum(entry.kind, holds);
         assert!(
-            in_force.is_quorum(entry.kind, |id, membership| {
-                self.has_held(id, group, membership, (index, seen.term))
-            }),
+            has_quorum || in_force.decides_alone(holds),
             "entry {index} of group {group} is applied at node {node}, but no quorum of {in_force} \
              has it on its disks"
         );
         if let Some(in_force) = self.in_force.get_mut(&group) {
+            if !has_quorum {
+                in_force.on_decided_alone();
+            }
             in_force.on_committed(entry);
         }
     }

@@ -89,6 +89,15 @@ impl InForce {
         });
     }
 
+    /// The heir has decided alone, so it removes each member that the operators have not named. An entry that it
+    /// found uncommitted in its log may have added one.
+    pub fn on_decided_alone(&mut self) {
+        if let (Some((_, lost)), Some(named)) = (&mut self.recovering, &self.named) {
+            let members = self.latest.members.keys();
+            lost.extend(members.filter(|id| !named.contains(id)));
+        }
+    }
+
     /// Whether these holders of an entry commit it: a majority of each half of a joint configuration. A change is
     /// only ever logged by a leader that has applied the one before.
     pub fn is_quorum(&self, kind: EntryKind, holds: impl Fn(NodeId, &Membership) -> bool) -> bool {
@@ -100,7 +109,12 @@ impl InForce {
             };
             configuration.halves().into_iter().all(has_majority)
         };
-        // From where those who are left are a quorum nobody decides alone any more.
+        let previous = self.previous.as_ref();
+        decides(&self.latest) || (kind != EntryKind::ConfChange && previous.is_some_and(decides))
+    }
+
+    /// Whether the heir of a recovery holds an entry and may commit it alone. It may not once the survivors are a quorum.
+    pub fn decides_alone(&self, holds: impl Fn(NodeId, &Membership) -> bool) -> bool {
         let is_alone = |(heir, lost): &(NodeId, BTreeSet<NodeId>)| {
             let configuration = self.latest.configuration();
             let needs_lost = |half: &BTreeSet<NodeId>| {
@@ -112,11 +126,7 @@ impl InForce {
             };
             configuration.halves().into_iter().any(needs_lost) && holds(*heir, &self.latest)
         };
-        if self.recovering.as_ref().is_some_and(is_alone) {
-            return true;
-        }
-        let previous = self.previous.as_ref();
-        decides(&self.latest) || (kind != EntryKind::ConfChange && previous.is_some_and(decides))
+        self.recovering.as_ref().is_some_and(is_alone)
     }
 }
 
