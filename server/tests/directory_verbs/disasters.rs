@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Stdio;
 
 use multiraft_server_backup::time::Time;
+use multiraft_server_cluster::directory_group;
 
 use super::backup::with_bucket;
 use super::{Shell, api};
@@ -132,6 +133,11 @@ async fn a_leader_without_its_peers_confirms_nothing() {
     let mut nodes = shell.found("node", 3, &[]).await;
     shell.done("group create orders");
     shell.done("group transfer orders --to 1");
+    // The directory's leader is its own contact until it misses its quorum. A node does not ask for what it has handed over.
+    for node in [1, 2] {
+        let transfer = format!("group transfer {} --to {node}", directory_group(0));
+        shell.awaits(&transfer, &format!("node {node} leads")).await;
+    }
     shell.done("backup now");
     nodes[0].freeze();
     nodes[1..].iter_mut().for_each(Process::kill);
