@@ -24,10 +24,10 @@ def template(*flags, chart=CHART):
     return run("helm", "template", "it", chart, "-n", "storage", "--set", ALL_PARTS, *flags)
 
 
-def specs(text):
-    """The spec of each resource, by KIND/NAME. kubectl serves as the YAML parser."""
+def specs(text, part="spec"):
+    """A part of each resource, by KIND/NAME. kubectl serves as the YAML parser."""
     lines = run("kubectl", "patch", "--local", "-f-", "--type=merge", "-p{}", '-ojsonpath={@}{"\\n"}', input=text)
-    return {f"{each['kind']}/{each['metadata']['name']}": each.get("spec") for each in map(json.loads, lines.splitlines())}
+    return {f"{each['kind']}/{each['metadata']['name']}": each.get(part) for each in map(json.loads, lines.splitlines())}
 
 
 def pods(found):
@@ -51,7 +51,7 @@ def check_reused_values(default):
 
 
 def check_values(default):
-    fields = {"priorityClassName": "high", "serviceAccountName": "bucket"}
+    fields = {"priorityClassName": "high", "serviceAccountName": "bucket", "terminationGracePeriodSeconds": 90}
     issuer = {"name": "ours", "kind": "ClusterIssuer"}
     values = fields | {"podLabels": {"team": "1"}, "podAnnotations": {"mesh": "off"}, "imagePullPolicy": "Always"}
     values |= {"fsGroup": "none", "certificates": {"apiIssuer": issuer, "clusterDomain": "example"}}
@@ -77,6 +77,28 @@ def check_values(default):
     assert "*.it.storage.svc.example" in found["Certificate/it-api"]["dnsNames"]
 
 
+def check_common_labels(default):
+    """Each resource and pod has them, unless its own labels differ. No selector has them."""
+    common = {"team": "all", "cost": "7"}
+    values = {"commonLabels": common, "podLabels": {"team": ""}, "monitoring": {"labels": {"team": "alerts"}}}
+    Path("values.json").write_text(json.dumps(values))
+    text = template("-fvalues.json")
+    for name, metadata in specs(text, "metadata").items():
+        is_monitoring = name in ("PodMonitor/it", "PrometheusRule/it")
+        assert metadata["labels"] == common | ({"team": "alerts"} if is_monitoring else {}), name
+    found = specs(text)
+    for pod in pods(found):
+        assert [pod["metadata"]["labels"].pop(label) for label in common] == ["", "7"]
+    assert found == default
+
+
+def check_security_context(default):
+    context = {"runAsUser": 1000680000, "fsGroup": 0, "runAsNonRoot": False}
+    Path("values.json").write_text(json.dumps({"podSecurityContext": context}))
+    for own, pod in zip(pods(default), pods(specs(template("-fvalues.json")))):
+        assert pod["spec"]["securityContext"] == own["spec"]["securityContext"] | context
+
+
 def check_placement(default):
     """A user's rules add to those that keep the nodes apart."""
     required, rack = "requiredDuringSchedulingIgnoredDuringExecution", {"topologyKey": "rack"}
@@ -100,6 +122,9 @@ def check_cluster_ids():
 def check_conflicts():
     for value, problem in {
         r"podLabels.app\.kubernetes\.io/name=other": "podLabels cannot",
+        r"commonLabels.app\.kubernetes\.io/name=other": "commonLabels cannot",
+        "podSecurityContext.runAsUsr=1": "runAsUsr",
+        "terminationGracePeriodSeconds=0": "terminationGracePeriodSeconds",
         "podAnnotations.checksum/settings=fixed": "podAnnotations cannot",
         "extraEnv[0].name=MULTIRAFT_CLUSTER_ID": "extraEnv cannot",
         "topologySpreadConstraints[0].topologyKey=topology.kubernetes.io/zone": "see requireZones",
@@ -125,6 +150,8 @@ def test():
     check_defaults(default)
     check_reused_values(text)
     check_values(default)
+    check_common_labels(default)
+    check_security_context(default)
     check_placement(default)
     check_cluster_ids()
     check_conflicts()

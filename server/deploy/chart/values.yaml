@@ -6,6 +6,8 @@
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
+# Labels for the chart's resources and pods. Volume claims do not get them, because their template cannot change.
+commonLabels: {}
 
 # The number of pods. Decommission a pod's node before you lower this number.
 replicas: 3
@@ -32,6 +34,10 @@ podAnnotations: {}
 serviceAccountName: ""
 # The group that owns the volumes. The word none leaves the choice to the platform, as OpenShift requires.
 fsGroup: 10001
+# Fields of the pods' securityContext. They override the chart's, which meet the restricted Pod Security Standard.
+podSecurityContext: {}
+# A stopping node waits 5 s for the client Service, and then transfers its leaderships and uploads its last changes.
+terminationGracePeriodSeconds: 30
 # Further entries of env, volumes and volumeMounts.
 extraEnv: []
 extraVolumes: []

@@ -5,6 +5,15 @@
 app.kubernetes.io/name: {{ .Release.Name | quote }}
 {{- end }}
 
+{{/* The common labels. The argument lists the root context, and then labels that override them. */}}
+{{- define "multiraft.labels" -}}
+{{- $labels := dict }}
+{{- range prepend (rest .) (first .).Values.commonLabels }}
+{{- $labels = mergeOverwrite $labels (. | default dict) }}
+{{- end }}
+{{- toJson $labels }}
+{{- end }}
+
 {{/* The domain of the pods' host names. */}}
 {{- define "multiraft.domain" -}}
 {{ .Release.Name }}.{{ .Release.Namespace }}.svc
@@ -29,13 +38,12 @@ app.kubernetes.io/name: {{ .Release.Name | quote }}
 automountServiceAccountToken: false
 # The variables of a service such as multiraft-client would be taken for settings.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  {{- if ne (toString .Values.fsGroup) "none" }}
-  fsGroup: {{ .Values.fsGroup | default 10001 | int }}
-  {{- end }}
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+{{- $security := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if ne (toString .Values.fsGroup) "none" }}
+{{- $_ := set $security "fsGroup" (.Values.fsGroup | default 10001 | int) }}
+{{- end }}
+securityContext: {{ .Values.podSecurityContext | default dict | mergeOverwrite $security | toJson }}
+terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default 30 | int }}
 {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" "serviceAccountName" }}
 {{- with get $.Values $field }}
 {{ $field }}: {{ toJson . }}

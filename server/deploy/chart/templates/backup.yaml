@@ -3,6 +3,7 @@ apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: {{ .Release.Name }}-verify
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   schedule: {{ .Values.backup.verifySchedule | quote }}
   concurrencyPolicy: Forbid
@@ -12,7 +13,7 @@ spec:
       # The pod lacks the nodes' label, so no Service or disruption budget counts it.
       template:
         metadata:
-          labels: {{ .Values.podLabels | default dict | toJson }}
+          labels: {{ include "multiraft.labels" (list $ .Values.podLabels) }}
           annotations: {{ .Values.podAnnotations | default dict | toJson }}
         spec:
           {{- include "multiraft.pod" . | nindent 10 }}

@@ -26,6 +26,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-self-signed
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   selfSigned: {}
 {{- end }}
@@ -36,6 +37,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-{{ . }}
+  labels: {{ include "multiraft.labels" (list $) }}
   annotations: {helm.sh/resource-policy: keep}
 spec:
   secretName: {{ $name }}-{{ . }}
@@ -50,6 +52,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-{{ . }}
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   ca: {secretName: {{ $name }}-{{ . }}}
 {{- end }}
@@ -58,6 +61,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-api
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   secretName: {{ $name }}-api
   commonName: {{ $name }}-api
@@ -72,6 +76,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-peer
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   secretName: {{ $name }}-peer
   commonName: {{ $name }}-peer
@@ -87,6 +92,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-operator
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   secretName: {{ $name }}-operator
   commonName: multiraft-operator

@@ -22,9 +22,9 @@
 {{- fail "certificates.apiIssuer and certificates.peerIssuer need certificates.certManager" }}
 {{- end }}
 {{- end }}
-{{- range $label, $_ := .Values.podLabels }}
-{{- if eq $label "app.kubernetes.io/name" }}
-{{- fail "podLabels cannot set app.kubernetes.io/name: that label selects the nodes" }}
+{{- range list "podLabels" "commonLabels" }}
+{{- if hasKey (get $.Values . | default dict) "app.kubernetes.io/name" }}
+{{- fail (print . " cannot set app.kubernetes.io/name: that label selects the nodes") }}
 {{- end }}
 {{- end }}
 {{- range $annotation, $_ := .Values.podAnnotations }}

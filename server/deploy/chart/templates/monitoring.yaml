@@ -3,7 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ .Release.Name }}
-  labels: {{ toJson .Values.monitoring.labels }}
+  labels: {{ include "multiraft.labels" (list $ .Values.monitoring.labels) }}
 spec:
   selector:
     matchLabels:
@@ -19,7 +19,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ .Release.Name }}
-  labels: {{ toJson .Values.monitoring.labels }}
+  labels: {{ include "multiraft.labels" (list $ .Values.monitoring.labels) }}
 spec:
   {{- /* These runbooks use ssh, and have a section of the same name for pods. */}}
   {{- $runbooks := "recovery.md#(a-node-is-lost|a-disk-is-full|a-certificate-has-expired|a-group-has-no-quorum)" }}

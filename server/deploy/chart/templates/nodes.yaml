@@ -4,6 +4,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
+  labels: {{ include "multiraft.labels" (list $) }}
 data:
   multiraft.toml: {{ toJson .Values.settings }}
 ---
@@ -11,6 +12,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   maxUnavailable: 1
   selector:
@@ -22,6 +24,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ .Values.replicas }}
@@ -34,11 +37,7 @@ spec:
       {{- include "multiraft.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "multiraft.selector" . | nindent 8 }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+      labels: {{ include "multiraft.labels" (list $ .Values.podLabels (include "multiraft.selector" . | fromYaml)) }}
       annotations:
         checksum/settings: {{ sha256sum .Values.settings | quote }}
         {{- with .Values.podAnnotations }}

@@ -2,6 +2,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
+  labels: {{ include "multiraft.labels" (list $) }}
 spec:
   clusterIP: None
   # A seat that waits or heals is not ready, but its peers must find it.
@@ -17,6 +18,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-client
+  labels: {{ include "multiraft.labels" (list $) }}
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
