@@ -21,14 +21,22 @@ pub(super) struct Sent {
     ends: Vec<(u32, (u64, i64, u64))>,
 }
 
+/// Converts a past time of the monotonic clock.
+///
+/// The wall clock is read first, so that a pause between the readings makes the result early instead of late.
+fn wall_time(at: Duration, wall: impl Fn() -> Time, monotonic: impl Fn() -> Duration) -> Time {
+    let now = wall();
+    now.minus(monotonic().saturating_sub(at))
+}
+
 impl Shipper {
     /// A claim reaches no further than this node's last contact with the directory's leader.
     ///
     /// Otherwise: 1. a leader is frozen or cut off; 2. its successor takes writes; 3. it confirms that the group was idle.
     pub(super) fn claim(&self, mut claim: Claim) {
         let contact = self.node.gate.backend().records().contact();
-        let silence = contact.map_or(Duration::MAX, |it| records::now().saturating_sub(it.at));
-        claim.complete_millis = claim.complete_millis.min(Time::now().minus(silence).0);
+        let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
+        claim.complete_millis = claim.complete_millis.min(contact.0);
         self.known.lock().note(claim);
     }
 
@@ -75,5 +83,27 @@ impl Shipper {
             Ok(())
         });
         self.note_upkeep(GroupId(0), "the heartbeat", put.await.err().as_ref());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn a_pause_between_the_clocks_makes_no_contact_later() {
+        let (start, contact) = (1_000_000, 2000);
+        for pause in [0, 1, 60_000] {
+            let uptime = Cell::new(5000);
+            let read = || uptime.replace(uptime.get() + pause);
+            let time = wall_time(
+                Duration::from_millis(contact),
+                || Time(start + read()),
+                || Duration::from_millis(read()),
+            );
+            assert_eq!(time, Time(start + contact - pause));
+        }
     }
 }
