@@ -185,7 +185,7 @@ async fn found(shell: &Shell<'_>, nodes: &[Process]) {
     shell.says(
         &format!("cluster init --endpoint {three}"),
         0,
-        "enrolled already",
+        "the nodes are enrolled already\n",
     );
     let reversed = format!(
         "cluster init --endpoint {},{}",

@@ -66,11 +66,13 @@ fn print_adoption(
         (false, true) => "would be enrolled",
         (false, false) => "are enrolled",
     };
-    let text = format!(
-        "the nodes {} {verb}, with {}",
-        ids_text(&nodes),
-        groups(found.groups as usize)
-    );
+    // An adoption lists only the nodes and groups that it adds.
+    let text = if found.was_done && nodes.is_empty() {
+        format!("the nodes {verb}")
+    } else {
+        let count = groups(found.groups as usize);
+        format!("the nodes {} {verb}, with {count}", ids_text(&nodes))
+    };
     print_warnings(&found.conflicts);
     print_answer(what, connection.json, found, &text)?;
     if found.obstacles.is_empty() {
