@@ -30,7 +30,9 @@ use rcgen::{
 };
 use x509_parser::prelude::{GeneralName, Pem};
 
-use crate::cli::{CertsVerb, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, print_line};
+use crate::cli::{
+    CertsVerb, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, print_line, print_message,
+};
 pub use crate::compat::certs_command::run;
 
 /// Signs for clients, and what nodes show them.
@@ -57,7 +59,7 @@ impl CertsVerb {
 fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
     make_authorities(dir, *cluster)?;
     let shown = dir.display();
-    print_line(&format!(
+    print_message(&format!(
         "{shown} has the authorities of cluster {cluster}. Now make certificates for each node and for the \
          operator:\n  \
          multiraft certs node --dir {shown} --node 1 --host NAME-OR-ADDRESS\n  \
@@ -133,17 +135,18 @@ fn node(args: &HolderArgs) -> Result<(), Failure> {
     });
     let file = |name: &str, end| path(dir, name, end).display().to_string();
     let [own, peer] = holder.file_names();
+    let (ca, peer_ca) = (file(CLIENTS, "pem"), file(PEERS, "pem"));
+    print_message(&format!(
+        "{title} needs its four files, {ca} and {peer_ca}, and is started with:"
+    ))?;
     print_line(&format!(
-        "{title} needs its four files, {ca} and {peer_ca}, and is started with:\n\
-         multiraft serve --{identity} --cluster-id {cluster} \\\n  \
+        "multiraft serve --{identity} --cluster-id {cluster} \\\n  \
          --peer-cert-file {} --peer-key-file {} --peer-trusted-ca-file {peer_ca} \\\n  \
          --cert-file {} --key-file {} --trusted-ca-file {ca}",
         file(&peer, "pem"),
         file(&peer, "key"),
         file(&own, "pem"),
         file(&own, "key"),
-        ca = file(CLIENTS, "pem"),
-        peer_ca = file(PEERS, "pem"),
     ))
 }
 

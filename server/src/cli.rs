@@ -31,6 +31,7 @@ mod status_verbs;
 mod store;
 pub(crate) mod table;
 pub(crate) mod tree;
+pub(crate) mod wrap;
 
 pub(crate) use certs_args::{CertsVerb, HolderArgs};
 pub use certs_args::{ClientCertArgs, InitCertsArgs, RevokeArgs};
@@ -63,8 +64,8 @@ pub use multiraft_server_service::config::args::{
 pub use multiraft_server_service::config::tls_args::{PeerArgs, TlsArgs};
 pub use node::event_line::{coloured_line, plain_line};
 pub use node::node_args::{DrainArgs, NodeStatusArgs};
-pub(crate) use output::print_note;
 pub use output::{json_line, print_line, printable};
+pub(crate) use output::{print_message, print_note};
 pub(crate) use progress::WaitArgs;
 pub use status_table::{node_table, summary_table};
 pub use tree::ConfigCommand;

@@ -29,7 +29,7 @@ use tonic::transport::Channel;
 
 use crate::cli::{
     ANSWER_BYTES, DevArgs, Failure, RAFT_PORT_OFFSET, coloured_line, node_table, plain_line,
-    print_line, summary_table,
+    print_line, print_message, summary_table,
 };
 use crate::stop::StopSignals;
 
@@ -425,7 +425,7 @@ fn greet(
     let api = |id: u16| format!("127.0.0.1:{}", args.base_port + id);
     let (first, last) = (api(1), api(args.nodes));
     if let Some(port) = port {
-        print_line(&format!(
+        print_message(&format!(
             "group 1 has a port of its own: etcdctl --endpoints 127.0.0.1:{port} get greeting\n"
         ))?;
     }

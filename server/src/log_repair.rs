@@ -11,7 +11,7 @@ use multiraft_logdb::{RepairPlan, plan_repair, repair};
 use prost_types::Timestamp;
 use serde::Serialize;
 
-use crate::cli::{Failure, Quarantine, RepairArgs, print_line};
+use crate::cli::{Failure, Quarantine, RepairArgs, print_message};
 use crate::log_files::{log_dir, place, print_json};
 
 const WHAT: &str = "log repair";
@@ -44,7 +44,7 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
     if args.log.json {
         print_json(&outcome)
     } else {
-        print_line(&text(dir, &outcome))
+        print_message(&text(dir, &outcome))
     }
 }
 

@@ -10,7 +10,9 @@ use multiraft_logdb::{Report, StoppedLog, VerifyReport, inspect, verify};
 use serde::Serialize;
 
 use crate::cli::table::fitted;
-use crate::cli::{Failure, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, escape, print_line};
+use crate::cli::{
+    Failure, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, escape, print_line, print_message,
+};
 use crate::log_files::{log_dir, place, print_json};
 use crate::log_repair;
 
@@ -28,7 +30,7 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
             if json {
                 print_json(&report)
             } else {
-                print_line(&tables(&report))
+                print_message(&tables(&report))
             }
         }
         LogCommand::Repair(args) => log_repair::run(&args),
@@ -38,7 +40,7 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
             if json {
                 print_json(&report)?;
             } else {
-                print_line(&verdict(&report))?;
+                print_message(&verdict(&report))?;
             }
             match report.problems.len() {
                 0 => Ok(()),

@@ -194,6 +194,12 @@ fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
 }
 
 #[test]
+#[ignore = "needs Python 3.11"]
+fn messages_fit_a_terminal_while_data_and_commands_stay_whole() {
+    passes("terminal");
+}
+
+#[test]
 #[ignore = "needs Python 3.11 and grpcurl"]
 fn the_walk_through_of_the_node_api_works() {
     passes("node_api");

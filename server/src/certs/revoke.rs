@@ -10,7 +10,7 @@ use x509_parser::parse_x509_crl;
 use x509_parser::prelude::{Pem, parse_x509_pem};
 
 use super::{AUTHORITY_DAYS, Authority, CLIENTS, DAY, PEERS, path, refused};
-use crate::cli::{Failure, RevokeArgs, print_line};
+use crate::cli::{Failure, RevokeArgs, print_line, print_message};
 
 pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), Failure> {
     let authorities = [
@@ -30,8 +30,11 @@ pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), F
         let file = path(dir, name, "crl");
         extend(dir, name, &authority, serials).map_err(|error| about(&file, error))?;
     }
+    print_message(
+        "Copy both lists to every node. A node that was started with them reads them again by itself:",
+    )?;
     print_line(&format!(
-        "Copy both lists to every node. A node that was started with them reads them again by itself:\n--client-crl-file {} --peer-crl-file {}",
+        "--client-crl-file {} --peer-crl-file {}",
         path(dir, CLIENTS, "crl").display(),
         path(dir, PEERS, "crl").display()
     ))

@@ -7,7 +7,7 @@ use prost::{Message, Name};
 use prost_reflect::DynamicMessage;
 use serde_json::Value;
 
-use super::{Failure, escape};
+use super::{Failure, escape, wrap};
 
 /// Writes the text and a line end to standard output.
 ///
@@ -20,8 +20,18 @@ pub fn print_line(text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes a line to standard error. A closed standard error cannot be reported.
+/// Writes prose to standard output, wrapped for a terminal. Data needs [`print_line`].
+pub(crate) fn print_message(text: &str) -> Result<(), Failure> {
+    print_line(&wrap::for_stream(&io::stdout(), text))
+}
+
+/// Writes prose to standard error, wrapped for a terminal.
 pub(crate) fn print_note(text: &str) {
+    print_unwrapped_note(&wrap::for_stream(&io::stderr(), text));
+}
+
+/// A closed standard error cannot be reported.
+pub(super) fn print_unwrapped_note(text: &str) {
     writeln!(io::stderr(), "{text}").ok();
 }
 
@@ -36,8 +46,18 @@ pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the JSON of the answer, or the text.
+/// Prints the JSON of the answer, or a message.
 pub(super) fn print_answer<M: Message + Name>(
+    what: &'static str,
+    json: bool,
+    answer: &M,
+    text: &str,
+) -> Result<(), Failure> {
+    print_data(what, json, answer, &wrap::for_stream(&io::stdout(), text))
+}
+
+/// Prints the JSON of the answer, or the unchanged text.
+pub(super) fn print_data<M: Message + Name>(
     what: &'static str,
     json: bool,
     answer: &M,
@@ -80,7 +100,7 @@ pub(super) fn print_either(is_json: bool, json: &Value, text: &str) -> Result<()
     if is_json {
         print_line(&json.to_string())
     } else {
-        print_line(text)
+        print_message(text)
     }
 }
 

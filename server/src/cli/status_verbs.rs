@@ -4,7 +4,7 @@ use multiraft_proto::admin::StatusResponse;
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::{Client, Error, GroupRef};
 
-use super::output::{json_line, print_line};
+use super::output::{json_line, print_line, print_message};
 use super::status_table::{group_table, node_table};
 use super::{ConnectionArgs, Failure, GroupStatusArgs, NodeStatusArgs};
 
@@ -89,7 +89,7 @@ fn print(
             print_line(&json_line("status", answer)?)?;
         }
     } else if !answers.is_empty() {
-        print_line(&table(answers))?;
+        print_message(&table(answers))?;
     }
     Ok(())
 }

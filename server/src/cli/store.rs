@@ -7,7 +7,7 @@ use multiraft_engine::types::GroupId;
 use multiraft_kv::backup;
 use multiraft_server_service::groups::snapshot_file;
 
-use super::{Failure, print_line};
+use super::{Failure, print_line, print_message};
 use crate::drop_in::node_dir;
 
 /// The subcommands of `multiraft store`.
@@ -64,7 +64,7 @@ impl StoreCommand {
                 key.escape_ascii()
             ))?;
         }
-        print_line(&format!(
+        print_message(&format!(
             "{} has group {group} at revision {}. Lost values: {}.",
             file.display(),
             salvaged.revision,

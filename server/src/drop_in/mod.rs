@@ -30,7 +30,7 @@ use self::cluster::Admission;
 pub(crate) use self::data_dir::node_dir;
 use self::flags::{Flags, Request};
 use self::translate::Setup;
-use crate::cli::{Failure, print_line};
+use crate::cli::{Failure, print_line, print_message};
 use crate::serve;
 use crate::stop::StopSignals;
 
@@ -84,7 +84,7 @@ impl EtcdArgs {
         let flags = match Flags::gather(&self.words, variables).map_err(Failure::usage)? {
             Request::Run(flags) => flags.with_file().map_err(refused)?,
             Request::Help => {
-                return print_line(&format!("Usage: etcd [FLAG]...\n\n{}", table::help()));
+                return print_message(&format!("Usage: etcd [FLAG]...\n\n{}", table::help()));
             }
             Request::Version => {
                 let own = crate::VERSION;

@@ -1,5 +1,7 @@
 //! The flags of etcd 3.4 to 3.7, by what becomes of them. A flag with the prefix `experimental-` counts as the one without.
 
+use crate::cli::wrap::wrapped;
+
 pub(super) const EXPERIMENTAL: &str = "experimental-";
 
 /// The flags that are translated.
@@ -104,12 +106,7 @@ pub(super) fn is_known(name: &str) -> bool {
 }
 
 pub(super) fn help() -> String {
-    let listed = |names: Vec<&str>| {
-        let lines = names
-            .chunks(4)
-            .map(|names| format!("  --{}", names.join(" --")));
-        lines.collect::<Vec<_>>().join("\n")
-    };
+    let listed = |names: Vec<&str>| wrapped(&format!("  --{}", names.join(" --")), 80).join("\n");
     format!(
         "The node takes etcd's flags, its ETCD_* variables and its YAML file. It serves one group. The program does the same \
         under the name `etcd`.\n\n\

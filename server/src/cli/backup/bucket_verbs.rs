@@ -24,7 +24,7 @@ use super::{point_json, print_either};
 use crate::certs::ignore::ignore_secret;
 use crate::cli::export_file::{Destination, partial_file};
 use crate::cli::record_text::group_title;
-use crate::cli::{Failure, print_line, print_note};
+use crate::cli::{Failure, print_message, print_note};
 
 pub(super) fn keygen(file: &Path) -> Result<(), Failure> {
     let (id, earlier) =
@@ -36,7 +36,7 @@ pub(super) fn keygen(file: &Path) -> Result<(), Failure> {
             "The first key still encrypts. Restart all nodes with this file, move its last line to the top, and restart them again."
         }
     };
-    print_line(&format!(
+    print_message(&format!(
         "added key {id:016x} to {}\n{advice}",
         file.display()
     ))
@@ -113,7 +113,7 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         total.errors.extend(verdict.errors);
     }
     if !args.json {
-        print_line(&format!(
+        print_message(&format!(
             "{count}; objects: {}; keys in use: {}",
             total.objects,
             key_names(&total.key_ids).join(", ")
@@ -194,7 +194,7 @@ pub(super) async fn forget(args: ForgetArgs) -> Result<(), Failure> {
     }
     let source = Source::open("backup forget", bucket.location()?, Fallback::TheOnlyOne).await?;
     let count = forget::forget(&source, &group).await?;
-    print_line(&format!(
+    print_message(&format!(
         "erased the backups of group {group}; objects: {count}"
     ))
 }

@@ -20,7 +20,8 @@ use owo_colors::{AnsiColors, OwoColorize, Stream};
 
 pub(super) use self::check::check;
 use self::lines::{clipped, wrapped};
-use crate::cli::output::print_answer;
+use crate::cli::output::print_data;
+use crate::cli::wrap::terminal_width;
 use crate::cli::{ConnectionArgs, Failure, escape};
 use crate::stop::StopSignals;
 
@@ -96,14 +97,11 @@ pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
 
 fn print_once(seen: &Seen, connection: &ConnectionArgs) -> Result<(), Failure> {
     let text = screen(seen, screen_width()).join("\n");
-    print_answer("top", connection.json, &seen.overview, &text)
+    print_data("top", connection.json, &seen.overview, &text)
 }
 
 fn screen_width() -> usize {
-    match stdout().is_terminal().then(terminal::size) {
-        Some(Ok((width @ 1.., _))) => usize::from(width).max(LEAST_WIDTH),
-        Some(_) | None => PIPE_WIDTH,
-    }
+    terminal_width(&stdout()).map_or(PIPE_WIDTH, |width| width.max(LEAST_WIDTH))
 }
 
 async fn look(options: &Options) -> Result<Seen, Failure> {

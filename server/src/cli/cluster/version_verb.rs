@@ -7,7 +7,7 @@ use multiraft_server_client::cluster::all_statuses;
 use serde_json::json;
 
 use crate::cli::table::{fitted, table};
-use crate::cli::{ConnectionArgs, Failure, escape, print_line};
+use crate::cli::{ConnectionArgs, Failure, escape, print_line, print_message};
 
 /// The exit code is 1 if a node does not answer.
 pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
@@ -66,5 +66,5 @@ fn show(nodes: &BTreeMap<u32, StatusResponse>, args: &ConnectionArgs) -> Result<
         }
         _ => "The versions are mixed. Each group uses the features that all its members have.",
     };
-    print_line(&format!("{}\n{verdict}", fitted(rows, &[])))
+    print_message(&format!("{}\n{verdict}", fitted(rows, &[])))
 }

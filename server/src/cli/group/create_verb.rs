@@ -12,7 +12,7 @@ use multiraft_server_service::config::values::parse_group;
 
 use super::policy_args::PolicyArgs;
 use super::set_verb::{await_port, give_port};
-use crate::cli::output::{print_answer, print_line, print_note};
+use crate::cli::output::{print_answer, print_message, print_note};
 use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
 use crate::cli::{CreateArgs, Failure};
 
@@ -170,6 +170,6 @@ fn print_port(args: &CreateArgs, text: &str) -> Result<(), Failure> {
     if args.connection.json {
         Ok(())
     } else {
-        print_line(text)
+        print_message(text)
     }
 }

@@ -16,7 +16,7 @@ use self::destination::{Existing, Staged};
 use self::formats::{Bundle, Format};
 use crate::certs::credentials::{Request, Signed, Signer};
 use crate::certs::tenant::ClusterAuthority;
-use crate::cli::output::{print_either, print_note};
+use crate::cli::output::{print_either, print_note, print_unwrapped_note};
 use crate::cli::parsers::{Address, parse_address, parse_dns_label, parse_file_name};
 use crate::cli::record_text::{group_title, print_warnings};
 use crate::cli::{ConnectionArgs, Failure};
@@ -191,7 +191,8 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         });
     }
     if args.is_to_stdout() {
-        print_note(&text.join("\n"));
+        // The text has settings in YAML.
+        print_unwrapped_note(&text.join("\n"));
         return Ok(());
     }
     let json = json!({"groupId": group.group_id, "tenantId": group.tenant_id, "generation": generation, "oldestGeneration": oldest, "files": files});

@@ -10,7 +10,7 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::{ids_text, members_text};
 use serde_json::Value;
 
-use crate::cli::output::{json_line, print_line, print_note};
+use crate::cli::output::{json_line, print_line, print_message, print_note};
 use crate::cli::record_text::{move_text, settings, time_until};
 use crate::cli::status_table::{
     NO_GROUPS, OPTIONAL_IN_LIST, leader_text, list_table, newest_replicas, usage,
@@ -58,7 +58,7 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
         let own = directory.client().status(&[]).await?;
         return print_line(&json(own, &listed, &rows)?.to_string());
     }
-    print_line(&text(&rows))
+    print_message(&text(&rows))
 }
 
 fn text(rows: &[Row]) -> String {

@@ -4,7 +4,7 @@ use multiraft_proto::admin::GroupStatus;
 use multiraft_server_client::groups::{Plan, Recovery};
 use multiraft_server_client::text::members_text;
 
-use crate::cli::output::{print_answer, print_line};
+use crate::cli::output::{print_answer, print_message};
 use crate::cli::record_text::nodes_text;
 use crate::cli::status_table::role_text;
 use crate::cli::{Failure, RecoverArgs};
@@ -14,7 +14,7 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
     let recovery = Recovery::prepare(&args.group, &survivors, &args.connection.options()).await?;
     let plan = &recovery.plan;
     let Some(confirm) = &args.confirm else {
-        return print_line(&plan_text(plan));
+        return print_message(&plan_text(plan));
     };
     let answer = recovery.execute(confirm).await?;
     let text = format!(

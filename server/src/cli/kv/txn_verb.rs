@@ -10,7 +10,7 @@ use multiraft_proto::etcdserverpb::{
 };
 
 use super::kv_verbs::{connect, key_and_value};
-use crate::cli::output::print_answer;
+use crate::cli::output::print_data;
 use crate::cli::{Failure, TxnArgs};
 
 /// Reads a comparison such as `version(owner) = 0`.
@@ -102,7 +102,7 @@ pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
     let revision = answer.header.map_or(0, |header| header.revision);
     let mut text = vec![format!("{held}, revision {revision}")];
     text.extend(answer.responses.iter().flat_map(lines));
-    print_answer("txn", args.keys.connection.json, &answer, &text.join("\n"))
+    print_data("txn", args.keys.connection.json, &answer, &text.join("\n"))
 }
 
 /// What became of one request.

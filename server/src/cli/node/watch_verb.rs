@@ -15,7 +15,7 @@ use super::event_line::coloured_line;
 use super::node_args::NodeArgument;
 use crate::cli::Failure;
 use crate::cli::client_args::ConnectionArgs;
-use crate::cli::output::print_answer;
+use crate::cli::output::print_data;
 
 /// The arguments of `multiraft node watch`.
 #[derive(Debug, Args)]
@@ -105,7 +105,7 @@ pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
             continue;
         }
         let line = coloured_line(&event, None);
-        print_answer("watch", args.connection.json, &event, &line)?;
+        print_data("watch", args.connection.json, &event, &line)?;
     }
     Ok(())
 }

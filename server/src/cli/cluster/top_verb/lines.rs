@@ -1,15 +1,10 @@
 //! Text that fits the width of a screen.
 
-/// A word that is longer than a line stays whole.
+use crate::cli::wrap::filled;
+
+/// Commands are broken too, because the screen cuts off a line that exceeds it.
 pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_terminator(' ') {
-        match lines.last_mut() {
-            Some(line) if line.len() + word.len() < width => line.extend([" ", word]),
-            Some(_) | None => lines.push(word.to_owned()),
-        }
-    }
-    lines
+    filled(text.split_terminator(' '), width)
 }
 
 /// `--json` has the whole text.

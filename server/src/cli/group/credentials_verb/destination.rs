@@ -11,7 +11,7 @@ use tempfile::TempPath;
 use super::formats::{Rendered, yaml};
 use crate::certs::credentials::{private_file, refused};
 use crate::certs::ignore::{SECRETS_FILE, ignore_if_secret};
-use crate::cli::{Failure, print_line};
+use crate::cli::{Failure, print_line, wrap};
 
 /// What to do with a file that exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Staged {
             printed: Some(text.trim_end().to_owned()),
             usage: format!(
                 "\n{}\n{}",
-                rendered.usage,
+                wrap::for_stream(&io::stderr(), &rendered.usage),
                 yaml(&settings.collect::<Vec<_>>()).trim_end()
             ),
         }
