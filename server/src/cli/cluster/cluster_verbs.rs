@@ -61,17 +61,12 @@ fn print_adoption(
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
     let nodes: Vec<u32> = found.nodes.iter().map(|node| node.node_id).collect();
-    let verb = match (found.was_done, is_dry_run) {
-        (true, _) => "are enrolled already",
-        (false, true) => "would be enrolled",
-        (false, false) => "are enrolled",
-    };
-    // An adoption lists only the nodes and groups that it adds.
-    let text = if found.was_done && nodes.is_empty() {
-        format!("the nodes {verb}")
-    } else {
-        let count = groups(found.groups as usize);
-        format!("the nodes {} {verb}, with {count}", ids_text(&nodes))
+    let (nodes, count) = (ids_text(&nodes), groups(found.groups as usize));
+    let text = match (found.was_done, is_dry_run) {
+        // A repeated adoption leaves out the endpoint, and the groups of enrolled nodes.
+        (true, _) => "the nodes are enrolled already".to_owned(),
+        (false, true) => format!("the nodes {nodes} would be enrolled, with {count}"),
+        (false, false) => format!("the nodes {nodes} are enrolled, with {count}"),
     };
     print_warnings(&found.conflicts);
     print_answer(what, connection.json, found, &text)?;
