@@ -132,6 +132,13 @@ impl Group {
         if !is_known && !self.was_founded_before(membership) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
         }
+        // A second founding has none of the incarnations that this replica has recorded, and none of its data.
+        let recorded = &self.membership.incarnations;
+        let is_shared = |(node, own)| membership.incarnations.get(node) == Some(own);
+        let is_foreign = !recorded.is_empty() && !recorded.iter().any(is_shared);
+        if is_foreign && !self.began_empty && membership.disowns(self.node, self.incarnation) {
+            return;
+        }
         let is_old = if self.is_stranger() || self.is_amnesiac() {
             membership.index < self.membership.index
         } else {

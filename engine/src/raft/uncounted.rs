@@ -103,3 +103,6 @@ impl Group {
         self.doubt == 0
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,74 @@
+use bytes::Bytes;
+
+use super::*;
+use crate::description::Description;
+use crate::raft::Limits;
+use crate::raft::effects::Input;
+use crate::raft::incarnation::Identity;
+use crate::raft::message::{Envelope, Message};
+use crate::traits::{PeerAddress, StoredGroup};
+use crate::types::{GroupId, HardState, Term};
+
+fn id(id: u32) -> NodeId {
+    NodeId::new(id).expect("not zero")
+}
+
+fn membership(index: u64, incarnations: [u64; 3]) -> Membership {
+    let voter = |node| {
+        let (host, role) = (format!("n{node}"), MemberRole::Voter);
+        let address = PeerAddress { host, port: 1 };
+        (id(node), Member { role, address })
+    };
+    Membership {
+        index: Index(index),
+        incarnations: (1..).map(id).zip(incarnations).collect(),
+        ..Membership::new((1..=3).map(voter).collect())
+    }
+}
+
+/// Node 3 with 100 entries, after both peers have told it a membership with these incarnations.
+fn told_of(incarnations: [u64; 3]) -> Group {
+    let (group, last, term) = (GroupId(1), Index(100), Term(1));
+    let stored = StoredGroup {
+        group,
+        meta: Bytes::new(),
+        hard_state: HardState {
+            term,
+            ..HardState::default()
+        },
+        compacted: (last, term),
+        terms: Vec::new(),
+    };
+    let own = Identity {
+        incarnation: 30,
+        ..Identity::new(id(3))
+    };
+    let description = Description::member(membership(2, [10, 20, 30]), id(3));
+    let mut replica = Group::restore(own, &stored, description, last, Limits::default(), false, 1);
+    for (from, incarnation) in [id(1), id(2)].into_iter().zip(incarnations) {
+        replica.step(Input::Message(Envelope {
+            group,
+            from,
+            to: id(3),
+            term,
+            incarnation,
+            message: Message::Removed {
+                membership: membership(200, incarnations).into(),
+                applied: Index(200),
+            },
+        }));
+    }
+    replica
+}
+
+#[test]
+fn a_second_founding_does_not_displace_a_replica() {
+    let replica = told_of([11, 21, 31]);
+    assert_eq!(replica.place_to_rejoin(), None);
+    assert!(!replica.is_amnesiac(), "it still votes in its own history");
+}
+
+#[test]
+fn a_former_disk_rejoins_its_own_history() {
+    assert!(told_of([10, 20, 31]).place_to_rejoin().is_some());
+}
