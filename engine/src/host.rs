@@ -77,6 +77,7 @@ type Reply<T> = Box<dyn FnOnce(T) + Send>;
 enum Chore {
     ShortenLog(GroupId, u64),
     Discard(GroupId),
+    DiscardExported(GroupId),
     CastOut(GroupId),
     PeerUp(NodeId),
     Decline(Arc<BTreeSet<GroupId>>),
@@ -208,7 +209,9 @@ impl<M: StateMachine> Host<M> {
             let seed = seed.wrapping_add(u64::from(id) << 40);
             let keeps_state = inner.parts.machine.keeps_state();
             let machine = Arc::clone(&inner.parts.machine);
+            let decoder = Arc::clone(&machine);
             Shard::new(id, inner.config.clone(), log, keeps_state, seed)
+                .with_upkeep(move |command| decoder.is_upkeep(command))
                 .with_uncounted(uncounted)
                 .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
                 .with_peer_budget(Arc::clone(&inner.peer_budget))
@@ -330,6 +333,12 @@ impl<M: StateMachine> Host<M> {
     /// that it counts on.
     pub fn discard(&self, group: GroupId) {
         self.add_chore(group, Chore::Discard(group));
+    }
+
+    /// Asks for [`Shard::discard_exported`].
+    #[doc(hidden)]
+    pub fn discard_exported(&self, group: GroupId) {
+        self.add_chore(group, Chore::DiscardExported(group));
     }
 
     /// Asks for [`Shard::cast_out`].

@@ -16,6 +16,7 @@ mod durability;
 mod effects;
 mod fetches;
 mod joining;
+mod keeping;
 mod membership;
 mod moving;
 mod pacing;
@@ -186,7 +187,9 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with(group, |replica, turn| {
-            if let Some(wish) = replica.wish_of_lost() {
+            if let Some(wish) = replica.wish_of_lost()
+                && replica.rejoins_as().is_none()
+            {
                 replica.step(turn, Input::Wish(Some(wish)));
             }
         });

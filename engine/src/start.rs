@@ -25,7 +25,8 @@ pub fn load<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
 ) -> Result<Loaded, StartError> {
-    if description.standing == Standing::Lost {
+    let has_log = !stored.terms.is_empty() || stored.compacted.0 > Index::ZERO;
+    if description.standing == Standing::Lost && !has_log {
         // State and snapshots stay until the group goes on without this replica: they may be all that is left.
         return Ok(Loaded {
             description,
@@ -77,7 +78,7 @@ pub fn load<M: StateMachine>(
     let known = description.membership.index;
     let newer = covered.filter(|snapshot| snapshot.membership.index > known);
     if let Some(Snapshot { membership, .. }) = newer {
-        description.membership = *membership.clone();
+        description.membership.renew(*membership.clone());
     }
     let is_renewed = newer.is_some();
     Ok(Loaded {

@@ -4,8 +4,12 @@
 //! snapshot or from a peer, while the other groups of the node go on ([`GroupError`]). Only what concerns all
 //! groups alike, a failing disk, ends the service of the node: that is [`StateMachine::Error`].
 
+mod withdrawal;
+
 use bytes::Bytes;
 
+#[doc(hidden)]
+pub use self::withdrawal::Withdrawal;
 use crate::block::Entry;
 use crate::leading::Leading;
 use crate::snapshot::{SnapshotIn, SnapshotView};
@@ -60,6 +64,13 @@ pub trait StateMachine: Send + Sync + 'static {
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
         let _ = group;
         0
+    }
+
+    /// Whether nodes propose this command by themselves, and it holds no data of a client.
+    #[doc(hidden)]
+    fn is_upkeep(&self, command: &Bytes) -> bool {
+        let _ = command;
+        false
     }
 
     /// Whether [`StateMachine::apply`] touches memory only, takes microseconds for an entry, and waits for nothing. The
@@ -141,24 +152,12 @@ pub type Outputs<O> = Vec<Result<O, GroupError>>;
 pub enum GroupError {
     /// What is stored of the group does not make sense, or applying an entry failed in a way that it must not:
     /// the replica gets its state anew.
-    #[error("its state is damaged: {0}")]
+    #[error("{prefix}{0}", prefix = withdrawal::prefix(.0))]
     Damaged(String),
     /// A newer version wrote it. Skipping it would make replicas differ, so the replica waits there until it
     /// starts in a version that knows it.
     #[error("a newer version wrote it, upgrade this node: {0}")]
     NewerVersion(String),
-}
-
-impl GroupError {
-    /// The cause in [`Self::uncounted`].
-    #[doc(hidden)]
-    pub const UNCOUNTED: &str = "the group does not count this replica, because the node's data directory was wiped or replaced";
-
-    /// The error of a replica whose group has recorded another incarnation of its node.
-    #[doc(hidden)]
-    pub fn uncounted() -> Self {
-        Self::Damaged(Self::UNCOUNTED.to_owned())
-    }
 }
 
 /// Why a call about one group failed.

@@ -139,6 +139,7 @@ impl<M: StateMachine> Inner<M> {
             match chore {
                 Chore::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
                 Chore::Discard(group) => running.shard.discard(group),
+                Chore::DiscardExported(group) => running.shard.discard_exported(group),
                 Chore::CastOut(group) => running.shard.cast_out(group),
                 Chore::PeerUp(node) => running.shard.on_peer_up(node),
                 Chore::Decline(groups) => running.shard.decline_entries(groups),

@@ -57,6 +57,7 @@ impl Group {
         !matches!(self.role, Role::Leader(_))
             && (self.may_lead() || self.may_stand_in())
             && !self.is_amnesiac()
+            && !self.defers_to_rivals()
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.judged)
             && self.hard_state.term < Term(u64::MAX)

@@ -25,6 +25,10 @@ impl Group {
             self.ask_for_state(from);
             return;
         }
+        if self.log.is_contradicted((prev_index, prev_term), blocks) {
+            self.on_contradiction(from);
+            return;
+        }
         if prev_index < self.log.commit() {
             let last = self.log.commit(); // stale: committed entries agree (Raft §5.4)
             self.accept_up_to(from, last);
@@ -62,7 +66,7 @@ impl Group {
     /// Entries from `cut` on are gone: what was written before proves nothing for what comes in
     /// their place. Else: 1. entry 5 of term 1 is on its way to the disk; 2. entry 5 of term 2
     /// replaces it; 3. the first write's completion would count the second as durable.
-    fn on_cut(&mut self, cut: Index) {
+    pub(super) fn on_cut(&mut self, cut: Index) {
         for write in self.pending.iter_mut() {
             write.last = write.last.min(cut.prev());
         }
@@ -124,6 +128,9 @@ impl Group {
             let last = self.log.commit();
             self.accept_up_to(from, last); // less than it thinks: it sends an append
         }
+        if commit > self.log.last() && !self.is_joining() {
+            self.ask_for_account(from); // a heartbeat may be late, so it is no proof of a rollback
+        }
         // An echo says only that we knew no newer term just now: no disk is needed for that. Who
         // commits in a newer term has durable acknowledgements of a quorum, and one of that quorum
         // is asked in every round.
@@ -160,6 +167,7 @@ impl Group {
         self.leader_lost = false;
         self.election_elapsed = 0;
         self.silence = 0;
+        self.adopt_history(from);
         true
     }
 

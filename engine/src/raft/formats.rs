@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 
 use super::conf_change::{Change, ConfChange, Transition};
+use super::lineage::Attached;
 use super::membership::founders::Founders;
 use super::membership::{MemberRole, Membership};
 use super::{Group, Role};
@@ -44,6 +45,8 @@ pub struct Formats {
     pub(super) known: BTreeMap<NodeId, u32>,
     /// The founding call. [`Membership`] itself was released without private fields.
     pub(super) founders: Founders,
+    /// Empty in a membership that is in use.
+    pub(super) account: Attached,
 }
 
 impl Formats {
@@ -97,6 +100,7 @@ impl Formats {
             risen_to,
             known,
             founders: self.founders,
+            account: Attached::default(),
         }
     }
 }

@@ -10,7 +10,8 @@
 //! is told so, and joins the group again (`uncounted.rs`).
 //!
 //! A replica that lags behind may hold the old life for the member when the new one has long joined.
-//! So it follows any life of a leader: the others elected it. And where a candidate has applied a newer
+//! So it follows any life of a leader with its own history (`history.rs`).
+//! And where a candidate has applied a newer
 //! configuration than the voter, the candidate's counts: configurations are committed in one order,
 //! and in a newer one it would know by itself that it is not the member, or who else is not.
 //!
@@ -27,7 +28,7 @@ use super::conf_change::{Change, ConfChange, Transition};
 use super::formats::FIRST_FORMAT;
 use super::message::{Envelope, Message, VoteRequest};
 use super::{Group, Role};
-use crate::types::{Index, NodeId};
+use crate::types::NodeId;
 
 /// A node, and which life of its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,14 +103,31 @@ impl Group {
         if incarnation == 0 || is_trusted {
             return true;
         }
-        let mut known = self.membership.incarnations.get(&from).copied();
+        let known = self.incarnation_of(from);
+        // Only a response shows that the sender follows this history.
         if let Role::Leader(leader) = &mut self.role
             && known.is_none()
-            && self.configuration.contains(from)
+            && matches!(
+                envelope.message,
+                Message::AppendEntriesResponse(_) | Message::HeartbeatResponse { .. }
+            )
         {
-            known = Some(*leader.met.entry(from).or_insert(incarnation));
+            leader.met.insert(from, incarnation);
         }
         known.is_none_or(|known| known == incarnation)
+    }
+
+    /// The incarnation of a member that the group has recorded, or that this leader has met.
+    pub(super) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
+        let met = || match &self.role {
+            Role::Leader(leader) => leader.met.get(&node),
+            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => None,
+        };
+        self.membership
+            .incarnations
+            .get(&node)
+            .or_else(met)
+            .copied()
     }
 
     /// Whether this replica has a vote to give to this candidate: not by a configuration in which
@@ -178,7 +196,6 @@ impl Group {
         if met.is_empty() || !is_time {
             return;
         }
-        self.has_founded |= self.membership.index == Index::ZERO;
         let change = ConfChange {
             incarnations: met.clone(),
             ..ConfChange::new(

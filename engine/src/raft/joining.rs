@@ -104,6 +104,7 @@ impl Group {
         let member = self.membership.members.get(&self.node);
         !self.is_joining()
             && self.is_confirmed()
+            && !self.is_in_conflict()
             && self.membership.joint.is_none()
             && member == Some(place)
     }

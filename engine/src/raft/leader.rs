@@ -204,6 +204,7 @@ impl Group {
         self.forget_hand_over();
         self.reset_election_timer();
         self.set_leader(Some(self.node));
+        self.mark_term();
     }
 
     fn note_own_leave(&mut self) {

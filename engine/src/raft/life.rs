@@ -25,7 +25,7 @@
 //!    The caller waits in `shard/joining.rs`.
 //! 3. The leader's snapshot brings state and membership. A learner that wants a vote goes on asking. The leader
 //!    logs which [`super::incarnation`] of the node's data is the member.
-//! 4. A repair has dropped the replica's part of the log, or its stored term is absurd: its promises may be
+//! 4. A repair has dropped the replica's part of the log, its stored term is absurd, or its disk went back: its promises may be
 //!    forgotten. The replica is silent, asks for its removal, and joins again when it has left ([`super::lost`]).
 //! 5. The caller gives up, leaves or is refused while the replica knows no leader (`shard/joining.rs`). A witness
 //!    that a leader has spoken to stays: the group may need its vote.

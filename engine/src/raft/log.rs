@@ -245,6 +245,16 @@ impl RaftLog {
         Ok(cut)
     }
 
+    /// Whether an append has another term at a committed entry.
+    pub(super) fn is_contradicted(&self, prev: (Index, Term), blocks: &[Block]) -> bool {
+        let differs = |(index, term): (Index, Term)| {
+            index <= self.commit && self.term(index).is_some_and(|own| own != term)
+        };
+        let committed = blocks.iter().take_while(|it| it.first() <= self.commit);
+        let ends = committed.map(|block| (block.last().min(self.commit), block.term()));
+        std::iter::once(prev).chain(ends).any(differs)
+    }
+
     /// The first index of a block that is missing here or of another term.
     fn first_new(&self, block: &Block) -> Option<Index> {
         let mut at = block.first();
@@ -258,7 +268,7 @@ impl RaftLog {
     }
 
     /// Entries from `from` on never happened. The caller lowers what writes in flight may prove.
-    fn truncate(&mut self, from: Index) {
+    pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,
             "cut at {from}, committed up to {}",

@@ -1,4 +1,4 @@
-//! A replica whose part of the log was given up after damage: it may have forgotten what it promised.
+//! A replica whose part of the log was given up after damage, or whose disk went back in time: it may have forgotten what it promised.
 //!
 //! ```text
 //! lost ─ ReadIndex ─▶ all, leader: all that was committed so far ends at b
@@ -29,10 +29,14 @@
 
 use std::collections::BTreeSet;
 
+use rand::Rng;
+
 use super::Group;
 use super::conf_change::{Change, ConfChange, Transition};
+use super::life::Life;
+use super::membership::{Member, Membership};
 use super::message::{Envelope, Message, Scope};
-use super::removal::Farewell;
+use super::removal::{Coverage, Farewell};
 use crate::types::{Index, NodeId, Term};
 
 /// Removal is proposed again each so many times that it asks: somebody may have added the replica again before
@@ -54,9 +58,30 @@ pub(super) struct Lost {
     known: Index,
     /// How often it has asked whether it is gone.
     asks: u32,
+    /// The place of a replica that has just noticed its rollback, until the shard takes it.
+    rolled_back: Option<Member>,
 }
 
 impl Group {
+    /// The leader, which has this membership, has proved that the replica lacks what it has acknowledged.
+    pub(super) fn on_rollback(&mut self, told: &Membership) {
+        self.become_follower(self.term(), None);
+        let outgoing = told.joint.iter().flat_map(|joint| &joint.outgoing);
+        let mut members = told.members.iter().chain(outgoing);
+        let place = members.find(|(id, _)| **id == self.node);
+        self.life = Life::given_up(Lost {
+            others: told.configuration().all(),
+            rolled_back: place.map(|(_, place)| place.clone()),
+            ..Lost::new(self.rng.random())
+        });
+        self.learn_addresses(told);
+    }
+
+    /// The place to which the replica returns, if it has just noticed its rollback.
+    pub(crate) fn take_rollback(&mut self) -> Option<Member> {
+        self.life.lost_mut()?.rolled_back.take()
+    }
+
     /// Somebody says that these are members.
     pub(crate) fn hear_of(&mut self, members: impl IntoIterator<Item = NodeId>) {
         if let Some(lost) = self.life.lost_mut() {
@@ -95,7 +120,7 @@ impl Group {
             Message::Removed {
                 membership,
                 applied,
-            } => self.on_removed(from, term, &membership, applied),
+            } => self.on_removed(from, term, &membership, applied, Coverage::Unknown),
             _ => {} // silence is the rule, also for a kind of message that is added later
         }
     }
@@ -163,6 +188,7 @@ impl Lost {
             barrier: None,
             known: Index::ZERO,
             asks: 0,
+            rolled_back: None,
         }
     }
 }

@@ -16,6 +16,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use self::founders::Founders;
 use super::formats::Formats;
+use super::lineage::Attached;
 use crate::interner::Interner;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
@@ -260,7 +261,8 @@ impl Membership {
             out.put_u32_le(self.formats.risen_to);
             put_formats(&mut out, &self.formats.known);
         }
-        self.formats.founders.write(out.freeze())
+        let encoded = self.formats.founders.write(out.freeze());
+        self.formats.account.write(encoded)
     }
 
     /// Reads what [`Membership::encode`] wrote.
@@ -268,6 +270,7 @@ impl Membership {
         let bad = |_| MembershipError::Malformed;
         let mut formats = Formats {
             founders: Founders::read(bytes),
+            account: Attached::read(bytes),
             ..Formats::default()
         };
         let version = bytes.try_get_u8().map_err(bad)?;

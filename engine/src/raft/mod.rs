@@ -13,15 +13,18 @@
 
 pub mod candidate;
 pub mod conf_change;
+mod conflict;
 pub mod effects;
 pub mod follower;
 pub mod formats;
+mod history;
 pub mod incarnation;
 mod invariants;
 pub mod joining;
 pub mod leader;
 pub mod life;
 pub mod limits;
+mod lineage;
 pub mod log;
 pub mod lost;
 pub mod membership;
@@ -54,6 +57,7 @@ pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
 
 use self::candidate::{Candidate, OwnVote};
 use self::effects::{Effects, Input, Refusal, Source};
+use self::history::History;
 use self::incarnation::Identity;
 use self::leader::Leader;
 use self::life::Life;
@@ -123,6 +127,7 @@ pub struct Group {
     /// Up to where changes of the configuration are in force, or have had no effect.
     judged: Index,
     life: Life,
+    history: History,
     hard_state: HardState,
     /// As last written.
     written: HardState,
@@ -151,10 +156,8 @@ pub struct Group {
     silence: u32,
     /// Ticks since it asked whether the group counts it.
     doubt: u32,
-    /// Its log was empty when this process started it.
-    began_empty: bool,
-    /// It has logged the first record of incarnations in this process.
-    has_founded: bool,
+    /// It began in this process as a member with an empty log.
+    is_new_founder: bool,
     /// It logs no format: see [`Self::hold_format`].
     holds_format: bool,
     now: Moment,
@@ -186,9 +189,10 @@ impl Group {
         let mut log = RaftLog::restore(stored, applied, limits.cache_bytes, limits.apply_rule);
         let Description {
             standing,
-            membership,
+            mut membership,
             ..
         } = description;
+        let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
         let is_lost = standing == Standing::Lost || hard_state.is_none();
@@ -206,10 +210,10 @@ impl Group {
             // uncommitted, and the peer has to hold it; 3. the peer needs a snapshot in which it is a member,
             // and none can be made before the entry is committed: the group is stuck.
             log.commit_to(membership.index.min(log.last()));
-        } else {
-            log.await_state();
+        } else if standing != Standing::Lost || log.last() == Index::ZERO {
+            log.await_state(); // a rolled-back replica is lost, but has its log and its state
         }
-        let began_empty = log.last() == Index::ZERO;
+        let is_new_founder = life.is_member() && log.last() == Index::ZERO;
         let mut group = Self {
             id: stored.group,
             node: own.node,
@@ -221,6 +225,7 @@ impl Group {
             judged: membership.index,
             membership: Arc::new(membership),
             life,
+            history,
             hard_state: HardState {
                 commit: log.commit(),
                 ..hard_state
@@ -248,8 +253,7 @@ impl Group {
             },
             silence: 0,
             doubt: 0,
-            began_empty,
-            has_founded: false,
+            is_new_founder,
             holds_format: false,
             now: Moment::UNKNOWN,
             forwarding: 0,
@@ -433,6 +437,8 @@ impl Group {
             write.age += 1;
         }
         self.age = (self.age + 1).min(self.limits.election_ticks);
+        self.tick_checks();
+        self.tick_conflict();
         self.pursue();
         self.tell_format();
         if self.rest > 0 {
@@ -569,6 +575,7 @@ impl Group {
     /// The peer's node is gone. Evidence, not proof: a pre-vote after a short grace asks
     /// the others (thesis §9.6 keeps that harmless when the evidence was wrong).
     fn on_peer_down(&mut self, node: NodeId) {
+        self.forget_checks(node);
         if let Role::Leader(leader) = &mut self.role {
             if let Some(peer) = leader.peers.get_mut(&node) {
                 peer.on_unreachable();

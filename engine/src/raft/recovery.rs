@@ -38,6 +38,11 @@ use crate::types::{Index, NodeId, Term};
 /// terms, one in each election timeout; they do not come that far in a day.
 pub const TERM_LEAP: u64 = 1 << 20;
 
+/// The number of recoveries before a term.
+pub(super) fn epoch(term: Term) -> u64 {
+    term.0 / TERM_LEAP
+}
+
 /// What an operator has seen of a replica before deciding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {

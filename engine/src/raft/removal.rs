@@ -17,23 +17,30 @@
 //! it has applied, and a replica believes nobody who has not applied the last change of the membership
 //! that it holds itself: it acknowledges entries of a configuration only behind the change that made it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::membership::Membership;
 use super::message::Message;
 use super::quorum::{VoteResult, joint_vote};
-use super::recovery::TERM_LEAP;
+use super::recovery::epoch;
 use super::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// Election timeouts of silence after which a member asks whether it still is one.
 const PATIENCE: u32 = 3;
 
+/// Whether a member has all entries that this replica knows to be committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Coverage {
+    Proven,
+    Unknown,
+}
+
 /// What a replica was told of configurations without it.
 #[derive(Debug, Default)]
 pub(super) struct Farewell {
     newest: Membership,
-    told: BTreeSet<NodeId>,
+    told: BTreeMap<NodeId, Coverage>,
     /// The highest term of the members in `told`.
     term: Term,
     /// The replica takes no message any more.
@@ -59,7 +66,11 @@ impl Farewell {
 
     /// Whether a quorum of the newest configuration has told of it.
     pub(super) fn has_quorum(&self) -> bool {
-        let is_told = |id| self.told.contains(&id).then_some(true);
+        self.has_quorum_of(|_| true)
+    }
+
+    fn has_quorum_of(&self, counts: impl Fn(Coverage) -> bool) -> bool {
+        let is_told = |id| self.told.get(&id).copied().map(&counts);
         joint_vote(self.newest.configuration().halves(), is_told) == VoteResult::Won
     }
 }
@@ -113,11 +124,13 @@ impl Group {
         if self.is_joining() {
             return;
         }
-        let removed = Message::Removed {
-            membership: self.shared_membership(),
-            applied: self.log.applied(),
-        };
-        self.promise(to, removed);
+        self.promise(to, self.account_message(self.account()));
+    }
+
+    /// Tells the transport where the members of a told membership are reached.
+    pub(super) fn learn_addresses(&mut self, told: &Membership) {
+        let addresses = told.addresses().map(|(id, address)| (id, address.clone()));
+        self.effects().learned.extend(addresses);
     }
 
     /// A member has applied a configuration without us, and everything up to `applied`.
@@ -127,17 +140,11 @@ impl Group {
         term: Term,
         membership: &Membership,
         applied: Index,
+        coverage: Coverage,
     ) {
         let is_known = self.leader == Some(from) || self.known_others().contains(&from);
         if !is_known && !self.was_founded_before(membership) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
-        }
-        // A second founding has none of the incarnations that this replica has recorded, and none of its data.
-        let recorded = &self.membership.incarnations;
-        let is_shared = |(node, own)| membership.incarnations.get(node) == Some(own);
-        let is_foreign = !recorded.is_empty() && !recorded.iter().any(is_shared);
-        if is_foreign && !self.began_empty && membership.disowns(self.node, self.incarnation) {
-            return;
         }
         let is_old = if self.is_stranger() || self.is_amnesiac() {
             membership.index < self.membership.index
@@ -153,12 +160,7 @@ impl Group {
         let comes_back = self.wants_to_join() && !self.is_lost() && !is_return;
         // The sender may not know that we have come.
         let is_behind = self.is_joining() && !is_return && Some(applied) < self.life.told();
-        let is_comparable = !self.has_founded_again(membership);
-        if ((is_old || is_behind) && is_comparable)
-            || !is_without_us
-            || comes_back
-            || self.may_have_forgotten(applied)
-        {
+        if is_old || is_behind || !is_without_us || comes_back || self.may_have_forgotten(applied) {
             return;
         }
         let is_readable = self.log.unreadable() <= self.log.applied();
@@ -169,22 +171,21 @@ impl Group {
         } else {
             self.log.last() // any entry may be one
         };
-        if needs_kinds || (last_change > applied && is_comparable) {
+        if needs_kinds || last_change > applied {
             return; // it asks again
         }
-        let addresses = membership.addresses();
-        let addresses = addresses.map(|(id, address)| (id, address.clone()));
-        self.effects().learned.extend(addresses);
+        self.learn_addresses(membership);
         let farewell = self.life.farewell_mut();
         if farewell.told.is_empty() || membership.index > farewell.newest.index {
             *farewell = Farewell {
                 newest: membership.clone(),
-                told: BTreeSet::from([from]),
+                told: BTreeMap::from([(from, coverage)]),
                 term,
                 ..Farewell::default()
             };
+            farewell.newest.take_account(); // it describes the sender
         } else if membership.index == farewell.newest.index {
-            farewell.told.insert(from);
+            farewell.told.insert(from, coverage);
             farewell.term = farewell.term.max(term);
         }
         self.maybe_go();
@@ -192,10 +193,26 @@ impl Group {
 
     /// Whether a recovery separates this log from the members that have told of its removal. They may lack its entries.
     pub(crate) fn is_cast_out(&self) -> bool {
-        let differs =
-            |told: &Farewell| told.term.0 / TERM_LEAP != self.log.last_term().0 / TERM_LEAP;
+        let differs = |told: &Farewell| epoch(told.term) != epoch(self.log.last_term());
         let farewell = self.life.farewell().filter(|told| told.has_begun());
         !self.is_joining() && !self.is_lost() && farewell.is_some_and(differs)
+    }
+
+    /// Whether the quorum that goes on without this replica may lack some of its data. A removal that somebody has asked for
+    /// needs no further proof. An uncounted or rolled-back replica goes by its own decision, and does.
+    pub(crate) fn may_hold_last_copy(&self) -> bool {
+        let Some(told) = self.life.farewell() else {
+            return false;
+        };
+        if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
+            // A quarantined replica still has its state.
+            return self.is_lost()
+                && self.term() > Term::ZERO
+                && epoch(told.term) != epoch(self.term());
+        }
+        let is_unasked = self.is_lost() || self.disowned_by().is_some();
+        epoch(told.term) != epoch(self.log.last_term())
+            || (is_unasked && !told.has_quorum_of(|it| it == Coverage::Proven))
     }
 
     /// Ends an outcast's part in its group, and applies its whole log. Otherwise: 1. a write is acknowledged; 2. its holders

@@ -86,6 +86,7 @@ impl Group {
             || self.life.pursuit().is_some()
             || self.has_news_of_format()
             || self.disowned_by().is_some()
+            || self.history.is_busy()
             || self.log.applying() < self.log.commit()
     }
 

@@ -11,7 +11,7 @@
 use super::Group;
 use super::effects::Refusal;
 use super::message::{Message, Scope};
-use super::recovery::TERM_LEAP;
+use super::recovery::epoch;
 use crate::types::{NodeId, Term};
 
 /// Election timeouts without a leader after which a stranger is heard. An election among the members begins earlier.
@@ -21,7 +21,7 @@ impl Group {
     /// Returns whether the message is dropped. A sender that waits for an answer gets a refusal.
     pub(super) fn refuses_stranger(&mut self, from: NodeId, term: Term, message: &Message) -> bool {
         let may_be_member = self.leader == Some(from) || self.may_lack_members();
-        let is_left_out = term.0 / TERM_LEAP < self.term().0 / TERM_LEAP;
+        let is_left_out = epoch(term) < epoch(self.term());
         match message {
             Message::Propose {
                 first_request,

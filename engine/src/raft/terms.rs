@@ -5,6 +5,7 @@ use super::Group;
 use super::effects::{ReadOutcome, Refusal};
 use super::message::{Envelope, Message, Scope};
 use super::read_index::ReadMode;
+use super::removal::Coverage;
 use crate::types::{Index, NodeId, Term};
 
 /// No replica comes this far by elections and messages. One whose disk says so is lost: it could only drive
@@ -19,6 +20,15 @@ impl Group {
         if self.life.farewell().is_some_and(|it| it.is_final) {
             return;
         }
+        let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
+        if has_incarnations && envelope.to == self.node && envelope.from != self.node {
+            self.check_history(envelope);
+        } else {
+            self.on_checked_message(envelope);
+        }
+    }
+
+    pub(super) fn on_checked_message(&mut self, envelope: Envelope) {
         if self.is_lost() {
             self.on_message_while_lost(envelope);
             return;
@@ -91,7 +101,7 @@ impl Group {
             Message::Removed {
                 membership,
                 applied,
-            } => self.on_removed(from, term, &membership, applied),
+            } => self.on_removed(from, term, &membership, applied, Coverage::Unknown),
             Message::Join(request) => self.on_join(from, *request),
             Message::JoinRefused(reason) => self.on_join_refused(reason),
             Message::PreVote(request) => self.on_pre_vote(from, term, request),

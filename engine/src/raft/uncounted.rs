@@ -5,6 +5,7 @@
 //! replica ◀─ Removed, with a membership that has the other incarnation ─ it stops voting and campaigning
 //! its log is empty, or a quorum has told it ─▶ the shard deletes it, and joins again (shard/rejoining.rs)
 //! ```
+//! Only a member of the same history is believed (`history.rs`).
 //! The message passes the checks of a removal (`removal.rs`), so a member that has missed the replica's return is not believed.
 //! Earlier releases ignore a `Removed` whose membership contains them.
 //!
@@ -18,6 +19,11 @@ use crate::types::{Index, NodeId};
 const UNRECORDED_TIMEOUTS: u32 = 2;
 
 impl Membership {
+    /// Whether this incarnation of `node` is a member.
+    pub(super) fn counts(&self, node: NodeId, incarnation: u64) -> bool {
+        self.addresses().any(|(id, _)| id == node) && !self.disowns(node, incarnation)
+    }
+
     /// Whether the recorded incarnation of `node` is another one.
     pub(super) fn disowns(&self, node: NodeId, incarnation: u64) -> bool {
         let recorded = self.incarnations.get(&node);
@@ -29,7 +35,7 @@ impl Group {
     /// The newest membership that this replica was told, if that one does not count it.
     pub(crate) fn disowned_by(&self) -> Option<&Membership> {
         let told = self.life.farewell()?.newest();
-        let is_current = told.index >= self.membership.index || self.has_founded_again(told);
+        let is_current = told.index >= self.membership.index;
         (is_current && told.disowns(self.node, self.incarnation)).then_some(told)
     }
 
@@ -44,12 +50,11 @@ impl Group {
             return Some(wished);
         }
         let mut place = told.members.get(&self.node)?.clone();
-        let call = Some(&*self.membership).filter(|call| call.index == Index::ZERO);
-        let Some(named) = call.and_then(|call| call.members.get(&self.node)) else {
+        let Some(named) = self.membership.members.get(&self.node) else {
             return Some(place);
         };
         // The founding call may name an old address. Any other call names the present one.
-        if told.was_founded_without(&self.membership) {
+        if self.membership.index == Index::ZERO && told.was_founded_without(&self.membership) {
             place.address = named.address.clone();
         }
         // A learner without a format lost its disk on the way to its vote.
@@ -68,18 +73,12 @@ impl Group {
 
     /// Whether a stranger's membership shows that an earlier incarnation got this replica's founding call.
     ///
-    /// Otherwise: 1. one node founds a group, and two join; 2. it is wiped, and leads the group again alone; 3. it never hears
-    /// the others. A replica that has kept its entries through a restart is left to an operator.
+    /// The other founders may all have been replaced since.
     pub(super) fn was_founded_before(&self, told: &Membership) -> bool {
-        self.began_empty
+        self.log.last() == Index::ZERO
             && self.limits.joins == Joins::Open
             && told.shares_founders_with(&self.membership)
             && told.disowns(self.node, self.incarnation)
-    }
-
-    /// Whether this replica has begun a second history of its group. The indexes of two histories cannot be compared.
-    pub(super) fn has_founded_again(&self, told: &Membership) -> bool {
-        self.has_founded && self.was_founded_before(told)
     }
 
     /// Ends a campaign or a leadership that began before the replica knew.

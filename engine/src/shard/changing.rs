@@ -7,7 +7,7 @@ use super::refill::Failures;
 use super::replica::Replica;
 use super::{ApplyTask, JoinReply, LeaveReply, MembershipReply};
 use crate::raft::conf_change::ConfChange;
-use crate::raft::membership::Member;
+use crate::raft::membership::{Member, Membership};
 use crate::raft::message::JoinRefusal;
 use crate::types::{Index, Term};
 
@@ -31,6 +31,8 @@ pub(super) struct Changing<P> {
     pub rejoins_as: Option<Member>,
     /// The leader's last refusal of that place.
     pub refusal: Option<JoinRefusal>,
+    /// The membership by which the replica ends, once it is exported ([`super::keeping`]).
+    pub after_export: Option<Box<Membership>>,
     pub failures: Failures,
     /// Clients that wait for an entry while no apply stage has the group ([`super::moving`]).
     pub detached: Option<Vec<(Index, Term, P)>>,
@@ -48,6 +50,7 @@ impl<P> Default for Changing<P> {
             leavers: Vec::new(),
             rejoins_as: None,
             refusal: None,
+            after_export: None,
             failures: Failures::default(),
             detached: None,
         }
@@ -74,6 +77,7 @@ impl<P> Changing<P> {
             && !self.is_reconfiguring()
             && self.held.is_none()
             && self.rejoins_as.is_none()
+            && self.after_export.is_none()
             && self.detached.is_none()
             && self.failures.is_empty()
     }

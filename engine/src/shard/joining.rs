@@ -93,6 +93,10 @@ impl<P, R> Replica<P, R> {
 
     /// Its node wants to leave. Answered when nothing of it is left here.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
+        if self.leaves_alone(turn) {
+            self.changing().leavers.push(reply);
+            return self.touch(turn);
+        }
         if let Some(error) = self.why_not_leave() {
             turn.answer(Answer::Leave(reply, Err(error)));
             return;
@@ -121,8 +125,7 @@ impl<P, R> Replica<P, R> {
     /// A replica that waits for its state has promised nothing but its vote: it may go at any time.
     fn go(&mut self, turn: &mut Turn<P, R>) {
         let membership = self.raft.membership().clone();
-        turn.leaving.insert(self.group, membership);
-        turn.out.wants_turn = true;
+        self.end(turn, membership);
     }
 
     /// Tells those who wait for this node to have its place.

@@ -203,7 +203,7 @@ impl<P, R> Replica<P, R> {
     /// A replica that stopped serving has its state again.
     pub(super) fn maybe_serve_again(&mut self, turn: &mut Turn<P, R>) {
         if self.failure().is_none()
-            || self.is_uncounted()
+            || self.is_withdrawn()
             || self.awaits_state()
             || self.raft.log().is_halted()
         {

@@ -20,7 +20,7 @@ use crate::raft::effects::Input;
 use crate::raft::joining::Wish;
 use crate::raft::membership::{Member, Membership};
 use crate::raft::message::{Envelope, JoinRefusal, Message};
-use crate::state_machine::GroupError;
+use crate::state_machine::{GroupError, Withdrawal};
 use crate::traits::PeerAddress;
 
 /// What becomes of a replica that its group does not count.
@@ -41,6 +41,24 @@ impl<P, R> Replica<P, R> {
         self.rejoins_as().is_some() || self.raft.disowned_by().is_some()
     }
 
+    pub(super) fn rejoin_cause(&self) -> GroupError {
+        if self.raft.is_lost() {
+            Withdrawal::RolledBack.error()
+        } else {
+            Withdrawal::Uncounted.error()
+        }
+    }
+
+    /// A replica whose disk went back takes the same steps, after its group has removed it (`raft/lost.rs`).
+    pub(super) fn note_rollback(&mut self, turn: &mut Turn<P, R>) {
+        if let Some(place) = self.raft.take_rollback() {
+            let cause = Withdrawal::RolledBack.cause();
+            tracing::error!(group = %self.group, "{cause}: it does not vote, and rejoins when the other voters have a quorum");
+            let place = self.rejoins_as().cloned().unwrap_or(place);
+            self.resume_rejoin(turn, place);
+        }
+    }
+
     /// A new or restored replica is on its way to this place. The note stays until the first change after its arrival.
     pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, place: Member) {
         if self.raft.has_place(&place) {
@@ -48,7 +66,7 @@ impl<P, R> Replica<P, R> {
         }
         self.changing().rejoins_as = Some(place.clone());
         self.raft.hold_format(true);
-        self.stop_serving(turn, GroupError::uncounted());
+        self.stop_serving(turn, self.rejoin_cause());
         turn.tell(GroupEvent::MembershipChanged {
             group: self.group,
             membership: self.raft.shared_membership(),
@@ -67,6 +85,9 @@ impl<P, R> Replica<P, R> {
 
     /// Takes the next step of the diagram, if it is due.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
+        if self.awaits_export() {
+            return;
+        }
         if let Some(told) = self.raft.disowned_by().cloned() {
             self.on_uncounted(turn, told);
         } else if self
@@ -84,15 +105,14 @@ impl<P, R> Replica<P, R> {
                 Uncounted::Rejoins => "it rejoins when the other voters have a quorum",
                 Uncounted::Stays => "remove this member, and add it again",
             };
-            tracing::warn!(group = %self.group, "{}: {remedy}", GroupError::UNCOUNTED);
-            self.stop_serving(turn, GroupError::uncounted());
+            tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
+            self.stop_serving(turn, Withdrawal::Uncounted.error());
         }
         if turn.uncounted == Uncounted::Rejoins
             && let Some(place) = self.raft.place_to_rejoin()
         {
             self.changing().rejoins_as = Some(place);
-            turn.leaving.insert(self.group, told);
-            turn.out.wants_turn = true;
+            self.on_dismissed(turn, told);
         }
     }
 

@@ -137,6 +137,10 @@ impl<P, R> Shard<P, R> {
             || self.turn.leaving.contains_key(&group)
             || self.forgetting.contains_key(&group)
             || self.turn.supervision.is_outcast(group)
+            || self
+                .groups
+                .get(&group)
+                .is_some_and(|it| it.awaits_export() && it.rejoins_as().is_none())
     }
 
     /// A snapshot came of a group that is not here: away with it.
@@ -188,6 +192,7 @@ impl<P, R> Shard<P, R> {
         replica.leave_budgets(&mut self.turn);
         self.turn.spread.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
+        self.turn.supervision.unexported.lock().remove(&group);
         if replica.rejoins_as().is_none() {
             replica.tell_removal(&mut self.turn, &membership);
         }

@@ -21,7 +21,7 @@ use crate::raft::Group;
 use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
 use crate::raft::membership::DataMembers;
 use crate::small_queue::SmallQueue;
-use crate::traits::LogError;
+use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index, Term};
 
 /// One group on this node: its core, and who waits for something of it.
@@ -148,7 +148,7 @@ impl<P, R> Replica<P, R> {
 
     /// The replica has its state; told once, and again after it had lost it.
     pub(super) fn on_ready(&mut self, turn: &mut Turn<P, R>) {
-        if !self.is_uncounted() && !std::mem::replace(&mut self.is_ready, true) {
+        if !self.is_withdrawn() && !std::mem::replace(&mut self.is_ready, true) {
             turn.tell(GroupEvent::MemberReady {
                 group: self.group,
                 membership: self.raft.shared_membership(),
@@ -168,13 +168,22 @@ impl<P, R> Replica<P, R> {
         self.work.add(turn.ticks, 1);
         self.release_held(turn);
         self.start_reads(turn);
+        self.note_rollback(turn);
         let mut effects = self.take_effects(turn);
+        let is_unsaved = self.raft.take_unsaved();
+        let meta = is_unsaved.then(|| self.description().encode_rejoining(self.rejoins_as()));
         if let Some((number, mut write)) = effects.write.take() {
+            write.meta = meta;
             if let Some(snapshot) = effects.install.take() {
                 self.on_install(turn, snapshot, batch, &mut write);
             }
             self.on_write(number, !write.blocks.is_empty(), batch);
             writes.merge(write);
+        } else if meta.is_some() {
+            writes.merge(GroupWrite {
+                meta,
+                ..GroupWrite::new(self.group)
+            });
         }
         batch.messages.append(&mut effects.send_when_durable);
         self.on_effects(turn, &mut effects);
@@ -248,6 +257,7 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_data: !self.is_witness,
         };
+        self.raft.search_for_data(&mut source, &turn.is_upkeep);
         let has_room = turn.applying.has_room();
         self.raft.set_may_apply(has_room && !is_detached);
         let effects = self
@@ -289,10 +299,10 @@ impl<P, R> Replica<P, R> {
         if left.is_some() && turn.supervision.has_begun() && self.raft.is_cast_out() {
             self.cast_out(turn);
         } else if let Some(membership) = left {
-            turn.leaving.insert(self.group, *membership);
-            turn.out.wants_turn = true;
+            self.on_dismissed(turn, *membership);
         }
         self.advance_rejoin(turn);
+        self.tend_kept(turn);
         self.answer_joiners(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);

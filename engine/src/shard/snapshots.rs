@@ -150,7 +150,7 @@ impl<P, R> Replica<P, R> {
         Description {
             standing: self.raft.standing(),
             is_witness: self.is_witness,
-            membership: self.raft.membership().clone(),
+            membership: self.raft.stored_membership(),
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -15,6 +16,9 @@ pub struct Supervision {
     pub(super) writers: super::pacing::Writers,
     first_own: OnceLock<GroupId>,
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
+    /// The other replicas that wait for an export ([`super::keeping`]).
+    pub(super) unexported: Mutex<BTreeSet<GroupId>>,
+    has_exports: AtomicBool,
 }
 
 impl Supervision {
@@ -26,6 +30,20 @@ impl Supervision {
     /// Whether a replica has stopped because of a recovery. It stays until the control plane discards it.
     pub fn is_outcast(&self, group: GroupId) -> bool {
         self.outcasts.lock().contains(&group)
+    }
+
+    /// Announces that the node exports each replica of [`Self::unexported`], and then discards it.
+    pub fn begin_exports(&self) {
+        self.has_exports.store(true, Ordering::Relaxed);
+    }
+
+    /// The replicas that stay until they are discarded, because they may hold the last copy of a write.
+    pub fn unexported(&self) -> Vec<GroupId> {
+        self.unexported.lock().iter().copied().collect()
+    }
+
+    pub(super) fn has_exports(&self) -> bool {
+        self.has_exports.load(Ordering::Relaxed)
     }
 
     pub(super) fn has_begun(&self) -> bool {

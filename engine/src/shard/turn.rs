@@ -37,6 +37,8 @@ pub(super) struct Turn<P, R> {
     pub keeps_state: bool,
     /// The size of a group's snapshot, as the state machine estimates it.
     pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
+    /// Whether a command holds no data of a client, as the state machine says.
+    pub is_upkeep: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     pub ticks: u64,
     /// The ticket of the newest durable batch.
     pub durable: u64,
@@ -100,6 +102,7 @@ impl<P, R> Turn<P, R> {
             limits: Arc::new(config.limits),
             keeps_state,
             snapshot_bytes: Box::new(|_| 0),
+            is_upkeep: Box::new(|_| false),
             ticks: 0,
             durable: 0,
             now: Moment::UNKNOWN,

@@ -114,6 +114,17 @@ pub fn encode_options(change: OptionChange) -> Bytes {
     command.encode_to_vec().into()
 }
 
+/// Whether a payload is a comparison of replicas or an automatic compaction.
+pub(crate) fn is_upkeep(payload: Bytes) -> bool {
+    matches!(
+        decode_order(payload),
+        Ok(Some(Order::Request {
+            request: Request::Check(_) | Request::AutoCompact(_),
+            ..
+        }))
+    )
+}
+
 /// The same request as in a payload that was encoded here, by another caller.
 pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
     match decode_order(payload)? {

@@ -57,6 +57,10 @@ impl StateMachine for KvMachine {
         true // in the store
     }
 
+    fn is_upkeep(&self, command: &Bytes) -> bool {
+        crate::command::is_upkeep(command.clone())
+    }
+
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
         self.bytes_now(group)
     }

@@ -43,6 +43,7 @@ pub fn raft_step(data: &[u8]) {
     let is_in = |fault: &Fault| faults & (1 << *fault as u32) != 0;
     let faults: Vec<Fault> = FaultSet::all().iter().filter(is_in).collect();
     let plan = Plan {
+        swaps_volumes: false,
         seed: 1,
         nodes,
         groups,

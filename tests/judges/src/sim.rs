@@ -11,7 +11,8 @@
 //! [`Outcome`] carries a hash of all that happened. A broken rule panics with words; [`run`] turns
 //! that into a [`Failure`].
 //!
-//! Faults overlap as far as each group can survive them (`sim/invariants/bearable.rs`).
+//! A run with [`Options::swaps_volumes`] goes beyond what Raft tolerates, and has its own rules (`sim/world/volumes.rs`). In all others,
+//! faults overlap as far as each group can survive them (`sim/invariants/bearable.rs`).
 //!
 //! | When | Rule |
 //! |---|---|
@@ -28,11 +29,13 @@ mod client;
 mod dice;
 mod faults;
 mod invariants;
+mod ledger;
 mod machine;
 mod network;
 pub mod node;
 mod trace;
 pub mod transfers;
+mod volume;
 mod world;
 
 use multiraft_transport::codec::Item;
@@ -79,6 +82,8 @@ pub struct Options {
     pub faults: FaultSet,
     /// Whether the nodes are enrolled.
     pub enrolment: Enrolment,
+    /// Whether nodes start on empty volumes, former ones and earlier copies.
+    pub swaps_volumes: bool,
     /// Whether to keep a trace.
     pub traces: bool,
 }
@@ -91,7 +96,54 @@ impl Default for Options {
             ticks: 20_000,
             faults: FaultSet::all(),
             enrolment: Enrolment::Off,
+            swaps_volumes: false,
             traces: false,
+        }
+    }
+}
+
+impl Options {
+    /// The flag of `simulate` that chooses this kind of run.
+    pub fn mode_flag(&self) -> String {
+        if self.swaps_volumes {
+            "--volumes".to_owned()
+        } else {
+            format!("--enrolment {}", self.enrolment)
+        }
+    }
+
+    /// These options for a run that swaps volumes. It keeps the faults that neither damage a disk nor change a membership.
+    #[must_use]
+    pub fn with_volumes(self) -> Self {
+        let allowed = [
+            Fault::Crash,
+            Fault::CrashAll,
+            Fault::SlowDisk,
+            Fault::Drop,
+            Fault::Duplicate,
+            Fault::Delay,
+            Fault::Partition,
+            Fault::OneWay,
+            Fault::Partial,
+            Fault::Reset,
+            Fault::ClockRate,
+            Fault::Pause,
+            Fault::FalseEvidence,
+            Fault::SlowApply,
+            Fault::Transfer,
+            Fault::Snapshot,
+            Fault::Move,
+        ];
+        let faults: Vec<Fault> = self
+            .faults
+            .iter()
+            .filter(|it| allowed.contains(it))
+            .collect();
+        Self {
+            faults: FaultSet::of(&faults),
+            groups: self.groups.or(Some(3)),
+            swaps_volumes: true,
+            ..self
         }
     }
 }
@@ -111,6 +163,8 @@ pub struct Plan {
     pub faults: FaultSet,
     /// Whether the nodes are enrolled.
     pub enrolment: Enrolment,
+    /// Whether nodes start on empty volumes, former ones and earlier copies.
+    pub swaps_volumes: bool,
 }
 
 impl Plan {
@@ -134,6 +188,7 @@ impl Plan {
             ticks: options.ticks,
             faults,
             enrolment: options.enrolment,
+            swaps_volumes: options.swaps_volumes,
         }
     }
 }

@@ -18,8 +18,10 @@ fn run(seed: u64, options: &Options) -> sim::Outcome {
     sim::run(&plan, false).unwrap_or_else(|failure| {
         panic!(
             "{}\nreplay: cargo run --release -p multiraft-judges --bin simulate -- --seed {seed} \
-             --ticks {} --enrolment {}",
-            failure.what, options.ticks, options.enrolment
+             --ticks {} {}",
+            failure.what,
+            options.ticks,
+            options.mode_flag()
         )
     })
 }
@@ -119,6 +121,7 @@ fn enrolled_nodes_lose_nothing_when_a_minority_is_wiped_at_any_time() {
 #[ignore = "takes long"]
 fn the_same_wipes_lose_entries_when_no_node_checks_its_peers() {
     let plan = |seed, enrolment| Plan {
+        swaps_volumes: false,
         seed,
         nodes: 3,
         groups: 2,
@@ -183,6 +186,7 @@ fn a_replica_restarts_during_a_refill_from_its_log() {
     let options = Options {
         ticks: 2_000,
         enrolment: Enrolment::Off,
+        swaps_volumes: false,
         ..Options::default()
     };
     run(1074, &options);
@@ -195,6 +199,7 @@ fn a_new_connection_wakes_a_follower_of_a_former_leader() {
     let options = Options {
         ticks: 11_200,
         enrolment: Enrolment::Off,
+        swaps_volumes: false,
         ..Options::default()
     };
     run(1964, &options);
@@ -317,4 +322,14 @@ fn the_program_counts_prints_hashes_and_refuses_unknown_faults() {
     let (code, _, error) = simulate(&["--faults", "earthquake"]);
     assert_eq!(code, Some(2));
     assert!(error.contains("known are crash"), "{error}");
+}
+
+#[test]
+fn no_history_is_mixed_or_lost_while_volumes_are_swapped() {
+    let options = Options {
+        ticks: 2_000,
+        ..Options::default()
+    };
+    let outcomes = run_all(20, &options.with_volumes());
+    assert!(outcomes.iter().map(|it| it.rejoined).sum::<u64>() > 20);
 }

@@ -47,14 +47,13 @@ impl Founders {
         let Some(Digests { roles, whole }) = self.0 else {
             return encoded;
         };
-        let content = record(MemberRole::Voter, format!("{roles:x} {whole:x}"));
-        Note::Founders.add(&encoded, content).unwrap_or(encoded)
+        Note::Founders.add_text(encoded, format!("{roles:x} {whole:x}"))
     }
 
     /// Reads what [`Self::write`] added.
     pub(super) fn read(encoded: &[u8]) -> Self {
-        Self(Note::Founders.find(encoded).and_then(|content| {
-            let (roles, whole) = content.address.host.split_once(' ')?;
+        Self(Note::Founders.find_text(encoded).and_then(|text| {
+            let (roles, whole) = text.split_once(' ')?;
             Some(Digests {
                 roles: u32::from_str_radix(roles, 16).ok()?,
                 whole: u32::from_str_radix(whole, 16).ok()?,

@@ -6,7 +6,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Member, put_member, take_member};
+use super::{Member, MemberRole, put_member, take_member};
+use crate::traits::PeerAddress;
 
 /// The version and the index, which precede the number of member records.
 const HEAD_BYTES: usize = 9;
@@ -18,6 +19,8 @@ pub(crate) enum Note {
     Founders,
     /// The role and address with which the local replica rejoins.
     Rejoin,
+    /// A replica's account of its history.
+    History,
 }
 
 impl Note {
@@ -50,10 +53,27 @@ impl Note {
         None
     }
 
+    /// [`Self::add`] for a note that is only text.
+    pub(crate) fn add_text(self, encoded: Bytes, text: String) -> Bytes {
+        let content = Member {
+            role: MemberRole::Voter,
+            address: PeerAddress {
+                host: text,
+                port: 0,
+            },
+        };
+        self.add(&encoded, content).unwrap_or(encoded)
+    }
+
+    pub(crate) fn find_text(self, encoded: &[u8]) -> Option<String> {
+        self.find(encoded).map(|content| content.address.host)
+    }
+
     fn prefix(self) -> &'static str {
         match self {
             Self::Founders => "founders ",
             Self::Rejoin => "rejoin ",
+            Self::History => "history ",
         }
     }
 }

@@ -106,9 +106,11 @@ impl Agent {
         })
     }
 
-    /// Adds the node's tasks. They sleep until it is enrolled.
+    /// Adds the node's tasks. Those of the directory sleep until it is enrolled.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         tasks.spawn(Arc::clone(self.records()).keep_saved());
+        self.node.host.supervision().begin_exports();
+        tasks.spawn(Arc::clone(self).export_kept());
         let agent = Arc::clone(self);
         tasks.spawn(async move {
             agent.join().await;

@@ -1,14 +1,22 @@
-//! The exports of replicas that a recovery has cast out: `outcasts/GROUP-MILLISECONDS.db` in the data directory.
+//! The exports of replicas that may hold the last copy of a write, in `outcasts` in the data directory.
+//!
+//! | File | Replica | Deleted |
+//! |---|---|---|
+//! | `GROUP-MILLISECONDS.db` | An operator's recovery has cast it out, on an enrolled node. | When the node has run with it for a day |
+//! | `GROUP-MILLISECONDS-kept.db` | Any other | By an operator |
+//!
+//! The purge of a tenant deletes both kinds.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use multiraft_engine::raft::membership::MemberRole;
-use multiraft_engine::state_machine::StateMachine;
-use multiraft_engine::types::GroupId;
+use multiraft_engine::state_machine::{StateMachine, Withdrawal};
+use multiraft_engine::types::{GroupId, Index};
 use multiraft_server_cluster::internal::recovery::is_export_kept;
 use tokio::task::spawn_blocking;
 use tonic::codegen::StdError;
@@ -17,6 +25,11 @@ use super::Agent;
 use crate::groups::snapshot_file;
 
 const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
+const EXPORT_PERIOD: Duration = Duration::from_millis(500);
+const KEPT_SUFFIX: &str = "-kept.db";
+
+/// When this process first saw each export. A file's own time is only as good as the wall clock.
+type Sightings = BTreeMap<PathBuf, Instant>;
 
 impl Agent {
     fn exports(&self) -> PathBuf {
@@ -27,12 +40,24 @@ impl Agent {
     pub(super) async fn export_outcast(&self, group: GroupId) -> Result<(), StdError> {
         let (_turn, host) = (self.exporting.lock().await, &self.node.host);
         let status = host.status(&[group]).await.pop().ok_or("no replica")?;
-        if status.is_joining || status.member_role == Some(MemberRole::Witness) {
+        if status.member_role == Some(MemberRole::Witness) {
             return Ok(());
         }
         let (machine, dir) = (Arc::clone(host.machine()), self.exports());
-        let path = dir.join(format!("{group}-{}.db", UNIX_EPOCH.elapsed()?.as_millis()));
+        let expires = host.supervision().is_outcast(group)
+            && status.failure != Some(Withdrawal::Conflict.error());
+        let (suffix, until) = if expires {
+            (".db", "for a day")
+        } else {
+            (KEPT_SUFFIX, "until an operator deletes it")
+        };
+        let millis = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let path = dir.join(format!("{group}-{millis}{suffix}"));
         let export = move || {
+            if status.last == Index::ZERO && StateMachine::applied(&*machine, group)? == Index::ZERO
+            {
+                return Ok(());
+            }
             if machine.room_to_grow() <= 2 * machine.bytes_now(group) {
                 // `store salvage` reads only the last checkpoint.
                 StateMachine::flush_group(&*machine, group)?;
@@ -42,34 +67,76 @@ impl Agent {
             fs::create_dir_all(&dir)?;
             File::open(dir.join(".."))?.sync_all()?;
             snapshot_file::write(&path, |mut out| backup.write_to(&mut out))?;
-            tracing::warn!(%group, ?path, "the export of an outcast is kept for a day");
+            tracing::warn!(%group, ?path, "the export of an outcast is kept {until}");
             Ok(())
         };
         spawn_blocking(export).await?
     }
 
-    pub(super) async fn expire_exports(self: Arc<Self>) {
+    /// Exports and discards the replicas that the engine keeps. A replica stays for as long as its export fails.
+    pub(super) async fn export_kept(self: Arc<Self>) {
+        let host = &self.node.host;
+        let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());
         loop {
-            let agent = Arc::clone(&self);
-            if let Ok(Err(error)) = spawn_blocking(move || agent.delete_expired()).await
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                tracing::warn!(%error, "the exports of outcasts are not deleted");
+            let waiting = host.supervision().unexported();
+            exported.retain(|group| waiting.binary_search(group).is_ok());
+            failed.retain(|group| waiting.binary_search(group).is_ok());
+            // The replicas apply their last entries meanwhile.
+            tokio::time::sleep(EXPORT_PERIOD).await;
+            for group in waiting {
+                if exported.remove(&group) {
+                    continue; // its shard discards it at the next tick
+                }
+                match self.export_outcast(group).await {
+                    Ok(()) => {
+                        exported.insert(group);
+                        host.discard_exported(group);
+                    }
+                    Err(error) if failed.insert(group) => {
+                        tracing::warn!(%group, error, "a replica stays, because its export fails");
+                    }
+                    Err(_) => {}
+                }
+            }
+        }
+    }
+
+    pub(super) async fn expire_exports(self: Arc<Self>) {
+        let mut sightings = Sightings::new();
+        loop {
+            let (agent, known) = (Arc::clone(&self), sightings.clone());
+            match spawn_blocking(move || agent.delete_expired(&known)).await {
+                Ok(Ok(remaining)) => sightings = remaining,
+                Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(%error, "the exports of outcasts are not deleted");
+                }
+                Ok(Err(_)) | Err(_) => {}
             }
             tokio::time::sleep(EXPIRY_PERIOD).await;
         }
     }
 
-    fn delete_expired(&self) -> io::Result<()> {
+    fn delete_expired(&self, known: &Sightings) -> io::Result<Sightings> {
+        let mut remaining = Sightings::new();
         for file in fs::read_dir(self.exports())? {
             let file = file?;
-            let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
-            let name = file.file_name().into_string().unwrap_or_default();
+            let (path, name) = (
+                file.path(),
+                file.file_name().into_string().unwrap_or_default(),
+            );
+            let since = known.get(&path).copied().unwrap_or_else(Instant::now);
+            let age = if name.ends_with(KEPT_SUFFIX) {
+                Duration::ZERO
+            } else {
+                since.elapsed()
+            };
             let group = name.split_once('-').and_then(|(id, _)| id.parse().ok());
-            if !is_export_kept(&self.records().read(), group.unwrap_or(0), age) {
-                fs::remove_file(file.path())?;
+            if is_export_kept(&self.records().read(), group.unwrap_or(0), age) {
+                remaining.insert(path, since);
+            } else {
+                fs::remove_file(path)?;
             }
         }
-        Ok(())
+        Ok(remaining)
     }
 }

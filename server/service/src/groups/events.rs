@@ -9,8 +9,8 @@ mod directory;
 pub mod feed;
 pub(crate) mod standing;
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -18,7 +18,7 @@ use feed::{Feed, Watcher};
 use multiraft_engine::events::{EventSink, GroupEvent, SnapshotEvent};
 use multiraft_engine::host::ConnectionSink;
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::state_machine::GroupError;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress};
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_proto::console::Leadership;
@@ -65,8 +65,8 @@ struct NodeState {
     /// The number of the newest replay.
     last_replay: u64,
     unadmitted: BTreeMap<GroupId, admission::Unadmitted>,
-    /// The replicas whose groups have recorded another incarnation of this node.
-    uncounted: BTreeSet<GroupId>,
+    /// The replicas that have their data, and serve nothing.
+    withdrawn: BTreeMap<GroupId, Withdrawal>,
 }
 
 impl NodeState {
@@ -318,7 +318,7 @@ impl EventSink for EventHub {
                 }
                 GroupEvent::Left { group } => {
                     present.end_service(group);
-                    present.uncounted.remove(&group);
+                    present.withdrawn.remove(&group);
                     present.leaderless.remove(&group);
                     let known = present.groups.remove(&group).unwrap_or_default();
                     let mut members = known.membership.members.keys();
@@ -329,8 +329,8 @@ impl EventSink for EventHub {
                     }
                 }
                 GroupEvent::Halted { group, error } => {
-                    if error == GroupError::uncounted() {
-                        present.uncounted.insert(group);
+                    if let Some(withdrawal) = Withdrawal::of(&error) {
+                        present.withdrawn.insert(group, withdrawal);
                     }
                     let members = &mut present.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));

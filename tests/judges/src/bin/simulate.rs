@@ -40,6 +40,9 @@ struct Arguments {
     /// Whether a directory has enrolled the nodes.
     #[arg(long, default_value = "off")]
     enrolment: Enrolment,
+    /// Start nodes on empty volumes, former ones and earlier copies, beyond what Raft tolerates.
+    #[arg(long, conflicts_with = "enrolment")]
+    volumes: bool,
     /// Threads; the number of cores if it is not given.
     #[arg(long)]
     jobs: Option<usize>,
@@ -74,14 +77,17 @@ struct Sum {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     std::panic::set_hook(Box::new(|_| ())); // a broken rule is shown by us, with its seed
-    let options = Options {
+    let mut options = Options {
         nodes: arguments.nodes,
         groups: arguments.groups,
         ticks: arguments.ticks,
         faults: arguments.faults,
         enrolment: arguments.enrolment,
-        traces: false,
+        ..Options::default()
     };
+    if arguments.volumes {
+        options = options.with_volumes();
+    }
     let first = arguments.seed.unwrap_or(0);
     let is_single = arguments.seed.is_some() && std::env::args().all(|a| !a.starts_with("--seeds"));
     let count = if is_single { 1 } else { arguments.seeds };
@@ -215,13 +221,13 @@ fn replay(options: &Options, plan: &Plan) -> String {
     let given = |name: &str, value: Option<u32>| {
         value.map_or(String::new(), |value| format!(" --{name} {value}"))
     };
+    let mode = options.mode_flag();
     format!(
-        "cargo run --release -p multiraft-judges --bin simulate -- --seed {} --ticks {}{}{} --enrolment {} --faults {}",
+        "cargo run --release -p multiraft-judges --bin simulate -- --seed {} --ticks {}{}{} {mode} --faults {}",
         plan.seed,
         plan.ticks,
         given("nodes", options.nodes),
         given("groups", options.groups),
-        options.enrolment,
         faults.join(",")
     )
 }

@@ -139,6 +139,13 @@ pub fn message(envelope: &Envelope) -> String {
         message,
         ..
     } = envelope;
+    match message {
+        Message::RequestVote(_) if term.0 == 0 => return format!("{from}→{to} AskForAccount"),
+        Message::Removed { membership, .. } if membership.members.contains_key(to) => {
+            return format!("{from}→{to} Account term={term}{}", body(message));
+        }
+        _ => {}
+    }
     format!("{from}→{to} {} term={term}{}", name(message), body(message))
 }
 

@@ -113,6 +113,8 @@ pub struct Invariants {
     losses: BTreeMap<(NodeId, GroupId), u32>,
     /// Whether the nodes are enrolled: more losses can be borne then.
     is_enrolled: bool,
+    /// The faults exceed what Raft tolerates, so its invariants no longer hold.
+    has_ended: bool,
     /// Entries committed, over all groups.
     pub committed: u64,
 }
@@ -131,12 +133,21 @@ impl Invariants {
             wipes: BTreeMap::new(),
             losses: BTreeMap::new(),
             is_enrolled,
+            has_ended: false,
             committed: 0,
         }
     }
 
+    /// A run begins to swap volumes.
+    pub fn end(&mut self) {
+        self.has_ended = true;
+    }
+
     /// A batch goes to a node's log.
     pub fn on_write(&mut self, node: NodeId, batch: &WriteBatch) {
+        if self.has_ended {
+            return;
+        }
         let disk = self.disks.entry(node).or_default();
         for write in &batch.writes {
             let log = disk.written.entry(write.group).or_default();
@@ -152,6 +163,9 @@ impl Invariants {
 
     /// The log says that a shard's batches up to `ticket` are durable.
     pub fn on_durable(&mut self, node: NodeId, shard: u32, ticket: u64) {
+        if self.has_ended {
+            return;
+        }
         let disk = self.disks.entry(node).or_default();
         let is_done = |batch: &WriteBatch| batch.shard == shard && batch.ticket <= ticket;
         let (done, rest): (VecDeque<_>, _) = std::mem::take(&mut disk.pending)
@@ -254,6 +268,9 @@ impl Invariants {
     /// A node's machine is to take a snapshot over: it stands for entries that are committed, and the
     /// node's log goes on behind it, durably.
     pub fn on_restore(&self, node: NodeId, group: GroupId, snapshot: &Snapshot) {
+        if self.has_ended {
+            return;
+        }
         if snapshot.index == Index::ZERO {
             return; // the empty state before the first entry: there is no file of it
         }
@@ -278,6 +295,9 @@ impl Invariants {
     /// A node reads its log after a crash: everything durable is there, and of what was on its way
     /// a prefix. Nothing else, and nothing cut has come back.
     pub fn on_restart(&mut self, node: NodeId, incarnation: u64, stored: &[StoredGroup]) {
+        if self.has_ended {
+            return;
+        }
         *self.starts.entry(node).or_default() += 1;
         let disk = self.disks.entry(node).or_default();
         disk.incarnation = incarnation;
@@ -336,6 +356,9 @@ impl Invariants {
 
     /// A message leaves a node: all that it promises must be durable by now.
     pub fn on_send(&mut self, envelope: &Envelope) {
+        if self.has_ended {
+            return;
+        }
         let Envelope {
             group,
             from,
@@ -421,6 +444,9 @@ impl Invariants {
     /// A node's machine is given entries: they are durable there, on a quorum of disks, and the same
     /// everywhere and for ever (state machine safety, Raft §5.4.3).
     pub fn on_apply(&mut self, node: NodeId, group: GroupId, blocks: &[Block]) {
+        if self.has_ended {
+            return;
+        }
         let seen = blocks.iter().flat_map(seen);
         let entries = blocks.iter().flat_map(Block::entries);
         for (entry, seen) in entries.zip(seen) {

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use multiraft_engine::block::Entry;
+use multiraft_engine::block::{Entry, EntryKind};
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
 use multiraft_engine::state_machine::{
     GroupError, Outputs, RestoreError, StateError, StateMachine,
@@ -48,8 +48,9 @@ impl Command {
     }
 
     /// Nothing but our commands and empty entries is ever in a log.
-    fn decode(mut bytes: &[u8]) -> Option<Self> {
-        if bytes.is_empty() {
+    pub fn of(entry: &Entry) -> Option<Self> {
+        let mut bytes = &entry.payload[..];
+        if entry.kind != EntryKind::Normal || bytes.is_empty() {
             return None;
         }
         assert!(bytes.len() == 18, "an entry that no client proposed");
@@ -103,9 +104,7 @@ impl State {
         );
         self.applied = entry.index;
         let index = entry.index;
-        let kind_is_command = entry.kind == multiraft_engine::block::EntryKind::Normal;
-        let command = kind_is_command.then(|| Command::decode(&entry.payload));
-        let Some(command) = command.flatten() else {
+        let Some(command) = Command::of(entry) else {
             return Output { index, old: 0 };
         };
         let (Command::Put(key, _) | Command::Swap(key, ..) | Command::Delete(key, _)) = command;
@@ -132,6 +131,8 @@ pub struct Machine {
     groups: Mutex<(Groups, Groups)>,
     /// Those whose next entry meets damage, until their state is replaced.
     damaged: Mutex<BTreeSet<GroupId>>,
+    /// The value before each put, and its own.
+    puts: Mutex<Vec<(Value, Value)>>,
     keeps_state: bool,
 }
 
@@ -158,6 +159,20 @@ impl Machine {
     pub fn crash(&self) {
         let (now, flushed) = &mut *self.groups.lock();
         now.clone_from(flushed);
+    }
+
+    /// Another machine with what this one has flushed.
+    pub fn durable_copy(&self) -> Self {
+        let (_, flushed) = &*self.groups.lock();
+        Self {
+            groups: Mutex::new((flushed.clone(), flushed.clone())),
+            ..Self::new(self.keeps_state)
+        }
+    }
+
+    /// The puts since the last call, each with the value before it and its own.
+    pub fn take_puts(&self) -> Vec<(Value, Value)> {
+        std::mem::take(&mut self.puts.lock())
     }
 
     /// One group as it is now.
@@ -200,7 +215,11 @@ impl StateMachine for Machine {
             if damaged.contains(group) {
                 return Err(GroupError::Damaged("a row".to_owned()));
             }
-            Ok(groups.entry(*group).or_default().apply(entry))
+            let output = groups.entry(*group).or_default().apply(entry);
+            if let Some(Command::Put(_, new)) = Command::of(entry) {
+                self.puts.lock().push((output.old, new));
+            }
+            Ok(output)
         };
         Ok(entries.iter().map(apply).collect())
     }

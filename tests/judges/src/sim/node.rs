@@ -27,6 +27,7 @@ use super::client::OpId;
 use super::dice::Dice;
 use super::machine::Machine;
 use super::transfers;
+use super::volume::Volume;
 use crate::log_model::Settings;
 
 /// What goes into a shard here.
@@ -205,16 +206,8 @@ impl Node {
 
     /// The disk is replaced by an empty one.
     pub fn wipe(&mut self) {
-        assert!(
-            self.process.is_none(),
-            "a disk is replaced while nothing runs"
-        );
-        self.incarnation += LIFE;
+        Volume::empty(self, self.incarnation + LIFE).attach(self);
         self.roster = None;
-        self.disk = SimDisk::new();
-        self.snapshot_disk = SimDisk::new();
-        self.machine = Arc::new(Machine::new(self.machine.keeps_state()));
-        self.relied_on.clear();
         self.full_until = 0;
     }
 
@@ -232,6 +225,14 @@ impl Node {
         if let Some(process) = &mut self.process {
             let shard = process.shard_of(group);
             process.shards[shard].discard(group);
+        }
+    }
+
+    /// Deletes its replica of a group, if that waits for its export.
+    pub fn discard_exported(&mut self, group: GroupId) {
+        if let Some(process) = &mut self.process {
+            let shard = process.shard_of(group);
+            process.shards[shard].discard_exported(group);
         }
     }
 

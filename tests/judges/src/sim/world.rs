@@ -4,6 +4,7 @@ mod asking;
 mod bootstrap;
 mod chaos;
 mod enrolment;
+mod halts;
 mod import;
 mod joining;
 mod recovery;
@@ -13,6 +14,7 @@ mod rests;
 mod settle;
 mod snapshots;
 mod spread;
+mod volumes;
 mod wipe;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +25,7 @@ use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::shard::{ApplyTask, ShardInput, TurnEffects};
-use multiraft_engine::state_machine::{GroupError, StateMachine};
+use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{Log, PeerAddress, Unsent};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 use multiraft_transport::codec::Item;
@@ -37,6 +39,7 @@ use self::joining::Request;
 use self::recovery::Recovery;
 use self::replies::Replies;
 use self::rests::Rests;
+use self::volumes::Volumes;
 use super::client::{Clients, Judged, OpId};
 use super::dice::Dice;
 use super::faults::{Counters, Fault, FaultSet};
@@ -80,6 +83,8 @@ pub struct World {
     rotten: BTreeMap<(GroupId, NodeId), Index>,
     /// `None`: rests are short, and evidence against a node may be missing.
     rests: Option<Rests>,
+    /// `None`: a volume belongs to its node until it is wiped.
+    volumes: Option<Volumes>,
     replies: Replies,
     refused: bootstrap::Refused,
     clients: Clients,
@@ -119,7 +124,12 @@ impl World {
             }
         }
         let rests = Rests::draw(&mut nodes, &mut rng);
-        let draw = |group| (GroupId(group), membership(&ids, &mut rng));
+        let members = if plan.swaps_volumes {
+            volumes::membership
+        } else {
+            membership
+        };
+        let draw = |group| (GroupId(group), members(&ids, &mut rng));
         let groups: BTreeMap<GroupId, Membership> = (1..=plan.groups).map(draw).collect();
         Self {
             invariants: Invariants::new(&groups, plan.enrolment != Enrolment::Off),
@@ -141,6 +151,7 @@ impl World {
             recoveries: BTreeMap::new(),
             rotten: BTreeMap::new(),
             rests,
+            volumes: plan.swaps_volumes.then(|| Volumes::new(ids.len())),
             replies: Replies::default(),
             refused: bootstrap::Refused::default(),
             clients: Clients::default(),
@@ -171,6 +182,25 @@ impl World {
         for at in 0..self.nodes.len() {
             self.start(at);
         }
+        let judged = if self.plan.swaps_volumes {
+            self.swap_volumes();
+            Judged::default()
+        } else {
+            self.bear_faults()
+        };
+        Outcome {
+            hash: self.hash,
+            counters: self.counters.clone(),
+            cases: self.directory.cases,
+            committed: self.invariants.committed,
+            acknowledged: self.clients.acknowledged,
+            judged,
+            healed_ticks: self.healed_ticks,
+            rejoined: self.rejoined,
+        }
+    }
+
+    fn bear_faults(&mut self) -> Judged {
         for _ in 0..self.plan.ticks {
             self.advance();
             self.break_something();
@@ -182,17 +212,7 @@ impl World {
         }
         self.heal();
         self.settle();
-        let judged = self.check_end();
-        Outcome {
-            hash: self.hash,
-            counters: self.counters.clone(),
-            cases: self.directory.cases,
-            committed: self.invariants.committed,
-            acknowledged: self.clients.acknowledged,
-            judged,
-            healed_ticks: self.healed_ticks,
-            rejoined: self.rejoined,
-        }
+        self.check_end()
     }
 
     fn mix(&mut self, value: u64) {
@@ -358,6 +378,11 @@ impl World {
         }
         if let Some(batch) = effects.write {
             self.invariants.on_write(id, &batch);
+            if let Some(volumes) = &mut self.volumes {
+                for write in &batch.writes {
+                    volumes.ledger.on_write(volumes.attached[at], write);
+                }
+            }
             let bytes = batch
                 .writes
                 .iter()
@@ -467,24 +492,13 @@ impl World {
                 self.leaders.entry(*group).or_default().remove(&id);
                 self.note(Some(id), Kind::Election, || format!("g{group} is left"));
             }
-            GroupEvent::Halted { group, error } if *error == GroupError::uncounted() => {
-                self.uncounted
-                    .insert((*group, id, self.invariants.wipes(id)));
-                assert!(
-                    self.invariants.wipes(id) > 0,
-                    "node {id} gives up group {group}, and has lost no disk"
-                );
-                self.note(Some(id), Kind::Election, || {
-                    format!("g{group} does not count it")
-                });
-            }
+            GroupEvent::Halted { group, error } => self.on_halted(id, *group, error),
             GroupEvent::MemberReady { group, .. } => {
                 let has_rejoined = self
                     .uncounted
                     .remove(&(*group, id, self.invariants.wipes(id)));
                 self.rejoined += u64::from(has_rejoined);
             }
-            GroupEvent::Halted { .. } => {}
         }
     }
 

@@ -47,6 +47,8 @@ const RULES: [(&str, &str); 5] = [
 ];
 /// The name of no bug.
 const NONE: &str = "none";
+/// A bug with such a name shows only in runs that swap volumes.
+const VOLUME_PREFIX: &str = "volume-";
 /// Bytes of the longest history: some bugs need a full segment or two.
 const HISTORY_BYTES: usize = 20_000;
 /// The fuzz targets whose inputs are histories.
@@ -95,13 +97,18 @@ fn main() -> ExitCode {
         other => other,
     });
     // What fails without a bug catches every bug.
-    let alarm = look_for(NONE, &target, &arguments);
-    if !alarm.scenarios.is_empty() || alarm.is_caught() || alarm.seeds.iter().any(Option::is_some) {
-        println!(
-            "without any bug this fails, mend it first: {:?}",
-            alarm.row()
-        );
-        return ExitCode::FAILURE;
+    for no_bug in [NONE, VOLUME_PREFIX] {
+        let alarm = look_for(no_bug, &target, &arguments);
+        if !alarm.scenarios.is_empty()
+            || alarm.is_caught()
+            || alarm.seeds.iter().any(Option::is_some)
+        {
+            println!(
+                "without any bug this fails, mend it first: {:?}",
+                alarm.row()
+            );
+            return ExitCode::FAILURE;
+        }
     }
     let is_wanted =
         |bug: &&patches::Patch| arguments.only.is_empty() || arguments.only.contains(&bug.name);
@@ -191,6 +198,9 @@ fn look_for(bug: &str, target: &Path, arguments: &Arguments) -> Findings {
         format!("--out={}", target.join("traces").display()),
     ];
     flags.extend(arguments.jobs.map(|jobs| format!("--jobs={jobs}")));
+    if bug.starts_with(VOLUME_PREFIX) {
+        flags.push("--volumes".to_owned());
+    }
     Findings {
         scenarios: changed_scenarios(target, bug),
         histories: histories.min_by_key(|(_, tries)| median(tries)),

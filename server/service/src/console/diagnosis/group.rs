@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use bytesize::ByteSize;
-use multiraft_engine::state_machine::GroupError;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_proto::admin::follower_status::State;
 use multiraft_proto::admin::{GroupStatus, NodeCondition};
 use multiraft_proto::cluster::GroupRecord;
@@ -18,10 +18,8 @@ use super::{
 use crate::config::{is_at_quota, is_near_quota};
 use crate::console::directory::Directory;
 
-const REJOINS: &str = "The replica rejoins when the other voters have a quorum, and no other process has its node's id. If too few voters have kept their data, see `multiraft group recover-quorum --help`. A member of `multiraft etcd` must be removed and added again.";
-
-fn is_uncounted(status: &GroupStatus) -> bool {
-    status.failure.ends_with(GroupError::UNCOUNTED)
+fn withdrawal(status: &GroupStatus) -> Option<Withdrawal> {
+    Withdrawal::named_in(&status.failure)
 }
 
 /// The first replica is the best informed.
@@ -158,9 +156,18 @@ impl Group<'_> {
         if node.condition() == NodeCondition::Failed {
             return Some((format!("node {id} has failed"), start(id, self.nodes)));
         }
-        if self.status(id).is_some_and(is_uncounted) {
-            let cause = format!("the data directory of node {id} was wiped or replaced");
-            return Some((cause, remedy(REJOINS, "")));
+        if let Some(withdrawal) = self.status(id).and_then(withdrawal) {
+            let cause = match withdrawal {
+                Withdrawal::Conflict => format!("node {id} has met another history of the group"),
+                Withdrawal::Kept => format!("node {id} waits for the export of its replica"),
+                Withdrawal::RolledBack => {
+                    format!("node {id} runs on an earlier copy of its data directory")
+                }
+                Withdrawal::Uncounted => {
+                    format!("the data directory of node {id} was wiped or replaced")
+                }
+            };
+            return Some((cause, remedy(withdrawal.remedy(), "")));
         }
         (node.silence.is_empty() && self.status(id).is_none()).then(|| {
             let cause = format!("node {id} tells of no replica of it");
@@ -196,6 +203,7 @@ impl Group<'_> {
             .clone()
             .filter_map(|voter| self.absence(voter.node_id))
             .unzip();
+        remedies.dedup();
         let all = voters.count();
         let (left, needed) = (all - causes.len(), all / 2 + 1);
         if left >= needed {
@@ -263,7 +271,7 @@ impl Group<'_> {
         {
             return None;
         }
-        if self.status(node).is_some_and(is_uncounted) {
+        if self.status(node).and_then(withdrawal).is_some() {
             return None; // reported as damage
         }
         if let Some((cause, back)) = self.absence(node) {
@@ -326,9 +334,13 @@ impl Group<'_> {
 
     fn damage(&self, replica: &Replica) -> Option<Problem> {
         let (node, failure) = (replica.node_id, &replica.status.as_ref()?.failure);
-        if replica.status.as_ref().is_some_and(is_uncounted) {
-            let cause = format!("Node {node} has no vote: {}.", GroupError::UNCOUNTED);
-            return Some(self.problem(Health::Damaged, cause, vec![remedy(REJOINS, "")]));
+        if let Some(withdrawal) = replica.status.as_ref().and_then(withdrawal) {
+            let cause = format!("Node {node} has no vote: {}.", withdrawal.cause());
+            return Some(self.problem(
+                Health::Damaged,
+                cause,
+                vec![remedy(withdrawal.remedy(), "")],
+            ));
         }
         let (cause, advice) = if !failure.is_empty() {
             (

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use multiraft_engine::state_machine::GroupError;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_server_cluster::internal::seats::{self, Unhealed, check_healed};
 use multiraft_transport::credentials::SEAT_STRIDE;
 
@@ -51,10 +51,16 @@ impl Readiness {
             self.is_healed.fetch_or(is_current, Ordering::Relaxed);
         }
         let doubts = node.events.doubts();
-        if let Some(group) = doubts.uncounted.first() {
-            let (count, cause) = (doubts.uncounted.len(), GroupError::UNCOUNTED);
+        if let Some((group, worst)) = doubts.withdrawn.iter().min_by_key(|it| it.1) {
+            let count = doubts.withdrawn.iter().filter(|it| it.1 == *worst).count();
+            let word = match worst {
+                Withdrawal::Conflict => "CONFLICT",
+                Withdrawal::Kept => "EXPORTING",
+                Withdrawal::RolledBack | Withdrawal::Uncounted => "REJOINING",
+            };
+            let (cause, remedy) = (worst.cause(), worst.remedy());
             return Some(format!(
-                "REJOINING: group {group} (1 of {count}): {cause}\n"
+                "{word}: group {group} (1 of {count}): {cause}\n{remedy}\n"
             ));
         }
         if !self.has_caught_up.load(Ordering::Relaxed) {

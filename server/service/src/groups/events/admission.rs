@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::node::Event;
 
@@ -22,8 +23,8 @@ pub(crate) struct Unadmitted {
 
 /// The replicas that may count for nothing.
 pub(crate) struct Doubts {
-    /// Their groups have recorded another incarnation.
-    pub uncounted: Vec<GroupId>,
+    /// They have their data, and serve nothing.
+    pub withdrawn: Vec<(GroupId, Withdrawal)>,
     pub unadmitted: Vec<(GroupId, Unadmitted)>,
     /// The node has another replica too.
     pub has_admitted: bool,
@@ -59,7 +60,7 @@ impl EventHub {
         group: GroupId,
         membership: &Membership,
     ) {
-        present.uncounted.remove(&group);
+        present.withdrawn.remove(&group);
         if !self.is_recorded_in(membership) && membership.members.len() > 1 {
             let (since, is_withheld) = (Instant::now(), true);
             present
@@ -92,7 +93,7 @@ impl EventHub {
     pub(crate) fn doubts(&self) -> Doubts {
         let present = self.present.lock();
         Doubts {
-            uncounted: present.uncounted.iter().copied().collect(),
+            withdrawn: present.withdrawn.clone().into_iter().collect(),
             unadmitted: present.unadmitted.clone().into_iter().collect(),
             has_admitted: present.groups.len() > present.unadmitted.len(),
         }

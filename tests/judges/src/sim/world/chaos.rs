@@ -187,6 +187,10 @@ impl World {
 
     /// The process ends; what survives is drawn.
     pub(super) fn crash(&mut self, at: usize) {
+        self.finish_writes(at);
+        if let Some(volumes) = &mut self.volumes {
+            volumes.unexported.retain(|(place, _)| *place != at);
+        }
         self.die_while_saving(at);
         let node = &mut self.nodes[at];
         if node.process.take().is_none() {

@@ -7,7 +7,7 @@ use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::membership::{Member, MemberRole};
 use multiraft_engine::shard::{GroupStatus, ShardInput};
-use multiraft_engine::state_machine::GroupError;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -324,7 +324,7 @@ impl World {
                 .collect();
             let is_member = replicas.iter().all(|(_, s)| {
                 s.membership.members == wanted.members
-                    && s.failure != Some(GroupError::uncounted())
+                    && s.failure != Some(Withdrawal::Uncounted.error())
                     && self.forgotten_member(&s.membership).is_none()
             });
             let ended = ends.iter().all(|(last, applied)| last == applied);

@@ -1,6 +1,6 @@
 //! Snapshots in a simulated cluster: made, sent, taken over, broken on the way, rotten on the disk.
 
-use multiraft_engine::raft::message::Envelope;
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::snapshot::{SnapshotDone, SnapshotStore, SnapshotTask};
 use multiraft_engine::traits::{GroupWrite, Log};
@@ -39,10 +39,24 @@ impl World {
         for (id, input) in news {
             let group = match &input {
                 ShardInput::SnapshotSending(sent, _) => sent.group,
-                ShardInput::SnapshotReceived(envelope) => envelope.group,
+                ShardInput::SnapshotReceived(envelope) => {
+                    self.note_snapshot(envelope);
+                    envelope.group
+                }
                 _ => continue,
             };
             self.node(id).push(group, input);
+        }
+    }
+
+    fn note_snapshot(&mut self, envelope: &Envelope) {
+        if let Some(volumes) = &mut self.volumes
+            && let Message::InstallSnapshot { snapshot } = &envelope.message
+        {
+            let [from, to] =
+                [envelope.from, envelope.to].map(|id| volumes.attached[id.get() as usize - 1]);
+            let end = (snapshot.index, snapshot.term);
+            volumes.ledger.on_snapshot(from, to, envelope.group, end);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::shard::GroupStatus;
-use multiraft_engine::state_machine::GroupError;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use rand::Rng;
 
@@ -75,7 +75,7 @@ impl World {
     /// Whether a wiped replica has to return without an operator. Operators race with every second wipe of a node.
     pub(super) fn is_unattended(&self, id: NodeId, status: &GroupStatus) -> bool {
         let is_bootstrapped = !status.is_joining && status.membership.index == Index::ZERO;
-        let is_returning = status.failure == Some(GroupError::uncounted());
+        let is_returning = status.failure == Some(Withdrawal::Uncounted.error());
         !self.is_enrolled()
             && self.invariants.wipes(id) % 2 == 1
             && (is_bootstrapped || is_returning)

@@ -1,0 +1,445 @@
+//! How a replica checks a peer's history ([`super::lineage`]) before it follows that peer.
+//!
+//! ```text
+//! a new leader ─ its account, then its first append ─▶ follower: compares, follows, stores the lineage
+//! an unchecked leader ─ any message ─▶ follower: holds it back, and asks
+//!                     ─ its account, and what this follower has acknowledged ─▶ the message is handled, or never
+//! ```
+//! A check holds for one term and one connection. A candidate is checked if the membership has not recorded its incarnation.
+//! Responses need no check, because their senders have checked this replica.
+//!
+//! Both messages have forms that every release knows. The account is a note in a `Removed`, which has no effect on a counted
+//! member. The question is a `RequestVote` of term 0. An earlier release refuses that vote, and so shows that it has no account.
+
+use std::sync::Arc;
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::conflict::Conflict;
+use super::lineage::{Account, Evidence, Lineage, Mark, Relation};
+use super::membership::{MemberRole, Membership};
+use super::message::{Envelope, Message, Scope, VoteRequest};
+use super::recovery::epoch;
+use super::removal::Coverage;
+use super::{Group, Role};
+use crate::types::{Index, NodeId, Term};
+
+/// The messages that wait for accounts at most. A sender repeats the others.
+const MOST_HELD: usize = 8;
+/// The largest payload that waits. Thousands of groups ask at once after a restart.
+const MOST_HELD_BYTES: usize = 1 << 10;
+
+/// What a replica knows of its own history, and of those of its peers.
+#[derive(Debug)]
+pub(super) struct History {
+    lineage: Lineage,
+    /// The log's description of the replica is out of date.
+    is_unsaved: bool,
+    /// Differs in each life of the replica. It numbers the questions, and seeds the marks.
+    random: u64,
+    /// The term and the incarnation in which the present leader was checked.
+    checked: Option<(Term, u64)>,
+    pending: Option<Box<Pending>>,
+    pub(super) conflict: Option<Box<Conflict>>,
+}
+
+/// Checks that are under way.
+#[derive(Debug, Default)]
+struct Pending {
+    held: Vec<Envelope>,
+    /// The peers that were asked in this tick.
+    asked: Vec<NodeId>,
+    /// A leader that has passed its check, and is not followed yet. One of an earlier release has no lineage.
+    passed: Option<(Sender, Option<Lineage>)>,
+    /// Ticks since the last question or account.
+    age: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Sender {
+    pub node: NodeId,
+    pub incarnation: u64,
+    pub term: Term,
+}
+
+impl Sender {
+    fn of(envelope: &Envelope) -> Self {
+        Self {
+            node: envelope.from,
+            incarnation: envelope.incarnation,
+            term: envelope.term,
+        }
+    }
+}
+
+impl History {
+    /// Takes the lineage out of a stored membership.
+    pub(super) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
+        Self {
+            lineage: stored.take_account().unwrap_or_default().lineage,
+            is_unsaved: false,
+            random: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
+            checked: None,
+            pending: None,
+            conflict: None,
+        }
+    }
+
+    /// Whether it needs ticks.
+    pub(super) fn is_busy(&self) -> bool {
+        self.pending.is_some() || self.conflict.is_some()
+    }
+
+    fn pending(&mut self) -> &mut Pending {
+        let pending = self.pending.get_or_insert_default();
+        pending.age = 0;
+        pending
+    }
+
+    fn set_lineage(&mut self, lineage: Lineage) {
+        self.is_unsaved |= self.lineage != lineage;
+        self.lineage = lineage;
+    }
+}
+
+fn mix(seed: u64, number: u64) -> u64 {
+    let draw = |seed| SmallRng::seed_from_u64(seed).random::<u64>();
+    draw(draw(seed) ^ number)
+}
+
+fn is_from_leader(message: &Message) -> bool {
+    message.scope() == Scope::Leader || matches!(message, Message::TimeoutNow)
+}
+
+impl Group {
+    /// The membership with the lineage, as the log stores it.
+    pub(crate) fn stored_membership(&self) -> Membership {
+        let membership = self.membership().clone();
+        if self.history.lineage == Lineage::default() {
+            return membership;
+        }
+        membership.with_account(Account {
+            lineage: self.history.lineage.clone(),
+            ..Account::default()
+        })
+    }
+
+    /// Whether the replica's description has to be stored with this turn's write.
+    pub(crate) fn take_unsaved(&mut self) -> bool {
+        std::mem::take(&mut self.history.is_unsaved)
+    }
+
+    /// A new leader has appended its first entry. Its account goes ahead of that entry, so an election takes no longer.
+    pub(super) fn mark_term(&mut self) {
+        if self.incarnation == 0 {
+            return;
+        }
+        let mark = Mark {
+            term: self.term(),
+            first: self.log.last(),
+            random: (mix(self.history.random, self.term().0) >> 32) as u32,
+        };
+        let lineage = self.history.lineage.within(&self.log).continued(mark);
+        self.history.set_lineage(lineage);
+        self.history.pending = None;
+        let message = self.account_message(self.account());
+        for peer in self.progress().map(|(id, _)| id).collect::<Vec<_>>() {
+            self.send(peer, message.clone());
+        }
+    }
+
+    /// Passes a message on to the rules of Raft, if its sender has this replica's history.
+    pub(super) fn check_history(&mut self, envelope: Envelope) {
+        let sender = Sender::of(&envelope);
+        match envelope.message {
+            Message::RequestVote(question) if sender.term == Term::ZERO => {
+                self.on_question(sender, question.last_index.0);
+            }
+            Message::RequestVoteResponse { last_index, .. }
+                if last_index.0 == self.history.random =>
+            {
+                self.on_no_account(sender);
+            }
+            Message::Removed {
+                membership,
+                applied,
+            } => self.on_account(sender, Arc::unwrap_or_clone(membership), applied),
+            _ if self.is_rival(sender) => {}
+            _ if self.needs_check(sender, &envelope.message) => self.hold(envelope),
+            _ => self.on_checked_message(envelope),
+        }
+    }
+
+    fn needs_check(&self, sender: Sender, message: &Message) -> bool {
+        if self.is_lost() {
+            return false; // it neither follows nor votes
+        }
+        if is_from_leader(message) {
+            return !self.has_passed(sender);
+        }
+        matches!(message, Message::PreVote(_) | Message::RequestVote(_))
+            && self.membership.incarnations.get(&sender.node) != Some(&sender.incarnation)
+            && self.evidence(&self.account()).is_bound()
+    }
+
+    fn has_passed(&self, leader: Sender) -> bool {
+        let is_followed = self.leader == Some(leader.node)
+            && self.history.checked == Some((leader.term, leader.incarnation));
+        let pending = self.history.pending.as_ref();
+        let passed = pending.and_then(|pending| pending.passed.as_ref());
+        is_followed || passed.is_some_and(|(passed, _)| *passed == leader)
+    }
+
+    fn hold(&mut self, envelope: Envelope) {
+        self.ask_for_account(envelope.from);
+        // The shard acts on a snapshot when it arrives.
+        let may_wait = !matches!(envelope.message, Message::InstallSnapshot { .. })
+            && envelope.message.payload_bytes() <= MOST_HELD_BYTES;
+        if may_wait {
+            let held = &mut self.history.pending().held;
+            if held.len() == MOST_HELD {
+                held.remove(0);
+            }
+            held.push(envelope);
+        }
+    }
+
+    pub(super) fn ask_for_account(&mut self, peer: NodeId) {
+        if self.incarnation == 0 || self.history.pending().asked.contains(&peer) {
+            return;
+        }
+        self.history.pending().asked.push(peer);
+        let request = VoteRequest {
+            last_index: Index(self.history.random),
+            last_term: Term::ZERO,
+            transfer: false,
+            // An earlier release then responds to any incarnation.
+            configuration: Index(u64::MAX),
+        };
+        let question = Envelope {
+            term: Term::ZERO,
+            ..self.envelope(peer, Message::RequestVote(request))
+        };
+        self.effects().send.push(question);
+    }
+
+    fn on_question(&mut self, sender: Sender, question: u64) {
+        let peer = self.progress().find(|(id, _)| *id == sender.node);
+        let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
+        let message = self.account_message(Account {
+            question,
+            acknowledged: peer.map_or(Index::ZERO, |(_, peer)| peer.matched),
+            ..self.account()
+        });
+        if self.membership.counts(sender.node, sender.incarnation) {
+            self.send(sender.node, message);
+        } else {
+            self.promise(sender.node, message); // it also tells of a removal
+        }
+    }
+
+    pub(super) fn account(&self) -> Account {
+        let commit = self.log.commit();
+        Account {
+            lineage: self.history.lineage.within(&self.log),
+            commit: (commit, self.log.term(commit).unwrap_or_default()),
+            leads: matches!(self.role, Role::Leader(_)),
+            ..Account::default()
+        }
+    }
+
+    pub(super) fn account_message(&self, account: Account) -> Message {
+        // Any node can ask again and again, so equal responses of a turn share their membership.
+        let queues = self
+            .effects
+            .iter()
+            .flat_map(|it| [&it.send, &it.send_when_durable]);
+        let earlier =
+            queues
+                .filter_map(|queue| queue.last())
+                .find_map(|last| match &last.message {
+                    Message::Removed { membership, .. }
+                        if membership.account() == Some(&account)
+                            && *membership == self.membership =>
+                    {
+                        Some(Arc::clone(membership))
+                    }
+                    _ => None,
+                });
+        Message::Removed {
+            membership: earlier
+                .unwrap_or_else(|| Arc::new(self.told_membership().with_account(account))),
+            applied: self.log.applied(),
+        }
+    }
+
+    fn told_membership(&self) -> Membership {
+        let mut membership = self.membership().clone();
+        if self.is_joining() {
+            // Its membership is hearsay. One without voters and records tells of no removal.
+            membership = Membership::new(membership.members);
+            for member in membership.members.values_mut() {
+                member.role = MemberRole::Learner;
+            }
+        }
+        membership
+    }
+
+    fn evidence<'a>(&self, account: &'a Account) -> Evidence<'a> {
+        // A removed replica follows its group from one told membership to the next.
+        let told = self.life.farewell().map(|told| &told.newest().incarnations);
+        let own = &self.membership.incarnations;
+        let has_records = !own.is_empty() && (self.is_lost() || !self.is_joining());
+        let recorded = own.iter().chain(told.into_iter().flatten());
+        let recorded = recorded.filter(|_| has_records);
+        Evidence {
+            account,
+            recorded: recorded.map(|(&node, &it)| (node, it)).collect(),
+            volume: (self.node, self.incarnation),
+        }
+    }
+
+    fn on_account(&mut self, sender: Sender, mut told: Membership, applied: Index) {
+        let (mut own, mut theirs) = (self.account(), told.take_account().unwrap_or_default());
+        own.leads &= self.term() >= sender.term;
+        theirs.leads &= sender.term >= self.term();
+        let relation = self.evidence(&own).relation_to(&Evidence {
+            account: &theirs,
+            recorded: told.incarnations.clone().into_iter().collect(),
+            volume: (sender.node, sender.incarnation),
+        });
+        let held = self.take_held(sender);
+        match relation {
+            Relation::Same if self.has_contradicted(sender) => self.on_rival(sender, told),
+            Relation::Same => {
+                self.forget_rival(sender.node);
+                if self.lacks_acknowledged(sender.term, &theirs) {
+                    self.history.is_unsaved = true;
+                    return self.on_rollback(&told);
+                }
+                let coverage = if theirs.covers(&own) {
+                    Coverage::Proven
+                } else {
+                    Coverage::Unknown
+                };
+                self.on_removed(sender.node, sender.term, &told, applied, coverage);
+                if theirs.leads {
+                    self.history.pending().passed = Some((sender, Some(theirs.lineage)));
+                }
+                self.release(held);
+            }
+            Relation::Unproven => self.on_unproven(sender),
+            Relation::Branch if self.is_recovery_between(sender, &told) => {
+                self.on_removed(sender.node, sender.term, &told, applied, Coverage::Unknown);
+            }
+            Relation::Branch | Relation::Foreign => self.on_rival(sender, told),
+        }
+    }
+
+    /// A peer without a history of its own may have a wiped disk.
+    fn on_unproven(&mut self, sender: Sender) {
+        self.forget_rival(sender.node);
+        if self.membership.disowns(sender.node, sender.incarnation) {
+            self.tell_membership(sender.node);
+        }
+    }
+
+    /// Whether an operator has chosen between two branches: a quorum recovery has left one of the two replicas out.
+    fn is_recovery_between(&self, sender: Sender, told: &Membership) -> bool {
+        let (own, theirs) = (epoch(self.log.last_term()), epoch(sender.term));
+        (theirs > own && !told.counts(self.node, self.incarnation))
+            || (own > theirs && !self.membership.counts(sender.node, sender.incarnation))
+    }
+
+    /// Whether the leader of `term` has proved that this replica's disk went back. Only a response to this life's question
+    /// counts, and a log never shrinks within a term. A late or repeated account therefore proves nothing false.
+    fn lacks_acknowledged(&self, term: Term, leader: &Account) -> bool {
+        let is_fresh = leader.leads && leader.question == self.history.random;
+        let mark = leader.lineage.mark_of(term);
+        let is_of_term = mark.is_some_and(|mark| mark.first <= leader.acknowledged);
+        let lacks =
+            self.log.last() < leader.acknowledged || (is_of_term && self.log.last_term() != term);
+        is_fresh && lacks && !self.is_joining()
+    }
+
+    /// The peer runs an earlier release. It is trusted, unless it has another volume than this history has recorded.
+    fn on_no_account(&mut self, sender: Sender) {
+        let held = self.take_held(sender);
+        let is_replaced =
+            !self.is_joining() && self.membership.disowns(sender.node, sender.incarnation);
+        if is_replaced || self.is_rival(sender) {
+            self.tell_membership(sender.node);
+            self.send(sender.node, Message::AmIMember);
+            return;
+        }
+        self.history.pending().passed = Some((sender, None));
+        self.release(held);
+    }
+
+    fn take_held(&mut self, sender: Sender) -> Vec<Envelope> {
+        let is_from =
+            |it: &mut Envelope| (it.from, it.incarnation) == (sender.node, sender.incarnation);
+        match &mut self.history.pending {
+            Some(pending) => pending.held.extract_if(.., is_from).collect(),
+            None => Vec::new(),
+        }
+    }
+
+    fn release(&mut self, held: Vec<Envelope>) {
+        for envelope in held {
+            let would_follow = is_from_leader(&envelope.message) && envelope.term >= self.term();
+            if !would_follow || self.has_passed(Sender::of(&envelope)) {
+                self.on_checked_message(envelope);
+            }
+        }
+    }
+
+    /// The replica follows this leader now. It takes the leader's lineage, if the check has just passed.
+    pub(super) fn adopt_history(&mut self, leader: NodeId) {
+        let pending = self.history.pending.as_mut();
+        let Some((sender, lineage)) = pending.and_then(|pending| pending.passed.take()) else {
+            return;
+        };
+        self.history.pending.take_if(|it| it.held.is_empty());
+        if (sender.node, sender.term) != (leader, self.term()) {
+            return;
+        }
+        self.history.checked = Some((sender.term, sender.incarnation));
+        let own = &self.history.lineage;
+        let lineage = if self.log.commit() > Index::ZERO {
+            let mut lineage = lineage.unwrap_or_else(|| own.clone());
+            lineage.founding = own.founding.or(lineage.founding);
+            lineage
+        } else {
+            let lineage = lineage.unwrap_or_default();
+            if own.has_founding_of(&lineage) == Some(false) && self.log.last() > Index::ZERO {
+                // The logs conflict at entry 1 (Raft §5.3), and a stored founding always belongs to the stored entries.
+                self.log.seal();
+                self.log.truncate(Index(1));
+                self.on_cut(Index(1));
+            }
+            lineage
+        };
+        self.history.set_lineage(lineage);
+    }
+
+    /// The next connection of this node may come from another copy of its volume.
+    pub(super) fn forget_checks(&mut self, node: NodeId) {
+        if self.leader == Some(node) {
+            self.history.checked = None;
+        }
+        if let Some(pending) = &mut self.history.pending {
+            pending.held.retain(|envelope| envelope.from != node);
+            pending.passed.take_if(|(sender, _)| sender.node == node);
+        }
+    }
+
+    pub(super) fn tick_checks(&mut self) {
+        self.history.pending.take_if(|pending| {
+            pending.asked.clear();
+            pending.age += 1;
+            pending.age > self.limits.election_ticks
+        });
+    }
+}

@@ -1,0 +1,296 @@
+//! The identity of a history, and the comparison of two replicas' histories.
+//!
+//! Raft assumes that an index and a term name one entry (Raft §5.3). A second founding of a group breaks that assumption, and
+//! so does a majority that returns to earlier disks: both use indexes and terms a second time. Each leader therefore draws a
+//! random **mark** for its term. A replica's **lineage** has the mark of the group's first entry, and those of the latest terms.
+//!
+//! ```text
+//!                  term 1: a7 ── term 2: 3c ── term 4: 91      the original history
+//!                            └── term 2: e0                    a branch: the same founding, another leader of term 2
+//!                  term 1: 55                                  a second founding
+//! ```
+//! A missing mark proves nothing, because earlier releases draw and store none. Without marks in common, the recorded
+//! incarnations tell foundings apart: two foundings on different volumes share none.
+
+use std::collections::BTreeSet;
+use std::hash::{Hash, Hasher};
+
+use bytes::Bytes;
+
+use super::log::RaftLog;
+use super::membership::Membership;
+use super::membership::notes::Note;
+use crate::types::{Index, NodeId, Term};
+
+/// The terms that a lineage reaches back.
+const MOST_MARKS: usize = 16;
+
+/// One leadership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Mark {
+    pub term: Term,
+    /// The leader's first entry.
+    pub first: Index,
+    pub random: u32,
+}
+
+impl Mark {
+    /// Whether a log with this mark cannot have such an entry. Terms in a log never fall.
+    fn rules_out(self, index: Index, term: Term) -> bool {
+        if index < self.first {
+            term > self.term
+        } else {
+            term < self.term
+        }
+    }
+}
+
+/// The marks of one log.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Lineage {
+    /// The random number of the leader that wrote entry 1. An imported group and one of an earlier release have none.
+    pub founding: Option<u32>,
+    /// By rising term.
+    pub marks: Box<[Mark]>,
+}
+
+impl Lineage {
+    /// The part that is known to describe this log. A follower stores its leader's lineage before it has the entries.
+    pub(super) fn within(&self, log: &RaftLog) -> Self {
+        let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
+        let is_held = |mark: &&Mark| {
+            log.term(mark.first) == Some(mark.term)
+                || committed.is_some_and(|committed| mark.term <= committed.term)
+        };
+        Self {
+            founding: self.founding,
+            marks: self.marks.iter().filter(is_held).copied().collect(),
+        }
+    }
+
+    /// This lineage, continued by a new leader.
+    pub(super) fn continued(&self, mark: Mark) -> Self {
+        let dropped = self.marks.len().saturating_sub(MOST_MARKS - 1);
+        let kept = self.marks.iter().skip(dropped).copied();
+        let founding = (mark.first == Index(1)).then_some(mark.random);
+        Self {
+            founding: founding.or(self.founding),
+            marks: kept.chain([mark]).collect(),
+        }
+    }
+
+    pub(super) fn mark_of(&self, term: Term) -> Option<Mark> {
+        self.marks.iter().find(|mark| mark.term == term).copied()
+    }
+
+    /// Whether both begin with the same entry, if both know their beginning.
+    pub(super) fn has_founding_of(&self, other: &Self) -> Option<bool> {
+        Some(self.founding? == other.founding?)
+    }
+
+    /// Whether one term had two leaders, which no single history allows (Raft §5.2).
+    fn clashes_with(&self, other: &Self) -> bool {
+        let differs = |own: &Mark| other.mark_of(own.term).is_some_and(|mark| mark != *own);
+        self.marks.iter().any(differs)
+    }
+}
+
+/// What a replica tells a peer of its history. A stored account has only the lineage.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Account {
+    pub lineage: Lineage,
+    /// The last committed entry.
+    pub commit: (Index, Term),
+    /// The sender leads in the term of the message.
+    pub leads: bool,
+    /// The number of the question that this account responds to, or 0.
+    pub question: u64,
+    /// The last entry that the receiver has acknowledged to this leader.
+    pub acknowledged: Index,
+}
+
+impl Account {
+    /// Whether this replica provably has all that the other one knows to be committed.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        let (index, term) = other.commit;
+        let mark = other.lineage.mark_of(term);
+        self.commit.0 >= index && mark.is_some() && self.lineage.mark_of(term) == mark
+    }
+
+    /// Whether this log has another entry where the other replica has a committed one. A present leader has all committed
+    /// entries (Raft §5.4), so its whole log counts.
+    fn contradicts(&self, other: &Self) -> bool {
+        let marks = other.lineage.marks.iter();
+        let firsts = marks.map(|mark| (mark.first, mark.term));
+        let committed = firsts.filter(|(first, _)| *first <= other.commit.0);
+        committed.chain([other.commit]).any(|(index, term)| {
+            let marks = self.lineage.marks.iter();
+            let mut binding = marks.filter(|mark| self.leads || mark.first <= self.commit.0);
+            binding.any(|mark| mark.rules_out(index, term))
+        })
+    }
+
+    fn encode(&self) -> String {
+        let head = [
+            self.lineage.founding.map_or(u64::MAX, u64::from),
+            self.commit.0.0,
+            self.commit.1.0,
+            u64::from(self.leads),
+            self.question,
+            self.acknowledged.0,
+        ];
+        let marks = self.lineage.marks.iter();
+        let marks = marks.flat_map(|mark| [mark.term.0, mark.first.0, u64::from(mark.random)]);
+        let numbers = head.into_iter().chain(marks);
+        let words: Vec<String> = numbers.map(|number| format!("{number:x}")).collect();
+        words.join(" ")
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let words = text.split(' ');
+        let mut numbers = words.map(|word| u64::from_str_radix(word, 16).ok());
+        let mut next = || numbers.next().flatten();
+        let founding = u32::try_from(next()?).ok();
+        let commit = (Index(next()?), Term(next()?));
+        let (leads, question, acknowledged) = (next()? == 1, next()?, Index(next()?));
+        let marks = std::iter::from_fn(|| {
+            Some(Mark {
+                term: Term(next()?),
+                first: Index(next()?),
+                random: u32::try_from(next()?).ok()?,
+            })
+        });
+        let marks = marks.take(MOST_MARKS).collect();
+        Some(Self {
+            lineage: Lineage { founding, marks },
+            commit,
+            leads,
+            question,
+            acknowledged,
+        })
+    }
+}
+
+/// How the histories of two replicas relate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Relation {
+    /// Nothing speaks against one history.
+    Same,
+    /// The peer has begun otherwise, and has committed nothing. It may be a first leader that was deposed.
+    Unproven,
+    /// Both have one founding, and have gone separate ways.
+    Branch,
+    /// The group was founded twice.
+    Foreign,
+}
+
+/// One side of a comparison.
+pub(super) struct Evidence<'a> {
+    pub account: &'a Account,
+    /// The incarnations that its membership has recorded.
+    pub recorded: BTreeSet<(NodeId, u64)>,
+    /// The replica's own node and incarnation.
+    pub volume: (NodeId, u64),
+}
+
+impl Evidence<'_> {
+    /// Whether the replica is bound to a history. A new one may still follow any leader.
+    pub(super) fn is_bound(&self) -> bool {
+        let Account {
+            lineage, commit, ..
+        } = self.account;
+        !self.recorded.is_empty() || (commit.0 > Index::ZERO && *lineage != Lineage::default())
+    }
+
+    pub(super) fn relation_to(&self, peer: &Self) -> Relation {
+        let (own, other) = (self.account, peer.account);
+        let clashes = own.lineage.clashes_with(&other.lineage);
+        if !clashes && !self.is_bound() {
+            Relation::Same
+        } else if !self.shares_founding_with(peer) {
+            if clashes || peer.is_bound() {
+                Relation::Foreign
+            } else {
+                Relation::Unproven
+            }
+        } else if clashes || own.contradicts(other) || other.contradicts(own) {
+            Relation::Branch
+        } else {
+            Relation::Same
+        }
+    }
+
+    fn shares_founding_with(&self, peer: &Self) -> bool {
+        let (own, other) = (&self.account.lineage, &peer.account.lineage);
+        own.has_founding_of(other).unwrap_or_else(|| {
+            let shares_mark = own.marks.iter().any(|mark| other.marks.contains(mark));
+            let shares_volume = !self.recorded.is_disjoint(&peer.recorded)
+                || self.recorded.contains(&peer.volume)
+                || peer.recorded.contains(&self.volume);
+            shares_mark || shares_volume || self.may_precede(peer) || peer.may_precede(self)
+        })
+    }
+
+    /// Whether this may be a founder of the other's history that has not applied a record of incarnations yet.
+    fn may_precede(&self, other: &Self) -> bool {
+        let is_replaced = other.recorded.iter().any(|known| known.0 == self.volume.0);
+        let is_younger = self.account.lineage.founding.is_some() && !other.recorded.is_empty();
+        self.recorded.is_empty() && !is_replaced && !is_younger
+    }
+}
+
+/// An account on its way to the log or to a peer, as a note in a membership. It has no part in the equality of memberships.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Attached(Option<Box<Account>>);
+
+impl PartialEq for Attached {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Attached {}
+
+impl Hash for Attached {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
+impl Attached {
+    /// Adds the account to an encoded membership.
+    pub(super) fn write(&self, encoded: Bytes) -> Bytes {
+        match &self.0 {
+            Some(account) => Note::History.add_text(encoded, account.encode()),
+            None => encoded,
+        }
+    }
+
+    /// Reads what [`Self::write`] added.
+    pub(super) fn read(encoded: &[u8]) -> Self {
+        let text = Note::History.find_text(encoded);
+        Self(text.and_then(|text| Account::decode(&text)).map(Box::new))
+    }
+}
+
+impl Membership {
+    pub(super) fn with_account(mut self, account: Account) -> Self {
+        self.formats.account = Attached(Some(Box::new(account)));
+        self
+    }
+
+    pub(super) fn account(&self) -> Option<&Account> {
+        self.formats.account.0.as_deref()
+    }
+
+    pub(super) fn take_account(&mut self) -> Option<Account> {
+        self.formats.account.0.take().map(|account| *account)
+    }
+
+    /// Replaces a stored membership by a newer one, and keeps the replica's lineage.
+    pub(crate) fn renew(&mut self, mut newer: Self) {
+        newer.formats.account = std::mem::take(&mut self.formats.account);
+        *self = newer;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,81 @@
+use super::*;
+
+/// Each mark is a term, its first index and its random number.
+fn account(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> Account {
+    let add = |lineage: Lineage, &(term, first, random): &(u64, u64, u32)| {
+        lineage.continued(Mark {
+            term: Term(term),
+            first: Index(first),
+            random,
+        })
+    };
+    Account {
+        lineage: marks.iter().fold(Lineage::default(), add),
+        commit: (Index(commit.0), Term(commit.1)),
+        ..Account::default()
+    }
+}
+
+/// The tens of an incarnation are its node.
+fn evidence<'a>(account: &'a Account, own: u32, recorded: &[u32]) -> Evidence<'a> {
+    let volume = |it: u32| (NodeId::new(it / 10).expect("not zero"), u64::from(it));
+    Evidence {
+        account,
+        recorded: recorded.iter().copied().map(volume).collect(),
+        volume: volume(own),
+    }
+}
+
+#[test]
+fn marks_tell_histories_on_the_same_volumes_apart() {
+    let (first, second) = ((1, 1, 7), (3, 10, 8));
+    let own = account(&[first, second], (20, 3));
+    for (marks, commit, want) in [
+        (vec![first], (9, 1), Relation::Same),
+        (vec![first, second, (4, 21, 9)], (30, 4), Relation::Same),
+        (vec![first, (2, 5, 9)], (4, 1), Relation::Same), // a deposed leader's tail
+        (vec![first], (10, 1), Relation::Branch),
+        (vec![first, (3, 10, 9)], (30, 3), Relation::Branch),
+        (vec![first, (4, 10, 9)], (900, 4), Relation::Branch),
+        (vec![first, second, (4, 20, 9)], (30, 4), Relation::Branch),
+        (vec![(2, 1, 9)], (30, 2), Relation::Foreign),
+    ] {
+        let other = account(&marks, commit);
+        let (one, other) = (
+            evidence(&own, 10, &[10, 20]),
+            evidence(&other, 20, &[10, 20]),
+        );
+        assert_eq!(one.relation_to(&other), want, "{marks:?}");
+        assert_eq!(other.relation_to(&one), want, "{marks:?}");
+    }
+}
+
+#[test]
+fn incarnations_protect_a_group_of_an_earlier_release() {
+    let (old, new) = (account(&[], (100, 1)), account(&[(1, 1, 7)], (5, 1)));
+    let uncommitted = account(&[(1, 1, 7)], (0, 0));
+    let own = evidence(&old, 30, &[10, 20, 30]);
+    for (other, volume, recorded, want) in [
+        (&old, 11, &[11, 21, 30][..], Relation::Same),
+        (&old, 10, &[], Relation::Same),
+        (&old, 11, &[11, 21, 31], Relation::Foreign),
+        (&new, 11, &[11, 21], Relation::Foreign),
+        (&new, 40, &[40, 50], Relation::Foreign),
+        (&new, 40, &[], Relation::Foreign),
+        (&uncommitted, 11, &[], Relation::Unproven),
+    ] {
+        let found = own.relation_to(&evidence(other, volume, recorded));
+        assert_eq!(found, want, "{volume} with {recorded:?}");
+    }
+}
+
+#[test]
+fn a_long_lineage_keeps_its_founding_and_proves_only_its_latest_terms() {
+    let marks: Vec<_> = (1..=40).map(|term| (term, term, 7)).collect();
+    let long = account(&marks, (40, 40));
+    assert_eq!(long.lineage.founding, Some(7));
+    assert_eq!(Account::decode(&long.encode()).as_ref(), Some(&long));
+    assert!(long.covers(&account(&marks[..25], (25, 25))));
+    assert!(!long.covers(&account(&marks[..24], (24, 24))));
+    assert!(!long.covers(&account(&marks, (41, 40))));
+}

@@ -1,0 +1,126 @@
+//! Replicas whose data may exist nowhere else: they stop, and are deleted only after their node has set the data aside.
+//!
+//! ```text
+//! the group goes on without it ─ a quorum provably has its data ──────────────────────────────▶ deleted
+//!                              └ otherwise ─┬▶ applies its whole log ─▶ the node exports it ─▶ deleted
+//! another history ─▶ stopped ─ Leave ───────┘
+//! ```
+//! A node without exports, such as an embedded engine, keeps such a replica until Leave is called.
+
+use bytes::Bytes;
+
+use super::Shard;
+use super::rejoining::Uncounted;
+use super::replica::Replica;
+use super::turn::Turn;
+use crate::raft::effects::Input;
+use crate::raft::membership::Membership;
+use crate::state_machine::Withdrawal;
+use crate::types::GroupId;
+
+impl<P, R> Replica<P, R> {
+    /// Whether the replica serves nothing although it has its state.
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.is_uncounted() || self.raft.is_in_conflict() || self.awaits_export()
+    }
+
+    pub(super) fn awaits_export(&self) -> bool {
+        self.is_changing(|changing| changing.after_export.is_some())
+    }
+
+    /// A quorum has told that the group goes on without this replica, by this membership.
+    pub(super) fn on_dismissed(&mut self, turn: &mut Turn<P, R>, told: Membership) {
+        if self.raft.may_hold_last_copy() && !self.is_witness {
+            self.set_aside(turn, told);
+        } else {
+            self.end(turn, told);
+        }
+    }
+
+    /// The next turn deletes the replica.
+    pub(super) fn end(&mut self, turn: &mut Turn<P, R>, told: Membership) {
+        turn.leaving.insert(self.group, told);
+        turn.out.wants_turn = true;
+    }
+
+    fn set_aside(&mut self, turn: &mut Turn<P, R>, told: Membership) {
+        tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
+        self.raft.stop_for_good();
+        self.changing().after_export = Some(Box::new(told));
+        self.stop_serving(turn, Withdrawal::Kept.error());
+        turn.supervision.unexported.lock().insert(self.group);
+        self.touch(turn);
+        turn.out.wants_turn = true;
+    }
+
+    /// Leave was called. Returns whether the replica goes without asking its group, which it cannot reach.
+    pub(super) fn leaves_alone(&mut self, turn: &mut Turn<P, R>) -> bool {
+        if !self.awaits_export() {
+            let told = self.raft.rival_membership();
+            let Some(told) = told.filter(|_| self.raft.is_in_conflict()).cloned() else {
+                return false;
+            };
+            self.changing().rejoins_as = None;
+            self.step(turn, Input::Wish(None));
+            self.set_aside(turn, told);
+        }
+        true
+    }
+
+    /// Acts on the replica's rivals, and on a Leave that no export will follow.
+    pub(super) fn tend_kept(&mut self, turn: &mut Turn<P, R>) {
+        if let Some(changing) = &self.changing
+            && let Some(told) = &changing.after_export
+        {
+            if !changing.leavers.is_empty() && !turn.supervision.has_exports() {
+                self.end(turn, *told.clone());
+            }
+        } else if self.raft.is_in_conflict() {
+            self.on_conflict(turn);
+        } else if self
+            .failure()
+            .is_some_and(|it| *it == Withdrawal::Conflict.error())
+            && self.is_uncounted()
+        {
+            self.stop_serving(turn, self.rejoin_cause());
+        }
+    }
+
+    fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
+        if self.failure() != Some(&Withdrawal::Conflict.error()) {
+            let nodes: Vec<u32> = self.raft.rivals().iter().map(|id| id.get()).collect();
+            let (cause, remedy) = (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
+            tracing::error!(group = %self.group, ?nodes, "{cause}. {remedy}");
+            self.stop_serving(turn, Withdrawal::Conflict.error());
+        }
+        if turn.uncounted == Uncounted::Rejoins
+            && let Some(told) = self.raft.gives_way_to().cloned()
+            && let Some(place) = told.members.get(&self.raft.node())
+        {
+            tracing::warn!(group = %self.group, "this replica has no client data, and joins the other history");
+            self.changing().rejoins_as = Some(place.clone());
+            self.end(turn, told);
+        }
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    /// Lets a replica with only these commands give way to another history.
+    pub(crate) fn with_upkeep(
+        mut self,
+        is_upkeep: impl Fn(&Bytes) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.turn.is_upkeep = Box::new(is_upkeep);
+        self
+    }
+
+    /// The node has exported a replica that waited for that. Any other replica stays.
+    #[doc(hidden)]
+    pub fn discard_exported(&mut self, group: GroupId) {
+        self.with(group, |replica, turn| {
+            if let Some(told) = replica.changing().after_export.clone() {
+                replica.end(turn, *told);
+            }
+        });
+    }
+}

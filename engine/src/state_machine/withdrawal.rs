@@ -1,0 +1,94 @@
+//! The reasons for which a replica with an undamaged state serves nothing.
+//!
+//! [`GroupError`] was released without a variant for them, so each travels as a fixed text in [`GroupError::Damaged`].
+
+use super::GroupError;
+
+/// The reason that needs an operator most comes first.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Withdrawal {
+    /// The replica has met another history of its group.
+    Conflict,
+    /// It waits for its export.
+    Kept,
+    /// Its disk went back in time.
+    RolledBack,
+    /// Its group has recorded another incarnation of its node.
+    Uncounted,
+}
+
+impl Withdrawal {
+    /// The reason that this error stands for.
+    pub fn of(error: &GroupError) -> Option<Self> {
+        match error {
+            GroupError::Damaged(text) => Self::named_in(text),
+            GroupError::NewerVersion(_) => None,
+        }
+    }
+
+    /// The same for an error that another node has reported as text.
+    pub fn named_in(text: &str) -> Option<Self> {
+        let all = [
+            Self::Conflict,
+            Self::Kept,
+            Self::RolledBack,
+            Self::Uncounted,
+        ];
+        all.into_iter().find(|it| text.ends_with(it.cause()))
+    }
+
+    /// The error of such a replica.
+    pub fn error(self) -> GroupError {
+        GroupError::Damaged(self.cause().to_owned())
+    }
+
+    /// What has happened. Nodes of different releases compare these texts, so they never change.
+    pub fn cause(self) -> &'static str {
+        match self {
+            Self::Conflict => {
+                "this replica keeps its data and has stopped, because it is in conflict with another history of the group: nodes \
+                 have started on empty volumes, or on earlier copies"
+            }
+            Self::Kept => {
+                "the group goes on without this replica and may lack some of its data, so the replica stays until it is exported"
+            }
+            Self::RolledBack => {
+                "this replica has lost entries that it had acknowledged, because the node runs on an earlier copy of its data \
+                 directory"
+            }
+            Self::Uncounted => {
+                "the group does not count this replica, because the node's data directory was wiped or replaced"
+            }
+        }
+    }
+
+    /// What an operator can do.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::Conflict => {
+                "Start each node on its original volume: a history serves again when a quorum of its volumes is back. To give up a \
+                 stopped replica instead, run `multiraft group leave` at its node, which exports it first, and then \
+                 `multiraft group add`."
+            }
+            Self::Kept => {
+                "The node exports the replica to `outcasts` in its data directory, which needs twice the group's size in free \
+                 space. The node's log says why an export fails."
+            }
+            Self::RolledBack => {
+                "The replica rejoins when the other voters have a quorum. If too few voters have kept their data, start the nodes \
+                 on their latest volumes, or see `multiraft group recover-quorum --help`."
+            }
+            Self::Uncounted => {
+                "The replica rejoins when the other voters have a quorum, and no other process has its node's id. If too few \
+                 voters have kept their data, see `multiraft group recover-quorum --help`. A member of `multiraft etcd` must be \
+                 removed and added again."
+            }
+        }
+    }
+}
+
+/// The words before the text of a [`GroupError::Damaged`]. An operator must not take a good copy for a damaged one.
+pub(super) fn prefix(text: &str) -> &'static str {
+    Withdrawal::named_in(text).map_or("its state is damaged: ", |_| "")
+}

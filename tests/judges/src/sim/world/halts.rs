@@ -1,0 +1,42 @@
+//! Replicas that stop serving by their own decision. Each such decision needs the fault that it names.
+
+use multiraft_engine::state_machine::{GroupError, Withdrawal};
+use multiraft_engine::types::{GroupId, NodeId};
+
+use super::World;
+use crate::sim::trace::Kind;
+
+impl World {
+    pub(super) fn on_halted(&mut self, id: NodeId, group: GroupId, error: &GroupError) {
+        self.note(Some(id), Kind::Election, || {
+            format!("g{group} stops: {error}")
+        });
+        let wipes = self.invariants.wipes(id);
+        if *error == Withdrawal::Uncounted.error() {
+            self.uncounted.insert((group, id, wipes));
+            assert!(
+                wipes > 0 || self.volumes.is_some(),
+                "node {id} gives up group {group}, and has lost no disk"
+            );
+        } else if *error == Withdrawal::RolledBack.error() {
+            assert!(
+                self.volumes
+                    .as_ref()
+                    .is_some_and(|it| it.rolled_back.contains(&id)),
+                "node {id} gives up group {group}, and its disk never went back"
+            );
+        } else if *error == Withdrawal::Conflict.error() {
+            assert!(
+                self.volumes.is_some(),
+                "node {id} has met a second history of group {group}"
+            );
+        } else if *error == Withdrawal::Kept.error() {
+            match &mut self.volumes {
+                Some(volumes) => {
+                    volumes.unexported.insert((id.get() as usize - 1, group));
+                }
+                None => self.node(id).discard_exported(group),
+            }
+        }
+    }
+}
