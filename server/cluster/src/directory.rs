@@ -4,6 +4,7 @@
 //! [`Directory::apply`]. After a failed write it builds a new `Directory`.
 
 mod authorities;
+mod countdowns;
 mod fences;
 mod groups;
 mod histories;
@@ -19,18 +20,19 @@ mod unfit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{
-    ClusterRecord, GroupRecord, Records, ReportRequest, Sighting, UpdateClusterRequest,
+    ClusterRecord, Records, ReportRequest, Sighting, UpdateClusterRequest,
 };
 use multiraft_server_planner::{Health, Planner};
 use tonic::Status;
 
+use self::countdowns::{Countdowns, MAINTENANCE_SAVES, PURGE_SAVES};
 use self::histories::Rival;
 use self::moves::Progress;
 use self::nodes::Observed;
 pub use self::nodes::reused_id;
 pub(crate) use self::nodes::with_cell;
+use crate::record::KEPT_MILLIS;
 use crate::{Catalog, Change, is_directory, position};
 
 /// Nodes report each second, and a directory elects a leader in about two.
@@ -39,9 +41,9 @@ const LEAST_DEAD_AFTER_MILLIS: u64 = 5000;
 /// The time, by two clocks.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Now {
-    /// How long this leader has been able to take reports. All silences are measured by it.
+    /// How long this leader has been able to take reports. All silences and countdowns are measured by it.
     pub led: Duration,
-    /// Milliseconds since 1970, for the ends of maintenance and of a deleted group's data.
+    /// Milliseconds since 1970, for the estimated ends of maintenance and of a deleted group's data.
     pub millis: u64,
 }
 
@@ -68,13 +70,20 @@ pub struct Directory {
     stalled: BTreeMap<u32, Duration>,
     /// The groups whose voters the operator has chosen.
     requested: BTreeSet<u32>,
-    /// The deleted groups, by the time of their purge.
-    purges: BTreeSet<(u64, u32)>,
+    /// How long a deleted group is kept.
+    kept_millis: u64,
+    purges: Countdowns,
+    maintenances: Countdowns,
 }
 
 impl Directory {
     /// A leader that has just read all records, and has observed nothing.
     pub fn new(records: Records, now: Now) -> Self {
+        Self::keeping(KEPT_MILLIS, records, now)
+    }
+
+    /// The same with another time for which deleted groups are kept.
+    pub(crate) fn keeping(kept_millis: u64, records: Records, now: Now) -> Self {
         let mut directory = Self {
             catalog: Catalog::default(),
             planner: Planner::default(),
@@ -88,7 +97,9 @@ impl Directory {
             moves: BTreeMap::new(),
             stalled: BTreeMap::new(),
             requested: BTreeSet::new(),
-            purges: BTreeSet::new(),
+            kept_millis,
+            purges: Countdowns::new(PURGE_SAVES),
+            maintenances: Countdowns::new(MAINTENANCE_SAVES),
         };
         directory.apply(records);
         directory
@@ -111,6 +122,7 @@ impl Directory {
         self.catalog.apply(records);
         self.planner.set_paused(self.cluster().is_paused);
         if has_nodes {
+            self.follow_maintenances();
             self.describe_nodes();
         }
         for group in groups {
@@ -173,16 +185,9 @@ impl Directory {
             groups.extend(record.map(|record| (record.group_id, record)));
         }
         self.after_absences(&mut groups);
-        while let Some(&(at, id)) = self.purges.first().filter(|(at, _)| *at <= now.millis) {
-            self.purges.pop_first();
-            let due = |group: &&GroupRecord| {
-                group.state() == State::Deleted
-                    && group.purge_at_millis == at
-                    && group.pending.is_none()
-            };
-            let record = self.catalog.group(id).filter(due).cloned();
-            groups.extend(record.map(|record| (id, groups::purged(record))));
-        }
+        self.purges.on_round(now.led);
+        self.maintenances.on_round(now.led);
+        self.count_down_purges(&mut groups);
         self.size_directory(&mut groups);
         self.end_requests(&mut groups);
         // The planner must know what has ended before it starts anything.

@@ -91,6 +91,8 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         }
     }
     for group in &mut records.groups {
+        // The lost directory may have undeleted the group, so the operator gets a whole day again.
+        group.purge_in_millis = 0;
         if group.group_id == former {
             group.set_state(State::Purged);
         }

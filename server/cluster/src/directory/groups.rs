@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::fences::Fencing;
 use super::{Directory, check_voters};
-use crate::record::{FIRST_DIRECTORY_ID, KEPT_MILLIS, label, port};
+use crate::record::{FIRST_DIRECTORY_ID, label, port};
 use crate::{Change, address, is_directory, is_live, list};
 
 /// The keys and values of a group's labels together. Every node keeps them in memory.
@@ -395,8 +395,7 @@ impl Directory {
         })?;
         let mut new = old.clone();
         if is_live(old) {
-            new.set_state(State::Deleted);
-            new.purge_at_millis = self.now.millis + KEPT_MILLIS;
+            new = self.deleted(old);
             new.successor = 0;
         }
         if request.is_immediate || old.state() == State::Creating {
@@ -434,7 +433,7 @@ impl Directory {
                 .iter_mut()
                 .for_each(|pending| pending.purges = false);
             new.set_state(State::Active);
-            new.purge_at_millis = 0;
+            (new.purge_at_millis, new.purge_in_millis) = (0, 0);
             if !request.name.is_empty() {
                 new.name.clone_from(&request.name);
             }

@@ -170,6 +170,7 @@ impl Directory {
         } else {
             self.requested.insert(id);
         }
+        self.follow_deletion(group);
         let hold = match group.state() {
             State::Purged => {
                 self.bytes.remove(&id);
@@ -179,9 +180,6 @@ impl Directory {
             _ if group.is_pinned => Some(Hold::Pinned),
             _ => self.stalled.contains_key(&id).then_some(Hold::Stalled),
         };
-        if group.state() == State::Deleted {
-            self.purges.insert((group.purge_at_millis, id));
-        }
         let described = planner::Group {
             wanted: group.voters as usize,
             voters: group.nodes.clone(),

@@ -250,9 +250,7 @@ impl Directory {
                     .any(|it| share_seat(old, it) && self.health(it.node_id) == Health::Up);
             let is_empty = self.catalog.replicas(node.node_id) == 0;
             match node.wish() {
-                Wish::Maintenance if node.maintenance_end_millis <= self.now.millis => {
-                    node.set_wish(Wish::Active);
-                }
+                Wish::Maintenance => self.count_down_maintenance(&mut node),
                 Wish::Leaving if is_empty => node.set_wish(Wish::Retired),
                 Wish::Active if is_empty && is_superseded => node.set_wish(Wish::Retired),
                 _ => {}
@@ -330,9 +328,10 @@ impl Directory {
             }
             (_, wish) => {
                 node.set_wish(wish);
-                node.maintenance_end_millis = match wish {
-                    Wish::Maintenance => self.now.millis.saturating_add(request.maintenance_millis),
-                    _ => 0,
+                let length = request.maintenance_millis;
+                (node.maintenance_end_millis, node.maintenance_left_millis) = match wish {
+                    Wish::Maintenance => (self.now.millis.saturating_add(length), length),
+                    _ => (0, 0),
                 };
             }
         }

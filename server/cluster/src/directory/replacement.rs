@@ -14,7 +14,7 @@ use tonic::Status;
 use super::Directory;
 use super::fences::Fencing;
 use super::groups::{purged, take_id};
-use crate::record::{KEPT_MILLIS, is_sealed, label};
+use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list};
 
 fn import_name(id: u32) -> String {
@@ -221,11 +221,9 @@ impl Directory {
             "a tenant has one group, and a group one tenant"
         );
         let deleted = GroupRecord {
-            state: State::Deleted.into(),
-            purge_at_millis: self.now.millis + KEPT_MILLIS,
             successor: new.group_id,
             pending: None,
-            ..old.clone()
+            ..self.deleted(old)
         };
         let mut change = Change::of_group(old, deleted);
         change.groups.push(GroupRecord {

@@ -6,9 +6,10 @@ mod replicas;
 
 use std::num::NonZeroU64;
 
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{
-    CreateGroupsRequest, DeleteGroupRequest, InitRequest, Move, NodeRecord, Policy,
+    CreateGroupsRequest, DeleteGroupRequest, GroupRecord, InitRequest, Move, NodeRecord, Policy,
     RestoreGroupRequest, TenantAuthority, UpdateGroupRequest, UpdateNodeRequest, Voter,
 };
 use tonic::Code;

@@ -17,8 +17,8 @@ use multiraft_proto::cluster::{Changed, ClusterRecord, NodeRecord, Records, Repo
 use tonic::Status;
 
 use super::leading::{check_log, decide, no_leader, strangers};
-pub use crate::change::BATCH_RECORDS;
-use crate::change::split;
+use crate::change::{BATCH_RECORDS, split};
+use crate::record::KEPT_MILLIS;
 use crate::{Directory, Now};
 
 /// The longest time between two rounds.
@@ -64,9 +64,27 @@ pub enum Next {
 /// The records for the node's copy, and the caller's next action.
 pub type Step = Result<(Option<Records>, Next), Status>;
 
+/// The limits of a leader. The simulator lowers them.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// The most records of a change in one transaction.
+    pub batch_records: usize,
+    /// How long a deleted group is kept.
+    pub kept_millis: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            batch_records: BATCH_RECORDS,
+            kept_millis: KEPT_MILLIS,
+        }
+    }
+}
+
 pub struct Leader {
     mandate: (GroupId, Term),
-    batch_records: usize,
+    limits: Limits,
     directory: Directory,
     /// The term's first records, until the log has them all.
     initial: Option<Records>,
@@ -80,14 +98,14 @@ pub struct Leader {
 }
 
 impl Leader {
-    pub fn new(mandate: (GroupId, Term), batch_records: usize) -> Self {
+    pub fn new(mandate: (GroupId, Term), limits: Limits) -> Self {
         assert!(
-            batch_records >= 2,
+            limits.batch_records >= 2,
             "a replacement swaps two records at once"
         );
         Self {
             mandate,
-            batch_records,
+            limits,
             directory: Directory::new(Records::default(), Now::default()),
             initial: None,
             unwritten: VecDeque::new(),
@@ -112,7 +130,7 @@ impl Leader {
             Input::Order(order) => decide(self.begin_change(view)?, &order)?,
             Input::Enrol(nodes) => self.begin_change(view)?.enrol(nodes)?,
         };
-        let batches = change.batches_of(&self.directory.cluster(), self.batch_records);
+        let batches = change.batches_of(&self.directory.cluster(), self.limits.batch_records);
         (self.unwritten, self.response) = (batches.into(), change.response);
         self.advance(view, None)
     }
@@ -126,8 +144,12 @@ impl Leader {
     /// The founder fills a new log from its copy. The cluster's record comes last, so a log that has it is complete.
     fn on_loaded(&mut self, view: &View, mut log: Records, copy: Records) -> Step {
         if log.cluster.is_none() {
-            self.unwritten =
-                split(copy.nodes.clone(), copy.groups.clone(), self.batch_records).into();
+            self.unwritten = split(
+                copy.nodes.clone(),
+                copy.groups.clone(),
+                self.limits.batch_records,
+            )
+            .into();
             self.unwritten.back_mut().ok_or_else(no_leader)?.cluster = copy.cluster;
             log = copy;
         }
@@ -152,7 +174,8 @@ impl Leader {
         if let Some(log) = self.initial.take() {
             check_log(self.mandate.0, &log.cluster.unwrap_or_default(), &view.copy)?;
             let (led, millis) = (self.led, view.millis);
-            self.directory = Directory::new(log.clone(), Now { led, millis });
+            self.directory =
+                Directory::keeping(self.limits.kept_millis, log.clone(), Now { led, millis });
             (self.last_round, written) = (view.now, Some(log));
         }
         Ok((written, Next::Done(std::mem::take(&mut self.response))))

@@ -166,7 +166,7 @@ impl World {
         };
         self.note("office", format_args!("node {id}, {mandate:?}"));
         self.node(id).office = Some(Office {
-            leader: Leader::new(mandate, self.batch_records),
+            leader: Leader::new(mandate, self.limits),
             is_open: false,
             serial: self.serial(),
             group,

@@ -224,7 +224,7 @@ impl World {
                 format!("{what}: {record:?}")
             });
             if record.state() == State::Deleted
-                && u128::from(record.purge_at_millis) < self.date().as_millis()
+                && self.limits.kept_millis * SECOND / 1000 < PATIENCE
             {
                 return Err(unrest("a deleted group outlasts its day"));
             }

@@ -13,7 +13,7 @@ use multiraft_engine::types::NodeId;
 use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::{InitRequest, Records};
 use multiraft_server_cluster::founding;
-use multiraft_server_cluster::internal::leader::BATCH_RECORDS;
+use multiraft_server_cluster::internal::leader::Limits;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -57,8 +57,7 @@ pub struct World {
     pub lateness: f64,
     /// Tenants get authorities of their own.
     pub has_authorities: bool,
-    /// The most records in one transaction of the directory.
-    pub batch_records: usize,
+    pub limits: Limits,
     /// The chance that a leader crashes between two transactions of one change.
     pub batch_crashes: f64,
     pub judge: Judge,
@@ -75,6 +74,7 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64) -> Self {
+        let usual = Limits::default();
         let mut world = Self {
             rng: SmallRng::seed_from_u64(seed),
             tick: 0,
@@ -84,7 +84,10 @@ impl World {
             undiallable: None,
             skipped: Duration::ZERO,
             lateness: 0.0,
-            batch_records: [2, 2, 2, 3, BATCH_RECORDS][(seed % 5) as usize],
+            limits: Limits {
+                batch_records: [2, 2, 2, 3, usual.batch_records][(seed % 5) as usize],
+                kept_millis: [usual.kept_millis, 10_000, 35_000][(seed % 3) as usize],
+            },
             batch_crashes: 0.0,
             judge: Judge::default(),
             counts: Counts::new(),

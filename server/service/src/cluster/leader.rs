@@ -13,7 +13,7 @@ use multiraft_proto::cluster::{
     SurveyResponse,
 };
 use multiraft_server_cluster::internal::leader::{
-    self, BATCH_RECORDS, COMPARE_INTERVALS, Input, Next, ROUND_PERIOD, View,
+    self, COMPARE_INTERVALS, Input, Limits, Next, ROUND_PERIOD, View,
 };
 use multiraft_server_cluster::internal::leading::{self, Completion};
 use multiraft_server_cluster::{list, position};
@@ -97,7 +97,7 @@ impl Leader {
         let leader = Arc::new(Self {
             agent: Arc::clone(agent),
             group,
-            core: leader::Leader::new((group, term), BATCH_RECORDS).into(),
+            core: leader::Leader::new((group, term), Limits::default()).into(),
             storage: storage.into(),
             news: Notify::new(),
         });

@@ -1,0 +1,139 @@
+//! The time until a deleted group is purged, and until a node's maintenance ends.
+//!
+//! Only the time for which the directory has had a leader counts. With a wall clock: 1. a node starts with its clock a day
+//! ahead; 2. it leads the directory for a moment; 3. every deleted group is purged.
+//!
+//! The leader saves the remaining times in the records, and its successor continues from there. An election therefore only
+//! delays an end. The dates in the records are for display, and for leaders of earlier releases.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{GroupRecord, NodeRecord};
+
+use super::Directory;
+use super::groups::purged;
+
+/// The interval between two saves begins here and doubles, so short terms count too.
+const FIRST_SAVE: Duration = Duration::from_secs(30);
+/// The longest intervals. Every node fetches each saved record.
+pub(super) const PURGE_SAVES: Duration = Duration::from_secs(3600);
+pub(super) const MAINTENANCE_SAVES: Duration = Duration::from_secs(60);
+
+/// The date and the remaining milliseconds in a record.
+type Recorded = (u64, u64);
+
+/// The countdowns of one kind of record.
+#[derive(Debug)]
+pub(super) struct Countdowns {
+    /// By id, with the values that each end was calculated from.
+    ends: BTreeMap<u32, (Recorded, Duration)>,
+    longest_interval: Duration,
+    next_save: Duration,
+    is_saving: bool,
+}
+
+impl Countdowns {
+    pub fn new(longest_interval: Duration) -> Self {
+        Self {
+            ends: BTreeMap::new(),
+            longest_interval,
+            next_save: FIRST_SAVE,
+            is_saving: false,
+        }
+    }
+
+    /// Begins a round of the leader.
+    pub fn on_round(&mut self, led: Duration) {
+        self.is_saving = self.next_save <= led;
+        if self.is_saving {
+            self.next_save = led + led.min(self.longest_interval);
+        }
+    }
+
+    /// Starts a countdown unless it runs already. `default_millis` is for a record that an earlier release has written.
+    fn follow(&mut self, id: u32, recorded: Recorded, default_millis: u64, led: Duration) {
+        if self.ends.get(&id).is_none_or(|known| known.0 != recorded) {
+            let left = match recorded.1 {
+                0 => default_millis,
+                left => left,
+            };
+            let end = led + Duration::from_millis(left);
+            self.ends.insert(id, (recorded, end));
+        }
+    }
+
+    /// The remaining milliseconds, if they are 0 or this round saves them.
+    fn due(&self, id: u32, led: Duration) -> Option<u64> {
+        let left = self.ends.get(&id)?.1.saturating_sub(led).as_millis();
+        (left == 0 || self.is_saving).then(|| u64::try_from(left).unwrap_or(u64::MAX))
+    }
+}
+
+impl Directory {
+    /// The record of a live group after its deletion.
+    ///
+    /// The dates of one name rise, because commands find its last group by them. Otherwise: 1. a name is deleted twice, the
+    /// second time under a clock that is behind; 2. `group delete NAME --now` purges the first group.
+    pub(super) fn deleted(&self, group: &GroupRecord) -> GroupRecord {
+        let namesakes = self.catalog.groups().filter(|it| it.name == group.name);
+        let dates = namesakes.map(|it| it.purge_at_millis.saturating_add(1));
+        let by_clock = self.now.millis.saturating_add(self.kept_millis);
+        GroupRecord {
+            state: State::Deleted.into(),
+            purge_at_millis: dates.fold(by_clock, u64::max),
+            purge_in_millis: self.kept_millis,
+            ..group.clone()
+        }
+    }
+
+    pub(super) fn follow_deletion(&mut self, group: &GroupRecord) {
+        let (id, led) = (group.group_id, self.now.led);
+        if group.state() == State::Deleted {
+            let recorded = (group.purge_at_millis, group.purge_in_millis);
+            self.purges.follow(id, recorded, self.kept_millis, led);
+        } else {
+            self.purges.ends.remove(&id);
+        }
+    }
+
+    pub(super) fn follow_maintenances(&mut self) {
+        for node in self.catalog.nodes() {
+            let (id, date) = (node.node_id, node.maintenance_end_millis);
+            if node.wish() == Wish::Maintenance {
+                let recorded = (date, node.maintenance_left_millis);
+                let by_clock = date.saturating_sub(self.now.millis);
+                (self.maintenances).follow(id, recorded, by_clock, self.now.led);
+            } else {
+                self.maintenances.ends.remove(&id);
+            }
+        }
+    }
+
+    /// Adds the deleted groups whose time is over or is to be saved. A group that has not logged its seal waits.
+    pub(super) fn count_down_purges(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        for &id in self.purges.ends.keys() {
+            let Some(left) = self.purges.due(id, self.now.led) else {
+                continue;
+            };
+            let old = changed.get(&id).or(self.catalog.group(id));
+            if let Some(old) = old.filter(|old| old.pending.is_none()) {
+                let mut new = old.clone();
+                new.purge_in_millis = left;
+                changed.insert(id, if left == 0 { purged(new) } else { new });
+            }
+        }
+    }
+
+    /// Ends a node's maintenance, or saves its remaining time.
+    pub(super) fn count_down_maintenance(&self, node: &mut NodeRecord) {
+        if let Some(left) = self.maintenances.due(node.node_id, self.now.led) {
+            node.maintenance_left_millis = left;
+            if left == 0 {
+                node.set_wish(Wish::Active);
+            }
+        }
+    }
+}
