@@ -48,8 +48,12 @@ pub(crate) fn is_unrecorded(group: &GroupRecord, seen: &Sighting) -> bool {
 
 /// Whether an outcast's data of this age stays. The purge of a tenant ends it early.
 pub fn is_export_kept(catalog: &Catalog, group: u32, age: Duration) -> bool {
-    let is_purged = catalog.group(group).map(GroupRecord::state) == Some(State::Purged);
-    age < Duration::from_millis(KEPT_MILLIS) && (is_directory(group) || !is_purged)
+    age < Duration::from_millis(KEPT_MILLIS) && !is_purged_tenant(catalog, group)
+}
+
+/// Whether an operator has given up a group's data. The record of a former directory is purged without that.
+pub(super) fn is_purged_tenant(catalog: &Catalog, group: u32) -> bool {
+    !is_directory(group) && catalog.group(group).map(GroupRecord::state) == Some(State::Purged)
 }
 
 /// Whether the replica on `node` may go on with these survivors.

@@ -3,6 +3,7 @@
 //! A group has a [`Task`] while its replica and its record differ. Invariants:
 //! - A task keeps no state that a restart could lose.
 //! - A missing record never deletes a tenant's replica.
+//! - Only the purge of its tenant deletes a replica without an export.
 //! - Only a node with a current copy changes a group's members. An older record would undo a newer one.
 //!
 //! An initial member that has never had its replica bootstraps it, however late. As a joiner it could not vote for a candidate
@@ -24,7 +25,7 @@ use multiraft_proto::cluster::{GroupRecord, Sighting, Voter};
 use multiraft_proto::kv_command::{Fence, GroupName};
 
 use super::follow::News;
-use super::recovery::{epoch, is_export_kept, is_unrecorded};
+use super::recovery::{epoch, is_purged_tenant, is_unrecorded};
 use crate::record::is_sealed;
 use crate::{
     Catalog, FIRST_GROUP_ID, address, directory_group, is_directory, members, position, same_group,
@@ -149,8 +150,8 @@ impl Task {
             (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
             // The record may yet follow the history that has this voter.
             (Need::SetAside, Some(record)) if steward.may_count(record, waited) => Action::Wait,
-            // A replica that cannot be exported stays for as long as its export would.
-            (Need::SetAside, _) if is_export_kept(steward.catalog, self.group.0, waited) => {
+            // A replica that cannot be exported stays until its tenant is purged.
+            (Need::SetAside, _) if !is_purged_tenant(steward.catalog, self.group.0) => {
                 Action::SetAside
             }
             (Need::SetAside | Need::Purge, _) => Action::Discard,
@@ -168,7 +169,8 @@ impl Task {
                     "a recorded voter keeps its replica"
                 );
                 match (need, record.epoch) {
-                    (Need::Retire, 0) => Action::Discard,
+                    // A record does not prove that the members have this replica's writes: their disks may have gone back.
+                    (Need::Retire, 0) => Action::SetAside,
                     _ => Action::Stop,
                 }
             }
@@ -322,7 +324,12 @@ impl Steward<'_> {
         };
         let is_former = is_directory(group.0) && group.0 > directory_group(self.generation());
         if is_former || self.replicas.is_outcast(group) {
-            return Some(Need::SetAside);
+            // The purge of another group with this id would take the replica or its export.
+            let seen = sighting(group, &membership, Logged::default());
+            let is_other =
+                record.is_some_and(|it| !same_group(it, &seen) && !it.outcasts.contains(&me));
+            let stays = is_other && is_purged_tenant(self.catalog, group.0);
+            return (!stays).then_some(Need::SetAside);
         }
         let leads = leader == Some(self.node);
         let as_leader = if leads { Need::Lead } else { Need::StandBy };

@@ -123,7 +123,7 @@ impl Agent {
     /// Takes steps until the group needs none.
     async fn tend(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
         while let Some(action) = self.decide(|steward| task.next(steward, now())) {
-            if let Err(error) = self.act(group, &task, action).await {
+            if let Err(error) = self.act(group, &mut task, action).await {
                 tracing::debug!(%group, ?task, error, "a step for a group is repeated");
             }
             sleep(task.pause()).await;
@@ -131,7 +131,12 @@ impl Agent {
         group
     }
 
-    async fn act(&self, group: GroupId, task: &Task, mut action: Action) -> Result<(), StdError> {
+    async fn act(
+        &self,
+        group: GroupId,
+        task: &mut Task,
+        mut action: Action,
+    ) -> Result<(), StdError> {
         let host = &self.node.host;
         if matches!(action, Action::Confirm) {
             // The name is that of the log only when all is applied, and a deposed leader must report nothing.
@@ -163,7 +168,11 @@ impl Agent {
             Action::Stop => host.cast_out(group),
             Action::SetAside => {
                 self.export_outcast(group).await?;
-                host.discard(group);
+                // An export takes time, in which the group may have come to count on this replica again.
+                let next = self.decide(|steward| task.next(steward, now()));
+                if matches!(next, Some(Action::SetAside)) {
+                    host.discard(group);
+                }
                 sleep(STEP_PAUSES[1]).await; // the shard discards at its next tick
             }
             Action::Discard => host.discard(group),

@@ -129,7 +129,7 @@ fn a_replica_goes_only_for_a_reason_and_after_its_time() {
     let deleted: Edit = |it| it.set_state(State::Deleted);
     let purged: Edit = |it| it.set_state(State::Purged);
     let cases = [
-        (removed, true, false, "Wait Wait Discard Discard Discard"),
+        (removed, true, false, "Wait Wait SetAside SetAside SetAside"),
         (removed, false, false, "Wait Wait Wait Wait Wait"),
         (recovered, true, false, "Wait Wait Stop Stop Stop"),
         (cast_out, true, false, "Stop Stop Stop Stop Stop"),
@@ -138,7 +138,7 @@ fn a_replica_goes_only_for_a_reason_and_after_its_time() {
             cast_out,
             true,
             true,
-            "SetAside SetAside SetAside SetAside Discard",
+            "SetAside SetAside SetAside SetAside SetAside",
         ),
         (deleted, true, false, "Wait Wait Wait Wait Wait"),
         (
