@@ -55,7 +55,8 @@ impl Catalog {
         self.cluster.as_ref()
     }
 
-    /// Applies records that continue this catalog, or replace it. Returns whether it did: others are stale, foreign or leave a gap.
+    /// Applies records that continue this catalog, or replace it. Returns whether it did: others are stale, leave a gap,
+    /// or belong to another directory or history.
     pub fn apply(&mut self, records: Records) -> bool {
         let Some(new) = records.cluster else {
             return false;
@@ -64,7 +65,7 @@ impl Catalog {
         let is_newer = self.cluster.is_none()
             || (new.directory_id == old.directory_id && position(&new) > position(&old));
         let continues = new.generation == old.generation && records.since <= old.revision;
-        if !is_newer || !(continues || records.since == 0) {
+        if !is_newer || !(continues || records.since == 0) || self.contradicts(&records) {
             return false;
         }
         if records.since == 0 {

@@ -72,7 +72,9 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     let former = directory_group(cluster.generation);
     let lane = founder % LANES;
     cluster.generation += LANES - (cluster.generation + LANES - lane) % LANES;
+    let last_revision = cluster.revision;
     cluster.revision += 1;
+    cluster.tenure = 0;
     let block = cluster.next_group_id.div_ceil(SKIPPED_IDS) + 1;
     cluster.next_group_id = block
         .saturating_mul(SKIPPED_IDS)
@@ -95,6 +97,7 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         group.purge_in_millis = 0;
         if group.group_id == former {
             group.set_state(State::Purged);
+            group.revision = group.revision.max(last_revision);
         }
     }
     records.groups.push(directory(cluster, founder));

@@ -18,6 +18,7 @@ pub mod founding;
 #[doc(hidden)]
 pub mod internal;
 mod record;
+mod tenures;
 
 pub use catalog::{Catalog, position};
 pub use change::Change;

@@ -157,6 +157,9 @@ impl Directory {
         if position(copy) > position(&self.cluster()) {
             return false;
         }
+        if self.catalog.contradicts_copy(copy) {
+            return false;
+        }
         let was_up = self.health(node.node_id) == Health::Up;
         let cell = record.map_or(0, |record| record.cell);
         // Else the first node of a zone that returns would get the replicas of those that start a little later.

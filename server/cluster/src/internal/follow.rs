@@ -27,15 +27,19 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// What a response proves, once the copy has taken its records. The leader of an earlier generation is none.
+    /// What a response proves, once the copy has taken its records. The leader of an earlier generation, or of another
+    /// history, is none.
     pub fn of(
         peer: NodeId,
         response: &ReportResponse,
-        own: &ClusterRecord,
+        catalog: &Catalog,
         sent: Duration,
     ) -> Option<Self> {
+        let own = catalog.cluster()?;
         let is_same = response.copy.is_none_or(|copy| {
-            copy.generation == own.generation && position(&copy) <= position(own)
+            copy.generation == own.generation
+                && position(&copy) <= position(own)
+                && !catalog.contradicts_copy(&copy)
         });
         (response.term != 0 && is_same).then_some(Self {
             leader: peer,

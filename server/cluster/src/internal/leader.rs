@@ -9,6 +9,7 @@
 //! - A term may end between any two batches.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId, Term};
@@ -16,10 +17,10 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{Changed, ClusterRecord, NodeRecord, Records, ReportRequest};
 use tonic::Status;
 
-use super::leading::{check_log, decide, no_leader, strangers};
+use super::leading::{check_log, decide, no_leader, strangers, two_histories};
 use crate::change::{BATCH_RECORDS, split};
 use crate::record::KEPT_MILLIS;
-use crate::{Directory, Now};
+use crate::{Directory, Now, tenures};
 
 /// The longest time between two rounds.
 pub const ROUND_PERIOD: Duration = Duration::from_millis(200);
@@ -84,6 +85,7 @@ impl Default for Limits {
 
 pub struct Leader {
     mandate: (GroupId, Term),
+    tenure: NonZeroU64,
     limits: Limits,
     directory: Directory,
     /// The term's first records, until the log has them all.
@@ -98,13 +100,15 @@ pub struct Leader {
 }
 
 impl Leader {
-    pub fn new(mandate: (GroupId, Term), limits: Limits) -> Self {
+    /// `tenure` is a random number.
+    pub fn new(mandate: (GroupId, Term), tenure: NonZeroU64, limits: Limits) -> Self {
         assert!(
             limits.batch_records >= 2,
             "a replacement swaps two records at once"
         );
         Self {
             mandate,
+            tenure,
             limits,
             directory: Directory::new(Records::default(), Now::default()),
             initial: None,
@@ -130,7 +134,8 @@ impl Leader {
             Input::Order(order) => decide(self.begin_change(view)?, &order)?,
             Input::Enrol(nodes) => self.begin_change(view)?.enrol(nodes)?,
         };
-        let batches = change.batches_of(&self.directory.cluster(), self.limits.batch_records);
+        let mut batches = change.batches_of(&self.directory.cluster(), self.limits.batch_records);
+        tenures::mark(&mut batches, self.directory.catalog(), self.tenure.get());
         (self.unwritten, self.response) = (batches.into(), change.response);
         self.advance(view, None)
     }
@@ -176,6 +181,7 @@ impl Leader {
             let (led, millis) = (self.led, view.millis);
             self.directory =
                 Directory::keeping(self.limits.kept_millis, log.clone(), Now { led, millis });
+            self.check_history(view)?;
             (self.last_round, written) = (view.now, Some(log));
         }
         Ok((written, Next::Done(std::mem::take(&mut self.response))))
@@ -184,8 +190,16 @@ impl Leader {
     /// The term, unless it is over.
     pub fn check(&self, view: &View) -> Result<Term, Status> {
         check_log(self.mandate.0, &self.directory.cluster(), &view.copy)?;
+        self.check_history(view)?;
         let leads = view.mandate == Some(self.mandate) && !self.has_failed;
         leads.then_some(self.mandate.1).ok_or_else(no_leader)
+    }
+
+    fn check_history(&self, view: &View) -> Result<(), Status> {
+        if self.directory.catalog().contradicts_copy(&view.copy) {
+            return Err(two_histories());
+        }
+        Ok(())
     }
 
     /// Whether a round or a response to a report needs a read index first. A paused leader may have been deposed.

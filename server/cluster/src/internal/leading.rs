@@ -16,6 +16,14 @@ pub fn no_leader() -> Status {
     )
 }
 
+/// The conflict between two copies of the records, and its remedy.
+pub fn two_histories() -> Status {
+    Status::failed_precondition(
+        "multiraft: the directory's records have two histories, because some disks went back in time: each node keeps its own \
+         records and replicas; export the groups that you need from one side, and then stop and replace that side's nodes",
+    )
+}
+
 /// Whether a node with this `copy` may lead from the records in the `log` of a group.
 ///
 /// A copy is ahead of the log after a recovery, or after the log was rolled back. A leader would then give out ids and

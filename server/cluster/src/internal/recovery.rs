@@ -7,6 +7,7 @@
 //! | An outcast stops, applies its whole log, and exports the result before it deletes its replica. The survivors' word stops it too, but a recorded voter keeps its replica until the record changes. A former directory is exported too. | The file keeps the writes for a day, and the node can join the group again at once. |
 //! | A quorum recovery is refused if the directory hears a majority of the voters, and the recovery leaves one of them out. A voter that reports no usable state does not count. | The survivor may only be cut off. |
 //! | A directory recovery is refused while any survivor hears a leader. | The founder may only be cut off. |
+//! | A directory recovery is refused if the survivors' copies have two histories. | One id may stand for two groups. |
 //! | A leader compares copies with silent nodes, and after a recovery with retired ones. | A former directory ends when it meets the newer one. |
 //! | A leader stops when a copy is ahead of its log. `group recover-quorum` refuses the directory. | It would give out ids a second time. |
 
@@ -98,6 +99,8 @@ pub struct Recovery {
     asked: BTreeMap<u32, bool>,
     /// A survivor hears a leader that the founder does not reach.
     has_leader: bool,
+    /// A node whose copy has another history than those before it.
+    dissenter: Option<u32>,
 }
 
 /// What the founder does next.
@@ -119,6 +122,7 @@ impl Recovery {
             lost,
             newest: copy,
             has_leader: false,
+            dissenter: None,
             asked: [(founder.get(), true)].into(),
         }
     }
@@ -132,6 +136,11 @@ impl Recovery {
                 .is_some_and(|other| other.directory_id == own.directory_id)
         });
         self.has_leader |= copy.is_some() && answer.hears_leader;
+        let mut newest = Catalog::default();
+        newest.apply(self.newest.clone());
+        if copy.as_ref().is_some_and(|copy| newest.contradicts(copy)) {
+            self.dissenter = Some(node.node_id);
+        }
         self.asked.insert(node.node_id, copy.is_some());
         if let Some(copy) =
             copy.filter(|copy| copy.cluster.as_ref().map(position) > Some(position(&own)))
@@ -144,6 +153,12 @@ impl Recovery {
     pub fn next(&self) -> Result<Next, Status> {
         if self.has_leader {
             return Err(refused("another node hears the directory's leader"));
+        }
+        if let Some(node) = self.dissenter {
+            return Err(refused(format!(
+                "the records of node {node} have another history, because some disks went back in time: stop the nodes of one \
+                 history, and name them in --lost"
+            )));
         }
         let find = |id: u32| self.newest.nodes.iter().find(|node| node.node_id == id);
         let nodes = self.newest.nodes.iter();

@@ -209,7 +209,7 @@ impl World {
         self.report(id, peer, report, move |world, response| {
             let node = world.node(id);
             match (
-                Contact::of(peer, &response, &node.cluster(), sent),
+                Contact::of(peer, &response, &node.catalog, sent),
                 NodeId::new(response.leader),
             ) {
                 (Some(new), _) => {

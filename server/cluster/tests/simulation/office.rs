@@ -165,10 +165,11 @@ impl World {
             return;
         };
         self.note("office", format_args!("node {id}, {mandate:?}"));
+        let serial = self.serial();
         self.node(id).office = Some(Office {
-            leader: Leader::new(mandate, self.limits),
+            leader: Leader::new(mandate, serial.try_into().unwrap(), self.limits),
             is_open: false,
-            serial: self.serial(),
+            serial,
             group,
             orders: VecDeque::new(),
             order: None,

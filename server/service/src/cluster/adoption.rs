@@ -71,6 +71,10 @@ impl Agent {
                 "the directory knows this node with another data directory",
             ));
         }
+        if self.records().read().contradicts(&records) {
+            self.log_two_histories();
+            return Err(super::two_histories());
+        }
         let new = records.cluster.unwrap_or_default();
         let is_recovery = |own: ClusterRecord| {
             own.directory_id == new.directory_id && own.generation < new.generation

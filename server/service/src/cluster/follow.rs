@@ -63,7 +63,14 @@ impl Agent {
         if let Some(records) = response.records.take() {
             self.absorb(records);
         }
-        match Contact::of(peer, &response, &self.cluster().ok()?, sent) {
+        if response
+            .copy
+            .is_some_and(|copy| self.records().read().contradicts_copy(&copy))
+        {
+            self.log_two_histories();
+        }
+        let contact = Contact::of(peer, &response, &self.records().read(), sent);
+        match contact {
             Some(contact) => self.records().note_contact(contact),
             None => response.term = 0,
         }

@@ -97,7 +97,7 @@ impl Leader {
         let leader = Arc::new(Self {
             agent: Arc::clone(agent),
             group,
-            core: leader::Leader::new((group, term), Limits::default()).into(),
+            core: leader::Leader::new((group, term), rand::random(), Limits::default()).into(),
             storage: storage.into(),
             news: Notify::new(),
         });

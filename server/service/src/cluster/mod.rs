@@ -32,7 +32,7 @@ use multiraft_proto::cluster::{
 use multiraft_server_client::NOT_ENROLLED;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{CURRENT, News};
-use multiraft_server_cluster::internal::leading::no_leader;
+use multiraft_server_cluster::internal::leading::{no_leader, two_histories};
 use multiraft_server_cluster::{address, position};
 use multiraft_transport::socket::is_wildcard;
 use parking_lot::Mutex;
@@ -52,6 +52,8 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(8);
 /// How long a read waits for the leader's answer, and a copy for the records that the leader has named.
 const READ_PATIENCE: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The least time between two log lines about records of another history.
+const CONFLICT_LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// See the module's documentation.
 pub(crate) struct Agent {
@@ -67,6 +69,8 @@ pub(crate) struct Agent {
     confirmed: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Held during an outcast's export, so that each one finds the free space that it has checked.
     exporting: tokio::sync::Mutex<()>,
+    /// When records of another history were last logged.
+    conflict_logged: Mutex<Option<Instant>>,
     /// Held while the node enrols, founds or recovers. It has who last claimed the node for an adoption, and when.
     enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
@@ -102,6 +106,7 @@ impl Agent {
             new_replicas: Notify::new(),
             confirmed: tokio::sync::Mutex::default(),
             exporting: tokio::sync::Mutex::default(),
+            conflict_logged: Mutex::default(),
             enrolling: tokio::sync::Mutex::default(),
         })
     }
@@ -157,9 +162,23 @@ impl Agent {
 
     /// Takes records into the copy of an enrolled node.
     fn absorb(&self, records: Records) {
+        if self.records().read().contradicts(&records) {
+            return self.log_two_histories();
+        }
         let has_nodes = !records.nodes.is_empty();
         if self.records().apply(records) && has_nodes {
             self.records().admit_peers(&self.node.transport);
+        }
+    }
+
+    fn log_two_histories(&self) {
+        let mut logged = self.conflict_logged.lock();
+        if logged.is_none_or(|at| at.elapsed() >= CONFLICT_LOG_PERIOD) {
+            *logged = Some(Instant::now());
+            tracing::error!(
+                cause = two_histories().message(),
+                "a peer's records are refused"
+            );
         }
     }
 

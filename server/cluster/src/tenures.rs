@@ -1,0 +1,101 @@
+//! Tells two histories of one directory apart.
+//!
+//! Revisions alone cannot: 1. the disks of the directory's majority go back; 2. its leader gives out revisions and group ids a
+//! second time; 3. a node with the first history returns, and takes the records as news; 4. it serves one tenant's data to
+//! another, or deletes it with the other's purge.
+//!
+//! A leader therefore marks its revisions with a random number, its tenure. The record of the directory's group lists where each
+//! tenure began. Two copies have one history if they agree on the tenure of the last revision that both have, as two logs do on
+//! a term (Raft §5.3). A term would not do, because it repeats after a rollback too.
+//!
+//! Earlier releases drop these fields. An unknown tenure is 0, and contradicts nothing.
+
+use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Records, Tenure};
+
+use crate::{Catalog, directory_group};
+
+/// The most tenures in a record. A term without a change adds none.
+const MOST_TENURES: usize = 256;
+
+fn tenure_at(directory: Option<&GroupRecord>, revision: u64) -> u64 {
+    let mut tenures = directory.into_iter().flat_map(|group| &group.tenures);
+    let tenure = tenures.rfind(|tenure| tenure.first_revision <= revision);
+    tenure.map_or(0, |tenure| tenure.id)
+}
+
+fn differ(one: u64, other: u64) -> bool {
+    one != 0 && other != 0 && one != other
+}
+
+/// Marks the batches that follow a catalog. The first batch of a tenure gains the directory's record.
+pub(crate) fn mark(batches: &mut [Records], catalog: &Catalog, id: u64) {
+    let is_new = catalog.cluster().is_some_and(|it| it.tenure != id);
+    let (true, Some(old), Some(first)) = (is_new, catalog.directory(), batches.first_mut()) else {
+        return;
+    };
+    let first_revision = first.since + 1;
+    let mut tenures = old.tenures.clone();
+    tenures.push(Tenure { id, first_revision });
+    tenures.drain(..tenures.len().saturating_sub(MOST_TENURES));
+    if first.groups.iter().all(|it| it.group_id != old.group_id) {
+        first.groups.push(GroupRecord {
+            revision: first_revision,
+            ..old.clone()
+        });
+    }
+    for batch in batches {
+        batch.cluster.get_or_insert_default().tenure = id;
+        let mut groups = batch.groups.iter_mut();
+        if let Some(new) = groups.find(|it| it.group_id == old.group_id) {
+            new.tenures.clone_from(&tenures);
+        }
+    }
+}
+
+impl Catalog {
+    /// Whether a copy of this generation that is not ahead has another history.
+    #[doc(hidden)]
+    pub fn contradicts_copy(&self, copy: &ClusterRecord) -> bool {
+        self.cluster().is_some_and(|own| {
+            own.generation == copy.generation
+                && copy.revision <= own.revision
+                && differ(tenure_at(self.directory(), copy.revision), copy.tenure)
+        })
+    }
+
+    /// Whether records of this directory have another history.
+    #[doc(hidden)]
+    pub fn contradicts(&self, records: &Records) -> bool {
+        let (Some(own), Some(other)) = (self.cluster(), &records.cluster) else {
+            return false;
+        };
+        if own.directory_id != other.directory_id {
+            return false;
+        }
+        let id = directory_group(own.generation.min(other.generation));
+        let Some(theirs) = records.groups.iter().find(|it| it.group_id == id) else {
+            // No tenure has begun within these records.
+            return own.generation == other.generation
+                && (records.since..=other.revision).contains(&own.revision)
+                && own.revision > 0
+                && differ(own.tenure, other.tenure);
+        };
+        let Some(ours) = self.group(id) else {
+            return false;
+        };
+        let shared = last_revision(own, ours).min(last_revision(other, theirs));
+        differ(
+            tenure_at(Some(ours), shared),
+            tenure_at(Some(theirs), shared),
+        )
+    }
+}
+
+/// The last revision that a copy has of one generation. A recovery leaves it in the former directory's record.
+fn last_revision(copy: &ClusterRecord, directory: &GroupRecord) -> u64 {
+    if directory.group_id == directory_group(copy.generation) {
+        copy.revision
+    } else {
+        directory.revision
+    }
+}
