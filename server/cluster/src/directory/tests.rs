@@ -1,8 +1,10 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
+mod clocks;
 mod copies;
 mod orders;
 mod replicas;
+mod rollbacks;
 
 use std::num::NonZeroU64;
 

@@ -56,6 +56,14 @@ impl World {
         let judge = &mut self.judge;
         let directory = judge.newest.cluster().unwrap().generation;
         for record in judge.newest.groups().filter(|record| is_live(record)) {
+            let oldest = record
+                .policy
+                .unwrap_or_default()
+                .oldest_credential_generation;
+            let before = judge
+                .revocations
+                .insert((directory, record.tenant_id), oldest);
+            assert!(before <= Some(oldest), "a revocation is undone: {record:?}");
             let known = judge
                 .authorities
                 .entry((directory, record.tenant_id))
@@ -69,12 +77,7 @@ impl World {
                     .entry(authority.generation)
                     .or_insert_with(|| authority.public_key.clone());
             }
-            let valid = known.range(
-                record
-                    .policy
-                    .unwrap_or_default()
-                    .oldest_credential_generation..,
-            );
+            let valid = known.range(oldest..);
             let recorded = record
                 .authorities
                 .iter()

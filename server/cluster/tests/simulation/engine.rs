@@ -10,7 +10,7 @@ use multiraft_engine::config::Config;
 use multiraft_engine::events::GroupEvent;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Envelope;
-use multiraft_engine::shard::{Answer, GroupStatus, ShardInput, Supervision};
+use multiraft_engine::shard::{Answer, ApplyTask, GroupStatus, ShardInput, Supervision};
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_kv::fence;
 use multiraft_logdb::sim::SimDisk;
@@ -83,7 +83,9 @@ impl State for Ledger {
             (
                 None,
                 Command {
-                    value: value @ 1.., ..
+                    value: value @ 1..,
+                    office: 0,
+                    ..
                 },
             ) if fence::admits_command(self.fence, &self.name, payload) => self.values.push(value),
             (
@@ -99,9 +101,12 @@ impl State for Ledger {
                 Command {
                     office,
                     batch: Some(batch),
-                    ..
+                    value,
                 },
-            ) if office == self.office => self.batches.push(batch),
+            ) if office == self.office => {
+                self.batches.push(batch);
+                self.values.push(value);
+            }
             _ => return false,
         }
         true
@@ -134,6 +139,8 @@ pub struct Engine {
     pub is_hung: bool,
     /// The groups whose replicas a fault has halted.
     pub halted: BTreeSet<GroupId>,
+    /// The deleted replicas that the judge has not seen yet, with their values.
+    pub removed: Vec<(GroupId, Vec<u64>)>,
     supervision: Arc<Supervision>,
     wants_turn: bool,
 }
@@ -167,6 +174,7 @@ impl Engine {
             process,
             supervision,
             halted: BTreeSet::new(),
+            removed: Vec::new(),
             outbox: Vec::new(),
             outcomes: Vec::new(),
             replicas: BTreeMap::new(),
@@ -199,6 +207,11 @@ impl Engine {
         effects.answers.into_iter().for_each(Answer::deliver);
         for event in effects.events {
             self.note(event);
+        }
+        for task in &effects.apply {
+            if let ApplyTask::Remove(group) = *task {
+                self.removed.push((group, self.values(group)));
+            }
         }
         let mut tasks = effects.snapshot_tasks;
         if !effects.apply.is_empty() {

@@ -1,4 +1,4 @@
-//! The faults that a seed draws. Each ends by itself, except a wipe.
+//! The faults that a seed draws. Each ends by itself, except a wipe and some wrong clocks.
 
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::state_machine::GroupError;
@@ -32,7 +32,9 @@ impl World {
         }
         self.pass(2 * SECOND);
         self.lateness = *[0.0, 0.01, 0.1].choose(&mut self.rng).unwrap();
-        let kinds = (0..12).choose_multiple(&mut self.rng, 4);
+        let kinds = (0..13).choose_multiple(&mut self.rng, 4);
+        self.exports_fail = self.rng.random_ratio(1, 4);
+        let has_wrong_clocks: bool = self.rng.random();
         let period = self.rng.random_range(40..200);
         for tick in 0..FAULT_TIME + LONGEST {
             if tick == FAULT_TIME {
@@ -56,12 +58,22 @@ impl World {
                 7 if self.has_authorities && self.is_awake(node) => self.issue_credentials(node),
                 _ => {}
             }
+            if has_wrong_clocks && self.rng.random_ratio(1, period) {
+                let length = self.rng.random_range(1..LONGEST);
+                self.misset_clock(node, length);
+            }
             if tick < FAULT_TIME && self.rng.random_ratio(1, period) {
                 let kind = *kinds.choose(&mut self.rng).unwrap();
                 self.inflict(kind, node);
             }
         }
         self.lateness = 0.0;
+        if self.exports_fail {
+            // The disks stay full for longer than an export would be kept.
+            self.skipped += DAY;
+            self.pass(SECOND);
+            self.exports_fail = false;
+        }
     }
 
     fn inflict(&mut self, kind: u32, id: NodeId) {
@@ -103,6 +115,7 @@ impl World {
                     });
                 }
             }
+            11 => self.roll_back_after(length),
             _ => {
                 let hours = self.rng.random_range(1..36);
                 self.skipped += DAY / 24 * hours;
@@ -254,6 +267,7 @@ impl World {
             let engine = &mut self.nodes.get_mut(&id).unwrap().engine;
             engine.shard.discard(group);
             engine.status(group, self.tick);
+            self.take_removed(id); // a fault, and no action of the node
             self.note("lost replica", format_args!("node {id}, group {group}"));
             self.stop(id, 1);
         }

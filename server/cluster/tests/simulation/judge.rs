@@ -1,12 +1,13 @@
 //! The invariants that hold at every moment. A forced command or a recovery excuses only what its manual gives up.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::submit_request::Order;
-use multiraft_proto::cluster::{GroupRecord, Records};
+use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Records};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::{Catalog, is_directory, is_live, position};
 
@@ -17,7 +18,7 @@ use crate::world::World;
 pub const OWNER: &str = "owner";
 
 /// The recoveries of one group's quorum.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct Recovered {
     pub survivors: BTreeSet<NodeId>,
     pub lost: BTreeSet<NodeId>,
@@ -25,7 +26,7 @@ pub struct Recovered {
     pub recorded: Option<(u32, u64)>,
 }
 
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub struct Judge {
     /// The newest copy that any node has had.
     pub newest: Catalog,
@@ -49,6 +50,16 @@ pub struct Judge {
     pub authorities: BTreeMap<(u32, u32), BTreeMap<u32, Vec<u8>>>,
     /// The last record of each tenant before its purge, as the bucket keeps it.
     pub archived: BTreeMap<u32, GroupRecord>,
+    /// The earliest purge after each deletion, by the group and the date in its record.
+    pub purge_times: BTreeMap<(u32, u64), Duration>,
+    /// The same for the end of each maintenance.
+    pub maintenance_ends: BTreeMap<(u32, u64), Duration>,
+    /// The oldest valid credentials of each tenant, by the generation of the directory.
+    pub revocations: BTreeMap<(u32, u32), u32>,
+    /// The ids and revisions of the records at each position.
+    versions: BTreeMap<(u32, u64), Vec<(u32, u64)>>,
+    /// The tick since which each deleted group's deletion is complete.
+    sealed: BTreeMap<GroupId, u64>,
     /// What each id was created for: an owner, or the replacement of a group.
     origins: BTreeMap<u32, String>,
     /// The groups that each name and each tenant were given to, with the tick.
@@ -98,6 +109,40 @@ impl World {
         }
     }
 
+    /// A copy that has changed is newer than before, and has the same records as every other copy of its revision.
+    pub fn judge_successor(&mut self, id: NodeId, before: &ClusterRecord) {
+        let (catalog, at) = (
+            &self.nodes[&id].catalog,
+            position(&self.nodes[&id].cluster()),
+        );
+        assert!(position(before) <= at, "the copy of node {id} goes back");
+        let nodes = catalog.nodes().map(|it| (it.node_id, it.revision));
+        let groups = catalog.groups().map(|it| (it.group_id, it.revision));
+        let own: Vec<_> = nodes.chain(groups).collect();
+        let first = self.judge.versions.entry(at).or_insert_with(|| own.clone());
+        // An introduction has revision 0.
+        assert!(at.1 == 0 || *first == own, "two copies differ at {at:?}");
+    }
+
+    /// A recovery of the directory keeps every record of the newest surviving copy.
+    pub fn judge_recovery<'a>(
+        &self,
+        records: &Records,
+        survivors: impl Iterator<Item = &'a NodeId>,
+    ) {
+        let newest = survivors
+            .map(|id| &self.nodes[id])
+            .max_by_key(|it| position(&it.cluster()));
+        for old in newest.unwrap().catalog.groups() {
+            let is_kept =
+                |new: &GroupRecord| new.group_id == old.group_id && new.revision >= old.revision;
+            assert!(
+                records.groups.iter().any(is_kept),
+                "a recovery drops a survivor's record: {old:?}"
+            );
+        }
+    }
+
     /// A name or a tenant has one live group.
     pub fn judge_copy(&mut self, id: NodeId) {
         let catalog = &self.nodes[&id].catalog;
@@ -129,6 +174,14 @@ impl World {
             let known = judge.archived.get(&group.tenant_id);
             if known.is_none_or(|known| known.group_id <= group.group_id) {
                 judge.archived.insert(group.tenant_id, group.clone());
+            }
+        }
+        for record in &news.groups {
+            let group = GroupId(record.group_id);
+            if is_live(record) || record.pending.is_some() {
+                judge.sealed.remove(&group);
+            } else {
+                judge.sealed.entry(group).or_insert(self.tick);
             }
         }
         judge.newest.apply(news);
@@ -171,6 +224,7 @@ impl World {
             self.judge_generations();
             self.judge.newest = Catalog::default();
             self.judge.authorities.clear();
+            self.judge.revocations.clear();
             let enrolled = self
                 .nodes
                 .iter()
@@ -218,6 +272,16 @@ impl World {
         assert!(
             is_holder || is_unfenced || is_split,
             "a name has two writable groups: {group} takes {call:?}; {holders:?}"
+        );
+        // An import that another one has superseded is purged without a fence.
+        let is_import = judge
+            .newest
+            .group(group.0)
+            .is_some_and(|it| it.name.starts_with("restoring-"));
+        let is_sealed = judge.sealed.get(&group).is_some_and(|at| *at < call.began);
+        assert!(
+            !is_sealed || is_import || is_unfenced || is_split,
+            "the deleted group {group} takes {call:?}"
         );
         // A node that knows of a recovery never routes to the side that it has left out.
         if recovery.is_none_or(|recovery| {

@@ -6,16 +6,20 @@
 //! `SEEDS=FIRST..END` chooses the seeds, and `TRACE=1` prints what happens.
 //!
 //! A seed draws crashes, pauses, partitions, single broken links, late messages, hung disks, wipes, lost and halted replicas,
-//! lost majorities that return, and the passing of days. Operator commands come at any node and time, including restorations
-//! and both recoveries. Most seeds limit the directory's transactions to two or three records, and crash its leader between
-//! them.
+//! lost majorities that return, the passing of days, wrong clocks, exports that fail, and rollbacks of all disks. Operator commands
+//! come at any node and time, including restorations and both recoveries. Most seeds limit the directory's transactions to two
+//! or three records, and crash its leader between them. Most seeds keep a deleted group for seconds instead of a day.
 //!
 //! | Check | Exception |
 //! |---|---|
 //! | `Directory::check_invariants` holds after each step of the leader. | |
 //! | An id has one tenant for ever. | |
-//! | A name or a tenant has one writable group at a time. | A forced command, a recovered quorum, or two directories that have not met yet |
+//! | A name or a tenant has one writable group at a time, and a deleted group takes no write. | A forced command, a recovered quorum, or two directories that have not met yet |
 //! | No needed replica is deleted, and no acknowledged write is lost. | After a quorum recovery, a write may be in an outcast's export instead, until its day ends or a fault destroys it. |
+//! | No node removes the last copy of an acknowledged write of a tenant or of the directory. | A purged tenant, and an export after its day |
+//! | A deletion has an order. No purge and no end of a maintenance is early. | |
+//! | A copy of the records never goes back, and equals every other copy of its revision. | |
+//! | A group that a rolled-back directory has forgotten keeps its data, and gets no other tenant's. | |
 //! | One directory remains, each group has one leader and all its voters, and the plan comes to rest. | Groups whose majority was wiped |
 //! | Halted, unreached and retired voters are replaced. A recovery beside a working majority is refused. | |
 //! | Each tenant is served through each healthy node, and a hung node is replaced. | |
@@ -28,6 +32,8 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
 mod authorities;
+mod copies;
+mod deadlines;
 mod engine;
 mod faults;
 mod founding;
@@ -37,6 +43,7 @@ mod node;
 mod office;
 mod operator;
 mod outcasts;
+mod rollbacks;
 mod settle;
 mod tenants;
 mod world;
@@ -71,7 +78,12 @@ fn the_control_plane_survives_faults_and_operators() {
     });
     let (mut all, mut failed) = (Counts::new(), Vec::new());
     for seed in chosen.clone().unwrap_or(SEEDS) {
-        let Ok(counts) = catch_unwind(|| run(seed)) else {
+        let outcome = catch_unwind(|| run(seed)).inspect_err(|panic| {
+            let rule = panic.downcast_ref::<String>().map(String::as_str);
+            let rule = rule.or(panic.downcast_ref::<&str>().copied());
+            println!("seed {seed} failed: {}", rule.unwrap_or_default());
+        });
+        let Ok(counts) = outcome else {
             eprintln!(
                 "replay: TRACE=1 SEEDS={seed}..{} cargo test -p multiraft-server-cluster --test simulation survives",
                 seed + 1
@@ -103,6 +115,11 @@ fn the_control_plane_survives_faults_and_operators() {
         "refused recovery",
         "export",
         "hours",
+        "wrong clock",
+        "rollback",
+        "second history",
+        "noticed rollback",
+        "failed export",
         "authority",
         "partial change",
     ] {

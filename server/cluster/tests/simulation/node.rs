@@ -178,8 +178,12 @@ impl World {
     }
 
     pub fn absorb(&mut self, id: NodeId, records: Records) {
-        self.judge_origins(&records);
+        let before = self.nodes[&id].cluster();
+        if !self.nodes[&id].catalog.contradicts(&records) {
+            self.judge_origins(&records);
+        }
         if self.node(id).catalog.apply(records) {
+            self.judge_successor(id, &before);
             self.judge_copy(id);
             self.judge_authorities();
         }
@@ -277,9 +281,9 @@ impl World {
             .iter()
             .filter(|(group, (_, at))| *at <= now && !node.joins.contains_key(group));
         for group in due.map(|(group, _)| *group).collect::<Vec<_>>() {
-            let node = self.node(id);
+            let (date, node) = (self.date(), self.node(id));
             let (mut task, _) = node.tasks.remove(&group).unwrap();
-            if let Some(action) = task.next(&node.steward(now), now) {
+            if let Some(action) = task.next(&node.steward(now), date) {
                 let wait = if matches!(action, Action::Confirm) {
                     PATIENCE
                 } else {
@@ -359,6 +363,7 @@ impl World {
             .filter(|(_, at)| *at == deadline)?;
         *at = now + task.pause();
         let status = node.engine.status(group, tick)?;
-        Some(node.tasks[&group].0.lead(&node.steward(now), &status, now))
+        let (date, node) = (self.date(), &self.nodes[&id]);
+        Some(node.tasks[&group].0.lead(&node.steward(now), &status, date))
     }
 }

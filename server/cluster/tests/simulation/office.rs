@@ -45,7 +45,7 @@ impl World {
             mandate,
             copy: node.cluster(),
             now: self.now(),
-            millis: self.date().as_millis().try_into().unwrap(),
+            millis: self.clock(id),
         }
     }
 
@@ -211,6 +211,7 @@ impl World {
                 if let Some((order, _)) = &order {
                     self.judge.on_order(order, &batch.groups);
                 }
+                self.judge_batch(id, order.as_ref().map(|it| &it.0), &batch);
                 self.office(id).order = order;
                 self.write(id, Some(batch), move |world, is_written| {
                     let outcome = is_written.then_some(()).ok_or_else(no_leader);
@@ -241,14 +242,18 @@ impl World {
         batch: Option<Records>,
         then: impl FnOnce(&mut Self, bool) + 'static,
     ) {
+        let value = self.serial();
         let (deadline, office) = (self.tick + 5 * SECOND, self.office(id));
         office.deadline = Some(deadline);
         let command = Command {
-            value: 0,
+            value,
             office: office.serial,
             batch,
         };
-        let then = office.callback(id, then);
+        let then = office.callback(id, move |world, is_written| {
+            world.judge.acknowledged.extend(is_written.then_some(value));
+            then(world, is_written);
+        });
         let proposal = ShardInput::Propose(office.group, command.encode_to_vec().into(), then);
         self.node(id).engine.inbox.push(proposal);
     }

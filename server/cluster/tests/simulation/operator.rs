@@ -16,6 +16,7 @@ use multiraft_server_cluster::{address, is_live};
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
+use crate::deadlines::MAINTENANCE_MILLIS;
 use crate::judge::OWNER;
 use crate::node::own_record;
 use crate::world::{SECOND, World};
@@ -97,7 +98,7 @@ impl World {
             16..18 => Order::UpdateNode(UpdateNodeRequest {
                 node_id: nodes.choose(&mut self.rng).unwrap(),
                 wish: self.rng.random_range(0..4),
-                maintenance_millis: 10_000,
+                maintenance_millis: MAINTENANCE_MILLIS,
             }),
             18 => Order::UpdateCluster(UpdateClusterRequest {
                 is_paused: Some(is_forced),
@@ -311,6 +312,7 @@ impl World {
             "directory recovery",
             format_args!("node {at}, {survivors:?}"),
         );
+        self.judge_recovery(&records, survivors.iter().chain([&at]));
         self.judge.last_split = self.tick;
         for id in survivors.into_iter().chain([at]) {
             self.absorb(id, records.clone());

@@ -9,10 +9,11 @@ use crate::world::World;
 
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
+#[derive(Clone)]
 pub struct Export {
     group: GroupId,
     date: Duration,
-    values: Vec<u64>,
+    pub values: Vec<u64>,
 }
 
 impl World {
@@ -29,6 +30,10 @@ impl World {
             return false;
         }
         let values = engine.values(group);
+        if self.exports_fail {
+            self.note("failed export", format_args!("node {id}, group {group}"));
+            return false;
+        }
         self.note("export", format_args!("node {id}, {status:?}"));
         self.machines.get_mut(&id).unwrap().exports.push(Export {
             group,
@@ -41,15 +46,21 @@ impl World {
     pub fn expire_exports(&mut self, id: NodeId) {
         let (date, catalog) = (self.date(), &self.nodes[&id].catalog);
         let exports = &mut self.machines.get_mut(&id).unwrap().exports;
+        let mut early = Vec::new();
         exports.retain(|export| {
             let age = date.saturating_sub(export.date);
             let is_kept = is_export_kept(catalog, export.group.0, age);
             if age >= DAY {
                 assert!(!is_kept, "an export outlasts its day");
                 self.judge.released.extend(&export.values);
+            } else if !is_kept {
+                early.push(export.clone());
             }
             is_kept
         });
+        for export in early {
+            self.judge_removal(id, export.group, &export.values);
+        }
     }
 
     /// Destroys a machine with its exports.

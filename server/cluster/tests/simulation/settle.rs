@@ -69,6 +69,9 @@ impl World {
             self.judge_copies(group);
             assert_eq!(lost, None, "group {group} has lost an acknowledged write");
         }
+        if self.rng.random_ratio(1, 4) && self.check_rest().is_ok() {
+            self.outlive_rolled_back_directory();
+        }
     }
 
     pub fn groups(&self) -> std::vec::IntoIter<GroupRecord> {
@@ -211,6 +214,14 @@ impl World {
         }
         if self.judge.newest.cluster().is_some_and(|it| it.is_paused) {
             return Err("the planner is paused".to_owned());
+        }
+        if self
+            .judge
+            .newest
+            .nodes()
+            .any(|it| it.wish() == Wish::Maintenance)
+        {
+            return Err("a maintenance goes on".to_owned());
         }
         let plan = directory.plan(PlanRequest::default()).unwrap();
         if !(plan.moves.is_empty() && plan.steps.is_empty())

@@ -9,7 +9,7 @@ use std::time::Duration;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::snapshot::{SnapshotSending, Travelling};
-use multiraft_engine::types::NodeId;
+use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::{InitRequest, Records};
 use multiraft_server_cluster::founding;
@@ -34,11 +34,14 @@ const SILENCE: u64 = 4 * SECOND;
 pub type Event = Box<dyn FnOnce(&mut World)>;
 
 /// What outlives a process.
+#[derive(Clone)]
 pub struct Machine {
     pub disks: [Arc<SimDisk>; 2],
     /// The copy of the records in its file.
     pub saved: Records,
     pub exports: Vec<Export>,
+    /// The values that earlier processes have applied to each replica.
+    pub stored: BTreeMap<GroupId, BTreeSet<u64>>,
 }
 
 pub struct World {
@@ -53,6 +56,10 @@ pub struct World {
     pub undiallable: Option<NodeId>,
     /// The time that has passed on the calendar without any tick.
     pub skipped: Duration,
+    /// What each wrong clock would have shown at the start.
+    pub clocks: BTreeMap<NodeId, Duration>,
+    /// No disk has room for an export.
+    pub exports_fail: bool,
     /// The share of messages that are late.
     pub lateness: f64,
     /// Tenants get authorities of their own.
@@ -83,6 +90,8 @@ impl World {
             cuts: BTreeSet::new(),
             undiallable: None,
             skipped: Duration::ZERO,
+            clocks: BTreeMap::new(),
+            exports_fail: false,
             lateness: 0.0,
             limits: Limits {
                 batch_records: [2, 2, 2, 3, usual.batch_records][(seed % 5) as usize],
@@ -179,6 +188,7 @@ impl World {
                 disks: [SimDisk::new(), SimDisk::new()],
                 saved: Records::default(),
                 exports: Vec::new(),
+                stored: BTreeMap::new(),
             },
         );
         self.start(id);
@@ -199,7 +209,10 @@ impl World {
     }
 
     pub fn crash(&mut self, id: NodeId) {
-        if let Some(node) = self.nodes.remove(&id) {
+        if self.nodes.contains_key(&id) {
+            self.judge_removals(id);
+            self.note_stored(id);
+            let node = self.nodes.remove(&id);
             let disks = &self.machines[&id].disks;
             disks[0].fail_from(disks[0].operations());
             drop(node);
@@ -216,6 +229,10 @@ impl World {
     pub fn after(&mut self, ticks: u64, event: impl FnOnce(&mut Self) + 'static) {
         let at = (self.tick + ticks, self.serial());
         self.events.insert(at, Box::new(event));
+    }
+
+    pub fn cancel_events(&mut self) {
+        self.events.clear();
     }
 
     /// Runs an event in a node's present process. A paused process runs it when it resumes.
@@ -308,6 +325,7 @@ impl World {
             std::mem::take(&mut node.engine.outbox),
             std::mem::take(&mut node.engine.outcomes),
         );
+        self.judge_removals(id);
         for mut envelope in envelopes {
             envelope.incarnation = INCARNATION;
             self.transmit(envelope);

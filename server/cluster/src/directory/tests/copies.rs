@@ -169,3 +169,26 @@ fn a_survey_shows_no_node_as_up_whose_disk_has_just_failed() {
         assert_eq!(directory.survey(1).nodes[1].health().as_str_name(), want);
     }
 }
+
+#[test]
+fn a_recovery_forgets_that_a_lost_node_was_an_outcast() {
+    let mut directory = cluster(3, 1);
+    edit(&mut directory, FIRST_GROUP_ID, |it| {
+        (it.nodes, it.outcasts) = (vec![1], vec![2, 3]);
+    });
+    let recovered = founding::recover(directory.catalog.since(0), 1, &[3]);
+    let catalog = Directory::new(recovered, Now::default()).catalog;
+    assert_eq!(catalog.group(FIRST_GROUP_ID).unwrap().outcasts, [2]);
+}
+
+#[test]
+fn a_report_is_not_credible_with_an_outcast_or_for_an_older_record() {
+    let directory = cluster(3, 1);
+    let mut record = directory.catalog.find("t0").unwrap().clone();
+    (record.nodes, record.outcasts) = (vec![1], vec![2]);
+    for (other, age, want) in [(3, 0, true), (2, 0, false), (3, 1, false)] {
+        let mut seen = sighting(&record, vec![1, other], record.configuration + 1);
+        seen.revision -= age;
+        assert_eq!(directory.is_credible(&record, &seen), want, "{other} {age}");
+    }
+}

@@ -220,3 +220,91 @@ fn an_order_that_depends_on_health_waits_for_the_first_reports() {
         assert_eq!(needs_reports(&order), want, "{order:?}");
     }
 }
+
+#[test]
+fn an_undeletion_cancels_a_purge_that_waits_for_its_fence() {
+    let mut directory = cluster(3, 1);
+    let change = directory.delete_group(&DeleteGroupRequest {
+        is_immediate: true,
+        ..deletion("t0")
+    });
+    write(&mut directory, change.unwrap());
+    let change = directory.undelete_group(&UndeleteGroupRequest {
+        group: "t0".to_owned(),
+        ..UndeleteGroupRequest::default()
+    });
+    write(&mut directory, change.unwrap());
+    pass(&mut directory, 2, &[]);
+    assert_eq!(directory.catalog.named("t0"), [FIRST_GROUP_ID]);
+}
+
+#[test]
+fn a_new_import_purges_an_earlier_one_unless_it_was_renamed() {
+    for tenant in [("t0", 0), ("a", 7)] {
+        let mut directory = cluster(3, 1);
+        let change = import(&directory, tenant, 0).unwrap();
+        let id = change.groups[0].group_id;
+        write(&mut directory, change);
+        let purges = |directory: &Directory| {
+            let groups = import(directory, tenant, 0).unwrap().groups;
+            groups.iter().any(|it| it.state() == State::Purged)
+        };
+        assert!(purges(&directory), "{tenant:?}");
+        edit(&mut directory, id, |it| it.name = "kept".to_owned());
+        assert!(!purges(&directory), "{tenant:?}");
+    }
+}
+
+#[test]
+fn a_group_is_neither_replaced_nor_purged_before_it_has_logged_its_seal() {
+    let mut directory = cluster(3, 2);
+    for import_id in [0, FIRST_GROUP_ID + 2] {
+        pass(&mut directory, 10, &[]);
+        let change = import(&directory, ("t0", 0), import_id);
+        write(&mut directory, change.unwrap());
+    }
+    delete(&mut directory, "t1");
+    let ids = [FIRST_GROUP_ID, FIRST_GROUP_ID + 1];
+    for (is_fenced, want) in [
+        (false, [State::Active, State::Deleted]),
+        (true, [State::Deleted, State::Purged]),
+    ] {
+        for id in ids {
+            let record = directory.catalog.group(id).unwrap();
+            let mut seen = sighting(record, record.nodes.clone(), record.configuration);
+            seen.is_fenced = is_fenced;
+            directory.sightings.insert(id, seen);
+            let led = Duration::from_millis(2 * KEPT_MILLIS);
+            let change = directory.tick(Now { led, millis: 0 });
+            write(&mut directory, change);
+        }
+        assert_eq!(
+            ids.map(|id| directory.catalog.group(id).unwrap().state()),
+            want
+        );
+    }
+}
+
+#[test]
+fn a_restore_after_a_deletion_waits_for_the_seal_and_keeps_the_revocations() {
+    let mut directory = cluster(3, 1);
+    let mut backed_up = directory.catalog.find("t0").unwrap().clone();
+    backed_up.name = "other".to_owned();
+    let request = RestoreGroupRequest {
+        wanted: Some(backed_up),
+        importer: 1,
+        ..RestoreGroupRequest::default()
+    };
+    let policy = Some(Policy {
+        credential_generation: 2,
+        oldest_credential_generation: 2,
+        ..Policy::default()
+    });
+    edit(&mut directory, FIRST_GROUP_ID, |it| it.policy = policy);
+    delete(&mut directory, "t0");
+    let refusal = directory.restore_group(&request).unwrap_err();
+    assert!(refusal.message().contains("not logged"), "{refusal}");
+    pass(&mut directory, 2, &[]);
+    let change = directory.restore_group(&request).unwrap();
+    assert_eq!(change.groups[0].policy, policy);
+}

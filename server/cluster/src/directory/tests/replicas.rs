@@ -2,18 +2,22 @@
 
 use std::sync::Arc;
 
-use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::progress::ProgressState;
-use multiraft_engine::raft::recovery::Seen;
+use multiraft_engine::raft::recovery::{Seen, TERM_LEAP};
+use multiraft_engine::raft::{RoleName, conf_change};
 use multiraft_engine::shard::{FollowerStatus, GroupStatus};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
 use super::*;
 use crate::internal::follow::News;
+use crate::internal::names::{is_stopped, named};
+use crate::internal::recovery::{check_survivor, is_export_kept};
 use crate::internal::steward::{Action, Logged, Replicas, Steward, Task};
 
 const GROUP: GroupId = GroupId(FIRST_GROUP_ID);
+
+type Edit = fn(&mut GroupRecord);
 
 fn id(node: u32) -> NodeId {
     NodeId::new(node).unwrap()
@@ -22,6 +26,7 @@ fn id(node: u32) -> NodeId {
 #[derive(Default)]
 struct Replica {
     leads: bool,
+    epoch: u64,
     is_outcast: bool,
     /// The progress of a copy to node 4, which is then a learner.
     copied: Option<(u64, u64)>,
@@ -47,23 +52,20 @@ impl Replica {
         }
     }
 
-    /// The action of a leader whose followers have acknowledged nothing.
-    fn lead(&self, directory: &Directory, is_current: bool) -> Action {
-        let (steward, membership) = (self.steward(directory, is_current), self.membership());
-        let Some(mut task) = Task::new(&steward, GROUP) else {
-            return Action::Wait;
-        };
+    /// The status of a leader whose followers have acknowledged nothing.
+    fn status(&self) -> GroupStatus {
+        let membership = self.membership();
         let follower = |&node| FollowerStatus {
             node,
             matched: Index(0),
             state: ProgressState::Probe,
             is_reached: true,
         };
-        let status = GroupStatus {
+        GroupStatus {
             group: GROUP,
             role: RoleName::Leader,
             member_role: Some(MemberRole::Voter),
-            term: Term(1),
+            term: Term(self.epoch * TERM_LEAP + 1),
             leader: Some(id(1)),
             commit: Index(1),
             applied: Index(1),
@@ -79,6 +81,14 @@ impl Replica {
                 membership: Index(0),
                 last: (Index(1), Term(1)),
             },
+        }
+    }
+
+    /// The action of that leader.
+    fn lead(&self, directory: &Directory, is_current: bool) -> Action {
+        let (steward, status) = (self.steward(directory, is_current), self.status());
+        let Some(mut task) = Task::new(&steward, GROUP) else {
+            return Action::Wait;
         };
         match task.next(&steward, Duration::ZERO).unwrap() {
             Action::Confirm => task.lead(&steward, &status, Duration::ZERO),
@@ -122,13 +132,18 @@ impl Replicas for Replica {
 
 #[test]
 fn a_replica_goes_only_for_a_reason_and_after_its_time() {
-    type Edit = fn(&mut GroupRecord);
     let removed: Edit = |it| it.nodes = vec![2, 3];
     let recovered: Edit = |it| (it.nodes, it.epoch) = (vec![2, 3], 1);
     let cast_out: Edit = |it| (it.nodes, it.outcasts, it.epoch) = (vec![2], vec![1], 1);
     let deleted: Edit = |it| it.set_state(State::Deleted);
     let purged: Edit = |it| it.set_state(State::Purged);
+    let counted: Edit = |it| it.epoch = 1;
+    let behind: Edit = |it| (it.nodes, it.configuration) = (vec![2, 3], 0);
     let cases = [
+        (counted, true, true, "Wait Wait Wait Wait Wait"),
+        (behind, true, false, "Wait Wait Wait Wait Wait"),
+        (removed, true, true, "Wait Wait SetAside SetAside SetAside"),
+        (removed, false, true, "Wait Wait Wait Wait Wait"),
         (removed, true, false, "Wait Wait SetAside SetAside SetAside"),
         (removed, false, false, "Wait Wait Wait Wait Wait"),
         (recovered, true, false, "Wait Wait Stop Stop Stop"),
@@ -223,4 +238,93 @@ fn the_progress_of_a_move_follows_its_copy() {
             action => panic!("{copied:?}: {action:?}"),
         }
     }
+}
+
+#[test]
+fn the_purge_of_a_group_spares_another_one_with_its_id() {
+    let mut directory = cluster(6, 1);
+    let other = Sighting {
+        group_id: 7,
+        nodes: vec![4, 5, 6],
+        ..Sighting::default()
+    };
+    let change = directory.register(&other);
+    write(&mut directory, change.unwrap());
+    edit(&mut directory, 7, |it| it.set_state(State::Purged));
+    for is_outcast in [false, true] {
+        let replica = Replica {
+            is_outcast,
+            ..Replica::default()
+        };
+        let task = Task::new(&replica.steward(&directory, true), GroupId(7));
+        assert!(task.is_none(), "{is_outcast}");
+    }
+}
+
+#[test]
+fn a_recovered_group_removes_the_learner_of_an_earlier_move() {
+    let mut directory = cluster(5, 1);
+    let step = Move {
+        from: 3,
+        to: 4,
+        ..Move::default()
+    };
+    edit(&mut directory, GROUP.0, |it| {
+        (it.nodes, it.r#move) = (vec![1, 2, 3, 5], Some(step));
+    });
+    let replica = Replica {
+        leads: true,
+        epoch: 1,
+        copied: Some((0, 0)),
+        ..Replica::default()
+    };
+    match replica.lead(&directory, true) {
+        Action::Change(change, _) => {
+            assert_eq!(change.changes, [conf_change::Change::Remove(id(4))])
+        }
+        action => panic!("{action:?}"),
+    }
+}
+
+#[test]
+fn an_outcast_and_a_deleted_replica_do_not_serve_and_keep_their_exports() {
+    let cases: [(Edit, bool); 3] = [
+        (|_| {}, false),
+        (|it| it.set_state(State::Deleted), true),
+        (|it| (it.nodes, it.outcasts) = (vec![2], vec![1]), true),
+    ];
+    for (row, (change, want)) in cases.into_iter().enumerate() {
+        let mut directory = cluster(3, 1);
+        edit(&mut directory, GROUP.0, change);
+        let catalog = &directory.catalog;
+        assert_eq!(is_stopped(catalog, GROUP, id(1)), want, "row {row}");
+        assert!(
+            is_export_kept(catalog, GROUP.0, Duration::ZERO),
+            "row {row}"
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_a_recovery_has_left_out_is_no_survivor() {
+    let cases: [(Edit, bool); 3] = [
+        (|_| {}, true),
+        (|it| it.epoch = 1, false),
+        (|it| it.outcasts = vec![1], false),
+    ];
+    for (row, (change, want)) in cases.into_iter().enumerate() {
+        let (mut directory, status) = (cluster(3, 1), Replica::default().status());
+        edit(&mut directory, GROUP.0, change);
+        let checked = check_survivor(&directory.catalog, id(1), &status, &[id(1)].into());
+        assert_eq!(checked.is_ok(), want, "row {row}");
+    }
+}
+
+#[test]
+fn a_replica_without_a_record_does_not_answer_to_a_recorded_name() {
+    let (directory, forgotten) = (cluster(3, 1), GroupId(GROUP.0 + 1));
+    assert_eq!(
+        named(&directory.catalog, "t0", id(1), vec![forgotten]),
+        [GROUP]
+    );
 }
