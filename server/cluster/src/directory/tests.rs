@@ -1,14 +1,17 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
+mod clocks;
 mod copies;
 mod orders;
 mod replicas;
+mod rollbacks;
 
 use std::num::NonZeroU64;
 
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{
-    CreateGroupsRequest, DeleteGroupRequest, InitRequest, Move, NodeRecord, Policy,
+    CreateGroupsRequest, DeleteGroupRequest, GroupRecord, InitRequest, Move, NodeRecord, Policy,
     RestoreGroupRequest, TenantAuthority, UpdateGroupRequest, UpdateNodeRequest, Voter,
 };
 use tonic::Code;

@@ -9,6 +9,7 @@
 //! - A term may end between any two batches.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId, Term};
@@ -16,10 +17,10 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{Changed, ClusterRecord, NodeRecord, Records, ReportRequest};
 use tonic::Status;
 
-use super::leading::{check_log, decide, no_leader, strangers};
-pub use crate::change::BATCH_RECORDS;
-use crate::change::split;
-use crate::{Directory, Now};
+use super::leading::{check_log, decide, no_leader, strangers, two_histories};
+use crate::change::{BATCH_RECORDS, split};
+use crate::record::KEPT_MILLIS;
+use crate::{Directory, Now, tenures};
 
 /// The longest time between two rounds.
 pub const ROUND_PERIOD: Duration = Duration::from_millis(200);
@@ -64,9 +65,28 @@ pub enum Next {
 /// The records for the node's copy, and the caller's next action.
 pub type Step = Result<(Option<Records>, Next), Status>;
 
+/// The limits of a leader. The simulator lowers them.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// The most records of a change in one transaction.
+    pub batch_records: usize,
+    /// How long a deleted group is kept.
+    pub kept_millis: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            batch_records: BATCH_RECORDS,
+            kept_millis: KEPT_MILLIS,
+        }
+    }
+}
+
 pub struct Leader {
     mandate: (GroupId, Term),
-    batch_records: usize,
+    tenure: NonZeroU64,
+    limits: Limits,
     directory: Directory,
     /// The term's first records, until the log has them all.
     initial: Option<Records>,
@@ -80,14 +100,16 @@ pub struct Leader {
 }
 
 impl Leader {
-    pub fn new(mandate: (GroupId, Term), batch_records: usize) -> Self {
+    /// `tenure` is a random number.
+    pub fn new(mandate: (GroupId, Term), tenure: NonZeroU64, limits: Limits) -> Self {
         assert!(
-            batch_records >= 2,
+            limits.batch_records >= 2,
             "a replacement swaps two records at once"
         );
         Self {
             mandate,
-            batch_records,
+            tenure,
+            limits,
             directory: Directory::new(Records::default(), Now::default()),
             initial: None,
             unwritten: VecDeque::new(),
@@ -112,7 +134,8 @@ impl Leader {
             Input::Order(order) => decide(self.begin_change(view)?, &order)?,
             Input::Enrol(nodes) => self.begin_change(view)?.enrol(nodes)?,
         };
-        let batches = change.batches_of(&self.directory.cluster(), self.batch_records);
+        let mut batches = change.batches_of(&self.directory.cluster(), self.limits.batch_records);
+        tenures::mark(&mut batches, self.directory.catalog(), self.tenure.get());
         (self.unwritten, self.response) = (batches.into(), change.response);
         self.advance(view, None)
     }
@@ -126,8 +149,12 @@ impl Leader {
     /// The founder fills a new log from its copy. The cluster's record comes last, so a log that has it is complete.
     fn on_loaded(&mut self, view: &View, mut log: Records, copy: Records) -> Step {
         if log.cluster.is_none() {
-            self.unwritten =
-                split(copy.nodes.clone(), copy.groups.clone(), self.batch_records).into();
+            self.unwritten = split(
+                copy.nodes.clone(),
+                copy.groups.clone(),
+                self.limits.batch_records,
+            )
+            .into();
             self.unwritten.back_mut().ok_or_else(no_leader)?.cluster = copy.cluster;
             log = copy;
         }
@@ -152,7 +179,9 @@ impl Leader {
         if let Some(log) = self.initial.take() {
             check_log(self.mandate.0, &log.cluster.unwrap_or_default(), &view.copy)?;
             let (led, millis) = (self.led, view.millis);
-            self.directory = Directory::new(log.clone(), Now { led, millis });
+            self.directory =
+                Directory::keeping(self.limits.kept_millis, log.clone(), Now { led, millis });
+            self.check_history(view)?;
             (self.last_round, written) = (view.now, Some(log));
         }
         Ok((written, Next::Done(std::mem::take(&mut self.response))))
@@ -161,8 +190,16 @@ impl Leader {
     /// The term, unless it is over.
     pub fn check(&self, view: &View) -> Result<Term, Status> {
         check_log(self.mandate.0, &self.directory.cluster(), &view.copy)?;
+        self.check_history(view)?;
         let leads = view.mandate == Some(self.mandate) && !self.has_failed;
         leads.then_some(self.mandate.1).ok_or_else(no_leader)
+    }
+
+    fn check_history(&self, view: &View) -> Result<(), Status> {
+        if self.directory.catalog().contradicts_copy(&view.copy) {
+            return Err(two_histories());
+        }
+        Ok(())
     }
 
     /// Whether a round or a response to a report needs a read index first. A paused leader may have been deposed.
