@@ -47,6 +47,11 @@ impl Archive {
             })
     }
 
+    /// Whether a `file://` bucket lacks an object. A late mount swaps such a bucket for another one without any failure.
+    pub fn has_vanished(&self, name: impl Name) -> bool {
+        self.bucket.check_folder(&self.path(name)).is_err()
+    }
+
     /// The groups that have a folder.
     pub fn groups(&self) -> Result<Vec<u32>, Error> {
         self.bucket.folders(&self.path(GROUPS))
@@ -163,12 +168,23 @@ impl Archive {
         Err(first.unwrap_or(Error::NoRecords { directory }))
     }
 
-    /// Returns the name of the last copy.
+    #[cfg(test)]
     pub fn put_records(&self, records: &Records, term: u64) -> Result<RecordsName, Error> {
-        let mut name = RecordsName {
-            position: (position(&records.cluster.unwrap_or_default()), term),
-            time: Time::now().minus(Duration::from_millis(1)),
-        };
+        self.put_records_on(0, records, term)
+    }
+
+    /// Returns the name of the last copy.
+    pub fn put_records_on(
+        &self,
+        timeline: u32,
+        records: &Records,
+        term: u64,
+    ) -> Result<RecordsName, Error> {
+        let mut name = RecordsName::new(
+            timeline,
+            (position(&records.cluster.unwrap_or_default()), term),
+            Time::now().minus(Duration::from_millis(1)),
+        );
         for _ in 0..RECORDS_COPIES {
             name.time.0 += 1;
             self.put_message(name, records)?;

@@ -87,12 +87,17 @@ impl Bucket {
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, Error> {
         self.requests.fetch_add(1, Ordering::Relaxed);
+        Ok(self.wait(request)??)
+    }
+
+    /// Blocks until the work is done, or the bucket is closed.
+    pub fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         let mut is_closed = self.is_closed.clone();
         self.runtime.block_on(async {
             tokio::select! {
                 biased;
                 _ = is_closed.changed() => Err(Error::Closed),
-                response = request => Ok(response?),
+                done = work => Ok(done),
             }
         })
     }

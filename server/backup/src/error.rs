@@ -71,6 +71,11 @@ pub enum Error {
     TooNew { point: Point, newest: Moment },
     #[error("the bucket has entry {index} of group {group}, and this replica does not")]
     Ahead { group: u32, index: u64 },
+    #[error(
+        "the bucket has the records of a recovery that has retired this node. If all volumes were set back to a time before that \
+         recovery, `multiraft backup now --base` continues the backup"
+    )]
+    Retired,
     #[error("{0}")]
     Replica(Box<multiraft_kv::KvError>),
     #[error("a scratch file in {} (see TMPDIR): {}", std::env::temp_dir().display(), .0)]

@@ -5,6 +5,7 @@
 //! | `procedures` | The commands: restores into a cluster, checks, erasures and requested uploads |
 //! | `point` | One point of a tenant, and the doubts about it |
 //! | `ship`, `restore`, `retention` | One upload, join or deletion |
+//! | `descent`, `rollback` | Whether a group, or the directory, has the history that the bucket holds |
 //! | `tenants` | The directory's records in the bucket |
 //! | `heartbeat` | The nodes' signs of life, and the ends that the chains must have |
 //! | `plan`, `marks` | The objects that a point needs, and the times of revisions; without I/O |
@@ -15,6 +16,7 @@
 //! Invariants:
 //! - The bucket is the only state, and only heartbeats are ever overwritten.
 //! - A cluster writes and deletes only below its directory's id.
+//! - A slice continues only a chain whose content its group has.
 //! - A time never resolves to a revision that the group's leader applied later.
 //!
 //! All calls outside `procedures` block, and belong on threads that may do so.
@@ -26,6 +28,7 @@
 
 pub mod archive;
 pub mod bucket;
+pub mod descent;
 mod error;
 pub mod heartbeat;
 pub mod keys;
@@ -37,6 +40,7 @@ pub mod point;
 pub mod procedures;
 pub mod restore;
 pub mod retention;
+pub mod rollback;
 pub mod ship;
 pub mod tenants;
 #[cfg(test)]

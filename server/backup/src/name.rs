@@ -7,6 +7,8 @@
 //! nodes/NODE-SLOT
 //! ```
 //! The numbers of the last part have 20 digits, so names sort. Readers ignore any other name.
+//!
+//! The upper half of the records' 32-bit `GENERATION` is their timeline. Every release therefore sorts a later timeline last.
 
 use std::fmt::{self, Display};
 
@@ -19,7 +21,7 @@ pub trait Name: Display + Copy + Ord {
     fn parse(text: &str) -> Option<Self>;
 }
 
-/// One history of a group. A quorum recovery reuses revisions, and so begins another timeline.
+/// One history of a group. A quorum recovery or a rollback reuses revisions, and so begins another timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timeline {
     pub group: u32,
@@ -27,6 +29,7 @@ pub struct Timeline {
 }
 
 impl Timeline {
+    /// The lowest timeline of a group in this term: the number of its quorum recoveries.
     pub fn of_term(group: u32, term: u64) -> Self {
         Self {
             group,
@@ -130,11 +133,37 @@ impl Display for Piece {
 /// The generation and revision of the records, and the term of the directory's leader.
 pub type RecordsPosition = ((u32, u64), u64);
 
+/// The ids of directories leave room for fewer generations than these bits hold.
+const GENERATION_BITS: u32 = 16;
+
 /// All records of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordsName {
+    /// Its generation includes the timeline.
     pub position: RecordsPosition,
     pub time: Time,
+}
+
+impl RecordsName {
+    pub(crate) fn new(
+        timeline: u32,
+        ((generation, revision), term): RecordsPosition,
+        time: Time,
+    ) -> Self {
+        let position = (((timeline << GENERATION_BITS) | generation, revision), term);
+        Self { position, time }
+    }
+
+    /// The number of times that the directory has lost records which the bucket had.
+    pub fn timeline(self) -> u32 {
+        self.position.0.0 >> GENERATION_BITS
+    }
+
+    /// The position as the directory counts it.
+    pub fn in_directory(self) -> RecordsPosition {
+        let ((generation, revision), term) = self.position;
+        ((generation % (1 << GENERATION_BITS), revision), term)
+    }
 }
 
 impl Name for RecordsName {

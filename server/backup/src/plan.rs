@@ -77,6 +77,19 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// The plan for the end of a run's chain.
+    pub(crate) fn of_run(run: &[Listed]) -> Self {
+        let (last, objects) = (reach(run), chain(run).copied().collect::<Vec<_>>());
+        Self {
+            timeline: last.timeline,
+            moment: Moment::end_of(last),
+            is_rough: false,
+            point: Point::Newest,
+            ended: objects.len(),
+            chain: objects,
+        }
+    }
+
     /// The end of the chain's object `at`, seen from the point.
     pub(crate) fn ending(&self, at: usize) -> Ending {
         if at >= self.ended {

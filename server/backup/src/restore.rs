@@ -11,7 +11,7 @@ use crate::archive::Archive;
 use crate::error::{Error, invalid};
 use crate::heartbeat::Heartbeats;
 use crate::name::Listed;
-use crate::plan::{self, Moment, Plan, Point, chain, lines, parts, reach, runs};
+use crate::plan::{self, Moment, Plan, Point, lines, parts, reach, runs};
 use crate::time::Time;
 
 /// The objects whose first ranges are fetched together. A chain may have thousands of small slices.
@@ -91,7 +91,7 @@ impl Archive {
     }
 
     /// Returns the plan's moment, with the earliest time that had its keys and users, and [`Snapshot::users_changed_by`].
-    fn join(
+    pub(crate) fn join(
         &self,
         plan: &Plan,
         join: &mut Join,
@@ -201,15 +201,7 @@ impl Archive {
     }
 
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
-        let (last, objects) = (reach(run), chain(run).copied().collect::<Vec<_>>());
-        let plan = Plan {
-            timeline: last.timeline,
-            moment: Moment::end_of(last),
-            is_rough: false,
-            point: Point::Newest,
-            ended: objects.len(),
-            chain: objects,
-        };
+        let (last, plan) = (reach(run), Plan::of_run(run));
         self.verify_plan(&plan, verdict, progress);
         for object in run.iter().filter(|object| {
             plan.chain

@@ -8,15 +8,19 @@
 //! heartbeats keep the latter current in an idle cluster.
 //!
 //! The directory's leader thins the records alike, and keeps both copies. It erases a group that the oldest kept records show
-//! as purged. A missing record deletes nothing.
+//! as purged, unless a rollback has brought it back. A missing record deletes nothing: a group that a rollback has dropped
+//! keeps its objects, and the last records that have it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
 
 use crate::Error;
 use crate::archive::{Archive, RECORDS_COPIES};
 use crate::name::{HEARTBEATS, HeartbeatName, Listed, RecordsName, Timeline, group_folder};
+use crate::rollback::Dropped;
 use crate::time::Time;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -83,14 +87,33 @@ impl Archive {
             return Ok(());
         };
         let ((anchor, records), stored) = (self.last_records(&objects[..=passed])?, self.groups()?);
-        for group in records.groups {
-            if group.state() == State::Purged && stored.binary_search(&group.group_id).is_ok() {
-                self.erase(group.group_id)?;
+        let current = objects[objects.len() - 1].name.timeline();
+        let first = objects.partition_point(|it| it.name.timeline() < current);
+        let (_, newest) = self.last_records(&objects[first..])?;
+        let is_purged = |group: &&GroupRecord| group.state() == State::Purged;
+        let purged = |groups: &[GroupRecord]| -> BTreeSet<u32> {
+            groups
+                .iter()
+                .filter(is_purged)
+                .map(|it| it.group_id)
+                .collect()
+        };
+        let mut erased = &purged(&records.groups) & &purged(&newest.groups);
+        let mut spared = BTreeSet::new();
+        for Dropped { group, copy } in self.dropped_groups(&objects, &newest)? {
+            if is_purged(&&group) && copy <= objects[anchor].name {
+                erased.insert(group.group_id);
+            } else if stored.binary_search(&group.group_id).is_ok() {
+                spared.insert(copy.position);
             }
+        }
+        for group in stored.into_iter().filter(|it| erased.contains(it)) {
+            self.erase(group)?;
         }
         self.bucket.delete(
             objects[..(anchor + 1).saturating_sub(RECORDS_COPIES)]
                 .iter()
+                .filter(|object| !spared.contains(&object.name.position))
                 .map(|object| self.path(object.name)),
         )
     }

@@ -7,7 +7,6 @@ use crate::archive::Archive;
 use crate::heartbeat::Claim;
 use crate::name::{Kind, Listed, Piece, Timeline, group_folder};
 use crate::object::{Header, Mark};
-use crate::plan::chain;
 use crate::retention::Keep;
 use crate::time::Time;
 
@@ -24,7 +23,11 @@ pub struct Position {
     pub revision: i64,
     pub index: u64,
     time: Time,
-    settings_sum: u64,
+    /// The chain's last object.
+    pub last: Option<Piece>,
+    pub(crate) settings_sum: u64,
+    /// The last object's digest is from before a compaction. One more slice spares the next leader a join.
+    pub(crate) needs_digest: bool,
     base_bytes: u64,
     slices: u64,
     slice_bytes: u64,
@@ -34,7 +37,7 @@ pub struct Position {
 impl Position {
     pub(crate) fn advance(&mut self, piece: Piece, bytes: u64) {
         (self.revision, self.index) = piece.end();
-        self.time = piece.time;
+        (self.time, self.last, self.needs_digest) = (piece.time, Some(piece), false);
         if piece.is_base() {
             self.on_base(bytes);
         } else {
@@ -128,36 +131,6 @@ impl Shipment {
 }
 
 impl Archive {
-    /// Lists the bases, and the slices after the newest one. `None`: the timeline needs a base.
-    pub fn position(&self, timeline: Timeline) -> Result<Option<Position>, Error> {
-        let Some(base): Option<Listed> = self.list(&timeline.folder(Kind::Base), None)?.pop()
-        else {
-            return Ok(None);
-        };
-        let folder = timeline.folder(Kind::Slice);
-        let mut run = vec![base];
-        run.extend(self.list::<Piece>(
-            &folder,
-            Some(format!("{folder}/{:020}", base.name.revision)),
-        )?);
-        let (mut position, mut last) = (Position::default(), &base);
-        for object in chain(&run) {
-            position.advance(object.name, object.bytes);
-            last = object;
-        }
-        match self.header(last) {
-            Ok(header) => Ok(Some(Position {
-                settings_sum: header.settings_sum,
-                ..position
-            })),
-            Err(error) if error.is_unreadable() => {
-                tracing::warn!(%error, "the backup goes on with a new base");
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
     /// Uploads the slice that follows the position, unless it would restore nothing new.
     pub fn put_slice(&self, position: &mut Position, shipment: &Shipment) -> Result<(), Error> {
         assert_eq!(
@@ -166,7 +139,10 @@ impl Archive {
             "a slice continues its chain"
         );
         let (piece, header) = shipment.describe(Kind::Slice, position.revision);
-        if (piece.revision, header.settings_sum) == (position.revision, position.settings_sum) {
+        let renews_digest = position.needs_digest && piece.index > position.index;
+        if (piece.revision, header.settings_sum) == (position.revision, position.settings_sum)
+            && !renews_digest
+        {
             return Ok(());
         }
         if piece.revision < position.revision || piece.index <= position.index {

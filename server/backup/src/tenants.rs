@@ -3,6 +3,7 @@
 //! Each state of the records is uploaded twice.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
@@ -14,6 +15,7 @@ use crate::Error;
 use crate::archive::Archive;
 use crate::heartbeat::Heartbeats;
 use crate::name::{Listed, RecordsName};
+use crate::rollback::{Dropped, timelines};
 use crate::time::Time;
 
 pub fn is_served(group: &GroupRecord) -> bool {
@@ -27,35 +29,54 @@ pub struct Tenants {
     pub copies: Vec<Listed<RecordsName>>,
     /// The number of them up to the newest one that can be read.
     readable: usize,
-    /// The id of the directory's next group, by that copy.
+    /// The id of the directory's next group, by that copy and the dropped groups.
     pub next_group_id: u32,
     /// The groups of each tenant in that copy, by rising id.
     by_tenant: BTreeMap<(u64, u32), Vec<GroupRecord>>,
+    /// The groups that a rollback has dropped. They count as deleted.
+    dropped: BTreeSet<u32>,
+    /// Those of them that had replaced a group which the rollback has brought back. Each is a lineage of its own.
+    undone: Vec<GroupRecord>,
 }
 
 impl Tenants {
     pub fn read(archive: Archive) -> Result<Self, Error> {
         let (heartbeats, copies) = (archive.heartbeats()?, archive.list_records(None)?);
         let ((at, newest), directory) = (archive.last_records(&copies)?, archive.directory);
-        let mut groups = newest.groups;
+        let (mut groups, mut dropped) = (Vec::new(), BTreeSet::new());
+        let mut next_group_id = newest.cluster.unwrap_or_default().next_group_id;
+        for Dropped { mut group, .. } in archive.dropped_groups(&copies[..=at], &newest)? {
+            if is_live(&group) {
+                group.set_state(State::Deleted);
+            }
+            next_group_id = next_group_id.max(group.group_id + 1);
+            dropped.insert(group.group_id);
+            groups.push(group);
+        }
+        groups.extend(newest.groups);
         groups.sort_by_key(|group| group.group_id);
-        let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
+        let (mut by_tenant, mut undone) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        let is_dropped = |group: &GroupRecord| dropped.contains(&group.group_id);
         for group in groups
             .into_iter()
             .filter(|group| !is_directory(group.group_id))
         {
-            by_tenant
-                .entry(tenant_of(&group, directory))
-                .or_default()
-                .push(group);
+            let lineage = by_tenant.entry(tenant_of(&group, directory)).or_default();
+            if is_dropped(&group) && !lineage.iter().all(is_dropped) {
+                undone.push(group);
+            } else {
+                lineage.push(group);
+            }
         }
         Ok(Self {
             archive,
             heartbeats,
             copies,
             readable: at + 1,
-            next_group_id: newest.cluster.unwrap_or_default().next_group_id,
+            next_group_id,
             by_tenant,
+            dropped,
+            undone,
         })
     }
 
@@ -68,6 +89,8 @@ impl Tenants {
             readable: 0,
             next_group_id: 0,
             by_tenant: BTreeMap::new(),
+            dropped: BTreeSet::new(),
+            undone: Vec::new(),
         })
     }
 
@@ -118,9 +141,43 @@ impl Tenants {
         copy.is_some_and(|copy| copy.name.time > last)
     }
 
+    /// Whether a rollback has dropped a group from the directory.
+    pub fn is_dropped(&self, group: &GroupRecord) -> bool {
+        self.dropped.contains(&group.group_id)
+    }
+
+    /// Whether no node has the group any longer.
+    pub fn is_gone(&self, group: &GroupRecord) -> bool {
+        group.state() == State::Purged || self.is_dropped(group)
+    }
+
+    /// The replacements of a tenant that a rollback has undone.
+    pub fn undone(&self, tenant: (u64, u32)) -> impl Iterator<Item = &GroupRecord> {
+        let undone = self.undone.iter();
+        undone.filter(move |it| tenant_of(it, self.archive.directory) == tenant)
+    }
+
+    /// The one of them that served the tenant at this time.
+    pub fn undone_at(&self, tenant: (u64, u32), time: Time) -> Result<Option<GroupRecord>, Error> {
+        if self.undone(tenant).next().is_none() {
+            return Ok(None);
+        }
+        let mut live = self.live_at(Some(time))?.into_iter().flatten();
+        Ok(live.find(|group| self.undone(tenant).any(|it| it.group_id == group.group_id)))
+    }
+
+    /// The highest revision in the objects of a tenant, with its undone replacements.
+    pub fn highest_revision(&self, tenant: (u64, u32)) -> Result<i64, Error> {
+        let groups = self.of(tenant).iter().chain(self.undone(tenant));
+        let ids: Vec<u32> = groups.map(|group| group.group_id).collect();
+        let objects = self.archive.history(&ids)?;
+        Ok(objects.iter().map(|it| it.name.revision).fold(0, i64::max))
+    }
+
     pub fn is_purged(&self, tenant: (u64, u32)) -> bool {
         let lineage = self.of(tenant);
-        !lineage.is_empty() && lineage.iter().all(|it| it.state() == State::Purged)
+        lineage.last().is_some_and(|it| it.state() == State::Purged)
+            && lineage.iter().all(|it| self.is_gone(it))
     }
 
     pub fn has_objects(&self, tenant: (u64, u32)) -> Result<bool, Error> {
@@ -130,7 +187,7 @@ impl Tenants {
 
     /// The groups in any state, tenant by tenant.
     pub fn groups(&self) -> impl Iterator<Item = &GroupRecord> {
-        self.by_tenant.values().flatten()
+        self.by_tenant.values().flatten().chain(&self.undone)
     }
 
     /// The live groups with a name, or else the one that was deleted last.
@@ -151,10 +208,11 @@ impl Tenants {
 
     /// All groups that the tenant of this one has had, the newest last.
     pub fn lineage<'a>(&'a self, group: &'a GroupRecord) -> &'a [GroupRecord] {
-        match self.of(tenant_of(group, self.archive.directory)) {
-            [] => std::slice::from_ref(group),
-            known => known,
+        let known = self.of(tenant_of(group, self.archive.directory));
+        if known.is_empty() || self.undone.iter().any(|it| it.group_id == group.group_id) {
+            return std::slice::from_ref(group);
         }
+        known
     }
 
     /// The groups in the copy at this place, or in the nearest one that can be read.
@@ -193,12 +251,29 @@ impl Tenants {
 
     /// The newest record with the settings and revocations of a group's tenant. A purged record has lost them.
     pub fn settings(&self, group: &GroupRecord) -> Result<Option<GroupRecord>, Error> {
-        let newest = self.lineage(group).last().expect("a lineage has a group");
+        let known = self.of(tenant_of(group, self.archive.directory));
+        let newest = known.last().unwrap_or(group);
         if newest.state() != State::Purged {
             return Ok(Some(newest.clone()));
         }
-        // No group comes back from a purge, so a bisection finds the last copy before it.
-        let (mut places, mut found) = (0..self.readable, None);
+        let mut end = self.readable;
+        for timeline in timelines(&self.copies[..end]).rev() {
+            let places = end - timeline.len()..end;
+            end = places.start;
+            if let Some(record) = self.before_purge(newest, places)? {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
+    /// No group comes back from a purge within one timeline, so a bisection finds the last copy before it.
+    fn before_purge(
+        &self,
+        newest: &GroupRecord,
+        mut places: Range<usize>,
+    ) -> Result<Option<GroupRecord>, Error> {
+        let mut found = None;
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
         while !places.is_empty() {
             let middle = places.start.midpoint(places.end);

@@ -255,13 +255,18 @@ impl Group {
     /// The number that is equal on all members after the same entry, however far each has swept. During a sweep this
     /// looks at each key that the sweep has not passed.
     pub fn fingerprint(&self) -> u32 {
+        self.swept_digest().fingerprint(self.state)
+    }
+
+    /// The digest that the group has once its sweep has ended.
+    pub fn swept_digest(&self) -> Digest {
         let mut digest = self.digest();
         if self.is_unswept() {
             let compacted = self.state.compacted;
             let start = self.sweep.as_deref().filter(|_| self.sweeping == compacted);
             digest.changes = self.keys.sum_when_compacted(start, compacted);
         }
-        digest.fingerprint(self.state)
+        digest
     }
 
     /// Whether the state has changed since it was last compared with the other members, or is unverified.

@@ -69,7 +69,9 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
                 source.tenants.copies[0].name.time
             ))
         })?;
-    source.warn_of_unrecorded(&source.work(|tenants| tenants.archive.groups()).await?);
+    let stored = source.work(|tenants| tenants.archive.groups()).await?;
+    source.warn_of_unrecorded(&stored);
+    source.warn_of_dropped(&stored, &wanted);
     let mut heirs = vec![Arc::clone(&source.tenants)];
     for other in source.work(Tenants::others).await? {
         warn_of_left_behind(&source, &other);

@@ -1,6 +1,5 @@
 //! `backup forget`: the erasure of a purged tenant from the folder of one cluster.
 
-use multiraft_proto::cluster::group_record::State;
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef};
 
@@ -19,7 +18,7 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     let has_ended = source.tenants.heartbeats.last().is_some() && others.iter().any(is_purged);
     if let Some(kept) = lineage
         .iter()
-        .rfind(|it| it.state() != State::Purged && !has_ended)
+        .rfind(|it| !source.tenants.is_gone(it) && !has_ended)
     {
         let (title, id) = (group_title(kept), kept.group_id);
         return Err(source.refusal(format!(
@@ -27,7 +26,13 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
-    let ids: Vec<u32> = lineage.iter().map(|record| record.group_id).collect();
+    let is_whole = lineage == source.tenants.of(tenant);
+    let undone = source.tenants.undone(tenant).filter(|_| is_whole);
+    let ids: Vec<u32> = lineage
+        .iter()
+        .chain(undone)
+        .map(|record| record.group_id)
+        .collect();
     let erasing = source.work(move |tenants| ids.iter().map(|id| tenants.archive.erase(*id)).sum());
     let count = with_progress(source.note, || "erasing".to_owned(), erasing).await?;
     for other in others {

@@ -112,6 +112,13 @@ pub async fn restore(
     let live = present
         .iter()
         .find(|group| is_live(group) && tenant_of(group, own) == tenant);
+    let is_unknown = tenant.0 == own && present.iter().all(|it| tenant_of(it, own) != tenant);
+    if is_unknown && request.clone.is_none() {
+        return Err(source.refusal(format!(
+            "a rollback has dropped {} from the directory: restore it with --as, and issue new credentials",
+            group_title(&lineage[0])
+        )));
+    }
     let target = target(&request, &source, &lineage[0], live).await?;
     let takeover = Takeover {
         target,

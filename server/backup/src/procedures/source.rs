@@ -17,7 +17,7 @@ use crate::bucket::{Access, Bucket, Closer, Retries};
 use crate::plan::Point;
 use crate::point::{Choice, Wanted};
 use crate::restore::Snapshot;
-use crate::tenants::{Tenants, is_backed_up, is_live};
+use crate::tenants::{Tenants, is_backed_up, is_live, tenant_of};
 
 /// The groups that a command reads at a time.
 pub const TOGETHER: usize = 8;
@@ -152,6 +152,23 @@ impl Source {
         }
     }
 
+    /// Warns of the `stored` groups that a rollback has dropped, and that are not `wanted`.
+    pub(super) fn warn_of_dropped(&self, stored: &[u32], wanted: &[GroupRecord]) {
+        let dropped = self
+            .tenants
+            .groups()
+            .filter(|it| self.tenants.is_dropped(it));
+        let mut ids: Vec<u32> = dropped.map(|group| group.group_id).collect();
+        ids.retain(|id| stored.contains(id) && wanted.iter().all(|it| it.group_id != *id));
+        if !ids.is_empty() {
+            self.warn(&format!(
+                "a rollback has dropped the groups {}, which are left out: `multiraft group restore ID --directory {}` restores each",
+                ids_text(&ids),
+                self.directory()
+            ));
+        }
+    }
+
     /// Notes the bytes that were read, until the work is done.
     pub async fn reading<T>(&self, work: impl Future<Output = T>) -> T {
         let read = || HumanBytes(self.read.load(Ordering::Relaxed));
@@ -199,8 +216,14 @@ impl Source {
         (point, timeline): (Point, Option<u64>),
         takes_older: bool,
     ) -> Result<(Choice, Snapshot), Error> {
+        let tenant = tenant_of(&lineage[0], self.directory());
+        let undone = match point {
+            Point::At(time) => self.work(move |it| it.undone_at(tenant, time)).await?,
+            Point::Newest | Point::Revision(_) => None,
+        };
+        let groups = undone.as_ref().map_or(lineage, std::slice::from_ref);
         let wanted = Wanted {
-            groups: lineage.iter().map(|group| group.group_id).collect(),
+            groups: groups.iter().map(|group| group.group_id).collect(),
             point,
             timeline,
             takes_older,
@@ -210,6 +233,11 @@ impl Source {
         let (mut choice, snapshot) = reading.await?;
         let began = lineage.iter().map(|group| group.first_revision);
         choice.highest = began.fold(choice.highest, i64::max);
+        // The revisions of an undone replacement and of its tenant's other groups must not be used again.
+        if self.tenants.undone(tenant).next().is_some() {
+            let highest = self.work(move |it| it.highest_revision(tenant)).await?;
+            choice.highest = choice.highest.max(highest);
+        }
         let (title, moment) = (group_title(&lineage[lineage.len() - 1]), choice.plan.moment);
         for warning in &choice.warnings {
             self.warn(&format!("{title} gets {moment}: {warning}"));

@@ -10,6 +10,7 @@ use multiraft_engine::snapshot::SnapshotIn;
 use multiraft_engine::types::Index;
 
 use super::save::{Source, fill};
+use super::slice::Cut;
 use crate::auth::AuthRow;
 use crate::bolt;
 use crate::digest::Sum;
@@ -231,6 +232,12 @@ impl Join {
         Ok(())
     }
 
+    /// Whether the streams and the slice of a cut together have that cut's digest.
+    pub fn leads_to(mut self, cut: &Cut) -> io::Result<bool> {
+        cut.each_change(|change| self.record(change.revision, change.row()))?;
+        Ok(cut.digest == Some(self.keys.sum_when_compacted(None, cut.compacted()).0))
+    }
+
     /// The state at the point, of a checked join with a scratch file.
     pub fn finish(mut self) -> io::Result<Joined> {
         let live = self
@@ -312,6 +319,12 @@ impl Source for Joined {
         }
         Ok(())
     }
+}
+
+/// Reads the term and the compacted revision at the end of a base or a slice, which its first bytes have.
+pub fn term_and_compaction(stream: &mut dyn Read) -> io::Result<(u64, i64)> {
+    let state = Reader::open(&mut Alone(stream))?.state();
+    Ok((state.term.0, state.compacted))
 }
 
 /// A state without files beside it.

@@ -9,7 +9,7 @@ use crate::change::Change;
 use crate::digest::Sum;
 use crate::error::StoreError;
 use crate::group::Group;
-use crate::rows::{GroupState, Revision, RowKind, Setting, revision_key};
+use crate::rows::{GroupState, Revision, RowKind, Setting, checksum, revision_key};
 use crate::settings::Rows;
 use crate::snapshot::{GroupView, Writer};
 use crate::store::Store;
@@ -112,23 +112,40 @@ impl Cut {
 
     /// Writes the slice of a cut that has one.
     pub fn write_slice(&self, out: &mut dyn Write) -> io::Result<()> {
-        let main = self.after.expect("the cut has a slice") + 1;
         let mut out = Writer::begin(out, self.state)?;
-        let mut put = |change: &Change| {
+        self.each_change(|change| {
             out.put(
                 RowKind::Revision,
                 &revision_key(change.revision),
                 change.row(),
             )
-        };
-        if let Some(recent) = &self.recent {
-            recent.iter().try_for_each(|change| put(change))?;
-        } else {
-            self.view()
-                .changes(Revision { main, sub: 0 })
-                .try_for_each(|change| put(&*change?))?;
-        }
+        })?;
         out.end_with(&self.settings)
+    }
+
+    /// Whether its slice leads from an earlier digest to its own. No compaction may lie between the two.
+    pub fn follows_digest(&self, earlier: u64) -> io::Result<bool> {
+        let mut sum = Sum(earlier);
+        self.each_change(|change| {
+            sum += Sum::of_change(change.revision, checksum(change.row()));
+            Ok(())
+        })?;
+        Ok(self.digest == Some(sum.0))
+    }
+
+    /// Gives the changes of its slice in order.
+    pub(super) fn each_change(
+        &self,
+        mut take: impl FnMut(&Change) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let main = self.after.expect("the cut has a slice") + 1;
+        match &self.recent {
+            Some(recent) => recent.iter().try_for_each(|change| take(change)),
+            None => self
+                .view()
+                .changes(Revision { main, sub: 0 })
+                .try_for_each(|change| take(&*change?)),
+        }
     }
 
     /// Writes the base of a cut for [`Streams::Both`].

@@ -267,6 +267,20 @@ impl KvMachine {
         })?
     }
 
+    /// A cut for a slice that has its digest even during a sweep. Only that case needs the index of keys.
+    #[doc(hidden)]
+    pub fn cut_with_digest(&self, id: GroupId, after: Option<i64>) -> Result<Cut, KvError> {
+        let cut = self.cut(id, after, Streams::Slice)?;
+        if cut.digest.is_some() {
+            return Ok(cut);
+        }
+        self.inner.look(id, |group| {
+            let mut cut = Cut::new(group, &self.inner.store, after, Streams::Slice)?;
+            cut.digest = Some(group.swept_digest().changes.0);
+            Ok(cut)
+        })?
+    }
+
     /// The version that a cut would have. Never waits: `None` while the group is being changed or loaded.
     #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {

@@ -2,14 +2,16 @@
 //!
 //! | Case | Rule |
 //! |---|---|
-//! | A quorum recovery | The recovery adds 2^20 to the term. The timeline is the term divided by that, and begins with a base. |
+//! | A quorum recovery, or another history | The next timeline begins with a base. |
 //! | A compaction beyond the position | A base follows. Slices go on from its cut at once, with a mark in their header. Readers ignore marked slices whose base has not arrived. |
 //! | An idle group | Only a change of keys, leases or users causes an upload. No index is loaded, and no group is woken. |
 //! | A replica with the alarm CORRUPT | It ships nothing. |
 //! | A failure | The next interval lists and tries again. |
 //!
 //! A node ships a group once it leads it, has applied an entry of its term, and has decrypted the newest records. It first lists the
-//! bases, and the slices after the newest one. The end of their unbroken chain is its position.
+//! bases, and the slices after the newest one. The end of their unbroken chain is its position, if the group has that chain's content.
+
+mod listing;
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, Term};
-use multiraft_kv::backup::slice::{Streams, Version};
+use multiraft_kv::backup::slice::{Cut, Streams, Version};
 use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::Archive;
 use multiraft_server_backup::marks::Marks;
@@ -43,6 +45,8 @@ const TURNS: u32 = 256;
 pub(super) struct Feed {
     group: GroupId,
     pub term: Term,
+    /// The timeline of the last listing. It changes only while `progress` is held.
+    timeline: Mutex<Timeline>,
     pub marks: Mutex<Marks>,
     /// Held from a cut until the position has followed it.
     progress: Arc<tokio::sync::Mutex<Progress>>,
@@ -63,6 +67,8 @@ pub(super) struct Feed {
 #[derive(Default)]
 struct Progress {
     position: Option<Position>,
+    /// The last revision of a chain that no slice may continue, for lack of evidence.
+    unproven: Option<i64>,
     /// The version of the group that the bucket has.
     version: Option<Version>,
 }
@@ -70,13 +76,14 @@ struct Progress {
 impl Progress {
     fn follow(&mut self, position: Position, shipment: &Shipment) {
         (self.position, self.version) = (Some(position), Some(shipment.cut.version));
+        self.unproven = None;
     }
 }
 
 enum Outcome {
     /// The leader has applied no entry of its term, so its state may be older than the bucket's, or of another timeline.
     Early,
-    /// The bucket needs a base before any later point can be restored.
+    /// The bucket needs a base, or a round that may transfer as much, before any later point can be restored.
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
@@ -98,6 +105,7 @@ impl Feed {
         Arc::new(Self {
             group,
             term,
+            timeline: Timeline::of_term(group.0, term.0).into(),
             marks: marks.into(),
             progress: Arc::default(),
             base_turn: Arc::default(),
@@ -121,7 +129,13 @@ impl Feed {
     }
 
     fn timeline(&self) -> Timeline {
-        Timeline::of_term(self.group.0, self.term.0)
+        *self.timeline.lock()
+    }
+
+    /// Applied changes are the same on all members, so a deposed leader may go on until a quorum recovery.
+    fn may_ship(&self, cut: &Cut) -> bool {
+        let lowest = |term| Timeline::of_term(self.group.0, term);
+        cut.term() >= self.term.0 && lowest(cut.term()) == lowest(self.term.0)
     }
 
     fn lead(&self, period: Duration) -> Duration {
@@ -175,9 +189,10 @@ impl Feed {
     }
 
     async fn thin(&self, shipper: &Arc<Shipper>) {
-        let (timeline, keep) = (self.timeline(), shipper.settings.keep);
+        let keep = shipper.settings.keep;
         let thin = || async {
             let permit = take(&shipper.large_transfers).await;
+            let timeline = self.timeline();
             let thinning = shipper.work(move |_, archive| {
                 let _permit = permit;
                 archive.thin_group(timeline, keep)
@@ -301,14 +316,16 @@ impl Feed {
         occasion: Occasion,
     ) -> Result<Outcome, Error> {
         let lacks_base = self.lacks_base.load(SeqCst);
-        if !lacks_base && self.needs_listing.swap(false, SeqCst) {
-            let listed = archive
-                .position(self.timeline())
-                .inspect_err(|_| self.needs_listing.store(true, SeqCst))?;
-            *progress = Progress {
-                position: listed,
-                version: None,
-            };
+        let last = progress.position.and_then(|position| position.last);
+        if !lacks_base
+            && (self.needs_listing.swap(false, SeqCst)
+                || last.is_some_and(|it| archive.has_vanished(it)))
+        {
+            let listed = self.list(shipper, archive, &mut progress, streams);
+            if let Some(outcome) = listed.transpose() {
+                self.needs_listing.store(true, SeqCst);
+                return outcome;
+            }
         }
         let Some(shipment) = self.cut(shipper, progress.position, streams, lacks_base)? else {
             return Ok(Outcome::Early);
@@ -357,7 +374,11 @@ impl Feed {
         mut progress: OwnedMutexGuard<Progress>,
         shipment: &Shipment,
     ) -> Result<Outcome, Error> {
-        let (before, position) = (progress.position, shipment.base_position());
+        let before = progress
+            .position
+            .map(|it| it.revision)
+            .or(progress.unproven);
+        let position = shipment.base_position();
         progress.follow(position, shipment);
         self.lacks_base.store(true, SeqCst);
         drop(progress);
@@ -365,9 +386,9 @@ impl Feed {
         self.needs_listing.fetch_or(outcome.is_err(), SeqCst);
         self.lacks_base.store(false, SeqCst);
         let outcome = outcome?;
-        if let Some(before) = before {
+        if let Some(before) = before.filter(|it| it + 1 < shipment.cut.compacted()) {
             shipper.gaps.inc();
-            tracing::warn!(group = %self.group, after = before.revision, before = shipment.cut.compacted(), "the backup has a gap");
+            tracing::warn!(group = %self.group, after = before, before = shipment.cut.compacted(), "the backup has a gap");
         }
         self.on_shipped(shipper, position, shipment);
         Ok(outcome)
@@ -387,9 +408,7 @@ impl Feed {
             streams,
         );
         let cut = cut.map_err(|error| Error::Replica(error.into()))?;
-        // Applied changes are the same on all members, so a deposed leader may go on within its timeline.
-        let timeline = self.timeline();
-        if cut.term() < self.term.0 || Timeline::of_term(self.group.0, cut.term()) != timeline {
+        if !self.may_ship(&cut) {
             return Ok(None);
         }
         let (time, (revision, _)) = (Time::now(), cut.end());
@@ -400,7 +419,7 @@ impl Feed {
             (marks.up_to(revision), marks.is_thinned())
         };
         Ok(Some(Shipment {
-            timeline,
+            timeline: self.timeline(),
             cut,
             time,
             marks,

@@ -4,6 +4,7 @@
 
 mod feed;
 mod heartbeat;
+mod ids;
 mod points;
 mod records;
 
@@ -44,6 +45,8 @@ const LARGE_TRANSFERS: usize = 2;
 /// Overdue slices of large groups at a time. After an outage, more of them could all time out on a slow link.
 const BACKLOGS: usize = 2;
 const SECOND: Duration = Duration::from_secs(1);
+/// How long a leader waits for a quorum to confirm it.
+const QUORUM_PATIENCE: Duration = Duration::from_secs(2);
 /// Revisions are sampled so long before each full second, because that is the time that people ask for.
 const SAMPLE_LEAD: Duration = Duration::from_millis(50);
 /// A node that stops uploads what is left for at most this time.
@@ -72,6 +75,7 @@ pub(crate) struct Shipper {
     bucket: Arc<Bucket>,
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
     records: RecordsFeed,
+    ids: ids::Ids,
     /// The claims of its next heartbeat.
     known: Mutex<Heartbeats>,
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
@@ -126,6 +130,7 @@ async fn sleep_until_turn(period: Duration, lead: Duration) {
 impl Shipper {
     pub fn new(node: NodeParts, settings: BackupSettings, bucket: Arc<Bucket>) -> Arc<Self> {
         Arc::new(Self {
+            ids: ids::Ids::new(&node),
             node,
             settings,
             bucket,
@@ -302,15 +307,15 @@ impl Shipper {
             if self.node.events.leader(group) != Some(self.node.about.node) {
                 return None;
             }
-            let confirmed = self.node.host.read_index_within(group, 2 * SECOND);
+            let confirmed = self.node.host.read_index_within(group, QUORUM_PATIENCE);
             confirmed.await.ok()?;
             let feed = self.feeds.lock().get(&group).map(|it| Arc::clone(&it.0));
             let text = |error: Error| error.to_string();
             let shipped = match (opened, feed) {
-                (Err(error), _) => Err(error.to_string()),
                 _ if is_directory(group_id) => {
                     self.sync_records(occasion).await.map(|()| 0).map_err(text)
                 }
+                (Err(error), _) => Err(error.to_string()),
                 (Ok(()), Some(feed)) => {
                     let shipped = feed.ship_now(self, occasion).await;
                     shipped.transpose()?.map_err(text)

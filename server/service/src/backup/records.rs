@@ -2,27 +2,35 @@
 //!
 //! A node ships no group before it has decrypted them. Otherwise: 1. one node has another URL or key; 2. its uploads succeed;
 //! 3. a restore finds the groups of that node missing.
+//!
+//! A node uploads only records that descend from the bucket's newest ones. A leader with any others begins a new timeline.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_engine::types::GroupId;
+use multiraft_proto::cluster::Records;
 use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::{Archive, RECORDS_COPIES};
 use multiraft_server_backup::heartbeat::Claim;
 use multiraft_server_backup::name::{RecordsName, RecordsPosition};
+use multiraft_server_backup::rollback::{descends, is_left_out};
 use multiraft_server_backup::time::Time;
 use multiraft_server_cluster::{directory_group, position};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{Occasion, SECOND, Shipper};
+use super::{Occasion, QUORUM_PATIENCE, SECOND, Shipper};
 use crate::groups::Backend;
+
+const LOOK_PERIOD: Duration = Duration::from_millis(20);
 
 pub(super) struct RecordsFeed {
     /// The newest records in the bucket. `None`: this node has not read any.
     pub newest: watch::Sender<Option<RecordsName>>,
+    /// The newest of them that this node's records are known to descend from.
+    proven: Mutex<Option<RecordsName>>,
     /// The position that the bucket has yet to reach, and the time from which that counts as lag.
     awaited: Mutex<Option<(RecordsPosition, Instant)>>,
     error: Mutex<Option<String>>,
@@ -33,6 +41,7 @@ impl RecordsFeed {
     pub fn new() -> Self {
         Self {
             newest: watch::Sender::new(None),
+            proven: Mutex::default(),
             awaited: Mutex::new(Some((RecordsPosition::default(), Instant::now()))),
             error: Mutex::new(Some(
                 "the node is not enrolled in a directory: run `multiraft cluster init`".to_owned(),
@@ -43,6 +52,10 @@ impl RecordsFeed {
 
     fn newest(&self) -> Option<RecordsName> {
         *self.newest.borrow()
+    }
+
+    fn is_proven(&self) -> bool {
+        *self.proven.lock() == self.newest()
     }
 
     /// The lag, and the present failure.
@@ -78,11 +91,12 @@ impl Shipper {
         let interval = self.settings.interval;
         loop {
             let mut pause = SECOND;
-            let stored = self.records.newest().map(|name| name.position);
-            let has_failed = self.records.error.lock().is_some();
+            let stored = self.records.newest().map(RecordsName::in_directory);
+            let is_unsure = self.records.error.lock().is_some()
+                || (self.leads_directory() && !self.records.is_proven());
             if let Some(own) = self
                 .own_position()
-                .filter(|own| has_failed || stored < Some(*own))
+                .filter(|own| is_unsure || stored.is_none_or(|it| it < *own || it.0 > own.0))
             {
                 // Another node sees the leader's upload up to an interval later.
                 let delay = if self.leads_directory() {
@@ -113,6 +127,9 @@ impl Shipper {
                 return Ok(());
             }
             self.sync_records(Occasion::Request).await?;
+            if !self.records.is_proven() {
+                return Ok(());
+            }
             let thinning = self.work(move |_, archive| archive.thin_records(keep));
             thinning.await
         };
@@ -122,12 +139,14 @@ impl Shipper {
     /// The directory's leader knows whether the bucket has its newest records.
     pub(super) fn claim_records(&self) {
         let (now, own) = (Time::now(), self.own_position());
-        let is_current = |it: &RecordsName| own.is_some_and(|own| own.0 <= it.position.0);
-        let newest = self.records.newest().filter(is_current);
-        if let Some(RecordsName { position, time }) = newest.filter(|_| self.leads_directory()) {
+        let is_current = |it: &RecordsName| own.is_some_and(|own| own.0 <= it.in_directory().0);
+        let newest = self.records.proven.lock().filter(is_current);
+        if let Some(name @ RecordsName { position, time }) =
+            newest.filter(|_| self.leads_directory())
+        {
             let (generation, revision) = position.0;
             self.claim(Claim {
-                group: directory_group(generation),
+                group: directory_group(name.in_directory().0.0),
                 timeline: generation.into(),
                 revision: 0,
                 index: revision,
@@ -158,7 +177,7 @@ impl Shipper {
                 this.records
                     .awaited
                     .lock()
-                    .take_if(|(position, _)| *position <= newest.position);
+                    .take_if(|(position, _)| *position <= newest.in_directory());
             }))
         });
         let synced = synced.await.flatten();
@@ -174,31 +193,128 @@ impl Shipper {
     ) -> Result<Option<RecordsName>, Error> {
         let known = self.records.newest();
         let may_upload = self.leads_directory() || (occasion == Occasion::Stop && known.is_some());
-        let own = self.own_position().filter(|_| may_upload);
+        let may_upload = may_upload && self.own_position().is_some();
         if known.is_none() || occasion == Occasion::RequestForBase {
             archive.create()?;
         }
-        let trusted = known.filter(|_| matches!(occasion, Occasion::Interval | Occasion::Stop));
+        let trusted = known.filter(|known| {
+            matches!(occasion, Occasion::Interval | Occasion::Stop)
+                && (self.records.is_proven() || !may_upload)
+                && self.records.error.lock().is_none()
+                && !archive.has_vanished(*known)
+        });
         let listed = archive.list_records(trusted)?;
         let newest = listed.last().map(|object| object.name).or(trusted);
-        let mut sound = RECORDS_COPIES;
-        if let Some(newest) = newest.filter(|_| trusted.is_none()) {
-            match archive.last_records(&listed) {
-                // Damage says nothing against this node's settings, and must not end all backups.
-                Ok(_) | Err(Error::Damaged { .. }) => {}
-                Err(error) => return Err(error),
-            }
-            let copies = listed.iter().rev().take(RECORDS_COPIES);
-            let copies = copies.filter(|copy| copy.name.position == newest.position);
-            sound = copies.filter(|it| archive.read_through(it).is_ok()).count();
+        if trusted.is_some() && !may_upload {
+            return Ok(newest);
         }
-        let is_due = sound < RECORDS_COPIES
-            || occasion == Occasion::RequestForBase
-            || newest.map(|name| name.position) < own;
-        let Some((_, term)) = own.filter(|_| is_due) else {
+        let stored = match archive.last_records(&listed) {
+            Ok((at, records)) => (Some(listed[at].name.timeline())
+                == newest.map(RecordsName::timeline))
+            .then_some(records),
+            // Damage says nothing against this node's settings, and must not end all backups.
+            Err(Error::Damaged { .. } | Error::NoRecords { .. }) => None,
+            Err(error) => return Err(error),
+        };
+        let mut is_due = occasion == Occasion::RequestForBase;
+        if trusted.is_none() {
+            self.ids.learn(archive, &listed, stored.as_ref())?;
+            let copies = listed.iter().rev().take(RECORDS_COPIES);
+            let copies =
+                copies.filter(|copy| Some(copy.name.position) == newest.map(|it| it.position));
+            is_due |= copies.filter(|it| archive.read_through(it).is_ok()).count() < RECORDS_COPIES;
+        }
+        let timeline = match newest {
+            _ if !may_upload => None,
+            None => Some(0),
+            Some(newest) => self.records_timeline(archive, newest, stored.as_ref(), occasion)?,
+        };
+        let Some((timeline, own)) = timeline.zip(self.own_position()) else {
             return Ok(newest);
         };
-        let records = self.node.gate.backend().catalog().since(0);
-        archive.put_records(&records, term).map(Some)
+        let proven = match newest {
+            Some(it) if !is_due && (it.timeline(), it.in_directory()) >= (timeline, own) => it,
+            Some(_) | None => archive.put_records_on(timeline, &self.own_records(), own.1)?,
+        };
+        *self.records.proven.lock() = Some(proven);
+        Ok(Some(proven))
+    }
+
+    fn own_records(&self) -> Records {
+        self.node.gate.backend().catalog().since(0)
+    }
+
+    /// The timeline for this node's records, after the `newest` ones with the content `stored`. `None`: the leader decides.
+    fn records_timeline(
+        &self,
+        archive: &Archive,
+        newest: RecordsName,
+        stored: Option<&Records>,
+        occasion: Occasion,
+    ) -> Result<Option<u32>, Error> {
+        let (end @ (generation, index), _) = newest.in_directory();
+        let continues = || {
+            self.own_position().is_some_and(|own| own.0 >= end)
+                && stored.is_none_or(|stored| descends(&self.own_records(), stored))
+        };
+        // A copy that is merely stale catches up during the wait.
+        let is_confirmed = !continues() && archive.bucket.wait(self.confirm_records())?;
+        if continues() {
+            return Ok(Some(newest.timeline()));
+        }
+        if !self.leads_directory() {
+            return Ok(None);
+        }
+        if !is_confirmed {
+            let group = directory_group(generation);
+            return Err(Error::Ahead { group, index });
+        }
+        // Else: 1. the nodes that a recovery has declared lost start again; 2. they elect a leader of their old directory; 3. its
+        // records hide those of the cluster that serves.
+        let node = self.node.about.node.get();
+        if stored.is_some_and(|it| is_left_out(node, &self.own_records(), it))
+            && occasion != Occasion::RequestForBase
+        {
+            return Err(Error::Retired);
+        }
+        tracing::warn!(
+            "the bucket has another history of the directory, so a new timeline begins: `multiraft backup list` shows the dropped groups"
+        );
+        Ok(Some(newest.timeline() + 1))
+    }
+
+    /// Whether this node leads the directory with a quorum, and its copy has all records of the log.
+    async fn confirm_records(&self) -> bool {
+        let (node, records) = (&self.node, self.node.gate.backend().records());
+        let Some(group) = records.directory().filter(|_| self.leads_directory()) else {
+            return false;
+        };
+        let has_loaded = || {
+            let term = node.events.term(group).map(|term| term.0);
+            records
+                .contact()
+                .is_some_and(|it| it.leader == node.about.node && Some(it.term) == term)
+        };
+        let loading = async {
+            while !has_loaded() {
+                sleep(LOOK_PERIOD).await;
+            }
+        };
+        timeout(QUORUM_PATIENCE, loading).await.is_ok()
+            && node
+                .host
+                .read_index_within(group, QUORUM_PATIENCE)
+                .await
+                .is_ok()
+            && has_loaded()
+    }
+
+    /// Whether the directory whose records the bucket has counts this node's replica as a member of its group.
+    pub(super) fn is_vouched_for(&self, group: GroupId) -> bool {
+        let records = self.node.gate.backend().records();
+        let stored = self.records.newest().map(|it| it.in_directory().0.0);
+        records.current_leader().is_some()
+            && stored <= records.cluster().map(|own| own.generation)
+            && !records.is_sealed(group, self.node.about.node)
     }
 }

@@ -218,6 +218,9 @@ impl Leader {
         if leading::needs_reports(&order) {
             self.await_reports().await;
         }
+        if let Some(skip) = self.agent.skip_before(&order).await {
+            self.decide(&skip).await?;
+        }
         let mut outcome = Outcome::default();
         let mut changed = match order {
             Order::Barrier(_) => Changed::default(),

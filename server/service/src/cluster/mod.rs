@@ -19,6 +19,7 @@ mod peer;
 mod recovery;
 mod steward;
 mod storage;
+pub(crate) mod used_ids;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,6 +58,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct Agent {
     node: NodeParts,
     pub links: Links,
+    used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
     /// What the leader is to be told of groups, and the signal that there is something.
@@ -90,13 +92,14 @@ fn specific(text: &str) -> String {
 }
 
 impl Agent {
-    pub fn new(node: NodeParts) -> Arc<Self> {
+    pub fn new(node: NodeParts, used_ids: Option<Arc<dyn used_ids::UsedIds>>) -> Arc<Self> {
         Arc::new(Self {
             links: Links::new(
                 Arc::clone(&node.transport),
                 node.gate.backend().election_time(),
             ),
             node,
+            used_ids,
             leading: Mutex::default(),
             outbox: Default::default(),
             new_replicas: Notify::new(),

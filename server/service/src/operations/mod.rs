@@ -52,9 +52,10 @@ pub(crate) struct Operations {
 impl Operations {
     pub fn new(node: NodeParts, bucket: Option<Arc<Bucket>>) -> Arc<Self> {
         let backup = node.gate.settings().backup.clone().zip(bucket);
+        let shipper = backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket));
         Arc::new(Self {
-            shipper: backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket)),
-            agent: Agent::new(node.clone()),
+            agent: Agent::new(node.clone(), shipper.clone().map(|it| it as _)),
+            shipper,
             node,
             imports: ConcurrencyLimit::new(1),
         })

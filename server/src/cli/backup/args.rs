@@ -57,7 +57,7 @@ pub(super) struct PointArgs {
     /// The revision to go back to.
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
-    /// The timeline of that revision, after a quorum recovery.
+    /// The timeline of that revision, after a quorum recovery or a rollback of volumes.
     ///
     /// The default is the newest timeline that has the revision.
     #[arg(long, value_name = "NUMBER", requires = "revision")]

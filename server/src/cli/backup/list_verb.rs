@@ -57,14 +57,15 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
             print_note(&format!("{} has no backup", group_title(&group)));
         }
         for line in lines(&objects) {
-            let (json, text) = describe(source.directory(), &group, line);
+            let (json, text) = describe(source, &group, line);
             print_either(args.json, &json, &text)?;
         }
     }
     Ok(())
 }
 
-fn describe(directory: u64, group: &GroupRecord, line: &[Listed]) -> (Value, String) {
+fn describe(source: &Source, group: &GroupRecord, line: &[Listed]) -> (Value, String) {
+    let (directory, is_dropped) = (source.directory(), source.tenants.is_dropped(group));
     let (newest, ranges) = (line[line.len() - 1].name, ranges(line));
     let (timeline, bytes) = (
         newest.timeline.number,
@@ -72,6 +73,7 @@ fn describe(directory: u64, group: &GroupRecord, line: &[Listed]) -> (Value, Str
     );
     let state = match group.successor {
         _ if is_live(group) => "",
+        _ if is_dropped => ", dropped by a rollback",
         0 => ", deleted",
         _ => ", replaced",
     };
@@ -108,6 +110,7 @@ fn describe(directory: u64, group: &GroupRecord, line: &[Listed]) -> (Value, Str
     let json = json!({
         "directoryId": directory.to_string(), "groupId": group.group_id, "name": group.name, "tenantId": group.tenant_id,
         "isLive": is_live(group), "timeline": timeline, "objects": line.len(), "bytes": bytes, "ranges": kept, "gaps": gaps,
+        "isDropped": is_dropped,
     });
     (json, text.join("\n"))
 }

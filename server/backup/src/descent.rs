@@ -1,0 +1,188 @@
+//! Whether a group has the history that its newest timeline holds.
+//!
+//! Ids, terms and indexes cannot prove that: 1. all volumes are set back to earlier copies; 2. the group uses the same terms,
+//! indexes and revisions for other writes; 3. its next slice fits the chain's name; 4. a restore joins two histories.
+//! The evidence is therefore the digest of the content, which the objects of every release have.
+
+use std::sync::atomic::AtomicU64;
+
+use multiraft_kv::backup::join::{Join, term_and_compaction};
+use multiraft_kv::backup::slice::Cut;
+
+use crate::Error;
+use crate::archive::Archive;
+use crate::name::{Kind, Listed, Piece, Timeline, group_folder};
+use crate::plan::{Plan, chain};
+use crate::restore::Verdict;
+use crate::ship::Position;
+
+/// The end of a timeline.
+pub struct Tip {
+    pub timeline: Timeline,
+    /// `None`: the timeline needs a base.
+    pub position: Option<Position>,
+    /// The newest base, if there is one, and the slices from its revision on.
+    objects: Vec<Listed>,
+    /// These three are those of the position.
+    term: u64,
+    compacted: i64,
+    digest: Option<u64>,
+}
+
+/// What a group is to a [`Tip`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Descent {
+    /// The group has had the chain's content, so a slice may follow.
+    Proven,
+    /// Only [`Archive::descent_by_join`] can tell.
+    NeedsJoin,
+    /// The evidence is compacted or unreadable. A base may follow, because it builds on nothing.
+    Unknown,
+    /// The bucket has later entries: either this replica is stale, or the group has lost them.
+    Behind,
+    /// The group has another history.
+    Diverged,
+}
+
+impl Descent {
+    fn by_digest(matches: std::io::Result<bool>) -> Result<Self, Error> {
+        Ok(if matches.map_err(Error::Source)? {
+            Self::Proven
+        } else {
+            Self::Diverged
+        })
+    }
+}
+
+impl Tip {
+    /// The revision that a cut for [`Self::descent`] follows.
+    pub fn revision(&self) -> Option<i64> {
+        self.position.map(|position| position.revision)
+    }
+
+    /// The highest index of its objects.
+    pub fn index(&self) -> u64 {
+        self.objects
+            .iter()
+            .map(|it| it.name.index)
+            .fold(0, u64::max)
+    }
+
+    /// The timeline for another history.
+    pub fn next_timeline(&self) -> Timeline {
+        Timeline {
+            number: self.timeline.number.saturating_add(1),
+            ..self.timeline
+        }
+    }
+
+    /// Whether the chain follows a quorum recovery that a group in this term has not had.
+    pub fn follows_recovery_after(&self, term: u64) -> bool {
+        self.recoveries(self.term) > self.recoveries(term)
+    }
+
+    fn recoveries(&self, term: u64) -> u64 {
+        Timeline::of_term(self.timeline.group, term).number
+    }
+
+    /// Judges a cut with a digest, without a request to the bucket.
+    pub fn descent(&self, cut: &Cut) -> Result<Descent, Error> {
+        let (revision, index) = cut.end();
+        let is_later = |it: &Listed| it.name.revision > revision || it.name.index > index;
+        if self.term > cut.term() || self.objects.iter().any(is_later) {
+            return Ok(Descent::Behind);
+        }
+        let Some(end) = self.revision() else {
+            return Ok(Descent::Unknown);
+        };
+        if self.recoveries(self.term) < self.recoveries(cut.term())
+            || cut.compacted() < self.compacted
+        {
+            return Ok(Descent::Diverged);
+        }
+        // The digest then covers only a part of the keys that the chain ends with.
+        if cut.compacted() > end {
+            return Ok(Descent::Unknown);
+        }
+        match self.digest.filter(|_| cut.compacted() == self.compacted) {
+            Some(digest) => Descent::by_digest(cut.follows_digest(digest)),
+            None => Ok(Descent::NeedsJoin),
+        }
+    }
+}
+
+impl Archive {
+    /// The end of a group's newest timeline, which is at least the `lowest` one.
+    pub fn tip(&self, lowest: Timeline) -> Result<Tip, Error> {
+        let numbers = self
+            .bucket
+            .folders(&self.path(group_folder(lowest.group)))?;
+        let timeline = Timeline {
+            number: numbers.into_iter().fold(lowest.number, u64::max),
+            ..lowest
+        };
+        let base: Option<Listed> = self.list(&timeline.folder(Kind::Base), None)?.pop();
+        let folder = timeline.folder(Kind::Slice);
+        let after = base.map(|base| format!("{folder}/{:020}", base.name.revision));
+        let slices = self.list::<Piece>(&folder, after)?;
+        let mut tip = Tip {
+            timeline,
+            position: None,
+            objects: base.into_iter().chain(slices).collect(),
+            term: 0,
+            compacted: 0,
+            digest: None,
+        };
+        let Some(mut last) = base else {
+            return Ok(tip);
+        };
+        let mut position = Position::default();
+        for object in chain(&tip.objects) {
+            position.advance(object.name, object.bytes);
+            last = *object;
+        }
+        let read = self.read(self.download(&last), |mut opened| {
+            Ok((term_and_compaction(&mut opened)?, opened.header))
+        });
+        if let Some(((term, compacted), header)) = unless_unreadable(read)? {
+            position.settings_sum = header.settings_sum;
+            (tip.term, tip.compacted, tip.digest) = (term, compacted, header.digest);
+            tip.position = Some(position);
+        }
+        Ok(tip)
+    }
+
+    #[cfg(test)]
+    pub fn position(&self, lowest: Timeline) -> Result<Option<Position>, Error> {
+        Ok(self.tip(lowest)?.position)
+    }
+
+    /// Decides [`Descent::NeedsJoin`]: reads the whole chain, and compacts it as the group has done.
+    pub fn descent_by_join(&self, tip: &mut Tip, cut: &Cut) -> Result<Descent, Error> {
+        let plan = Plan::of_run(&tip.objects);
+        let mut join = Join::new(plan.moment.revision, None);
+        let joined = self.join(
+            &plan,
+            &mut join,
+            &mut Verdict::default(),
+            &AtomicU64::new(0),
+        );
+        if unless_unreadable(joined)?.is_none() {
+            return Ok(Descent::Unknown);
+        }
+        if let Some(position) = &mut tip.position {
+            position.needs_digest = true;
+        }
+        Descent::by_digest(join.leads_to(cut))
+    }
+}
+
+fn unless_unreadable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
+    match read {
+        Err(error) if error.is_unreadable() => {
+            tracing::warn!(%error, "the backup goes on with a new base");
+            Ok(None)
+        }
+        read => read.map(Some),
+    }
+}

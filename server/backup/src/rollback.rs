@@ -1,0 +1,108 @@
+//! The records of a directory that has gone back in time, and the groups that it has dropped.
+//!
+//! Such a directory begins a new timeline of records. The last copy of each former timeline still describes the dropped groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft_proto::cluster::group_record::State;
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::cluster::{GroupRecord, Records};
+use multiraft_server_cluster::{is_directory, position};
+
+use crate::Error;
+use crate::archive::Archive;
+use crate::name::{Listed, RecordsName};
+
+/// Whether a directory with the records `own` can once have had the `stored` ones.
+///
+/// No record is ever removed, no purge is undone, and each change gives a record the directory's next revision.
+/// Whole records are not compared, because a node of an earlier release drops the fields that it does not know.
+pub fn descends(own: &Records, stored: &Records) -> bool {
+    let [now, then] = [own, stored].map(|it| position(&it.cluster.unwrap_or_default()));
+    let mut former: BTreeMap<_, _> = stored.groups.iter().map(|it| (it.group_id, it)).collect();
+    let follows = |new: &GroupRecord| {
+        let has_changed = now.0 > then.0 || new.revision > then.1;
+        match former.remove(&new.group_id) {
+            None => has_changed,
+            Some(old) if has_changed => {
+                old.state() != State::Purged || new.state() == State::Purged
+            }
+            Some(old) => {
+                (old.revision, old.state, old.policy) == (new.revision, new.state, new.policy)
+                    && (&old.name, &old.labels) == (&new.name, &new.labels)
+            }
+        }
+    };
+    now >= then && own.groups.iter().all(follows) && former.is_empty()
+}
+
+/// Whether the `stored` records are from a recovery of the directory that has declared this node lost.
+pub fn is_left_out(node: u32, own: &Records, stored: &Records) -> bool {
+    let [now, then] = [own, stored].map(|it| it.cluster.unwrap_or_default().generation);
+    let mut nodes = stored.nodes.iter();
+    now < then && nodes.any(|it| it.node_id == node && it.wish() == Wish::Retired)
+}
+
+pub(crate) fn timelines(
+    copies: &[Listed<RecordsName>],
+) -> impl DoubleEndedIterator<Item = &[Listed<RecordsName>]> {
+    copies.chunk_by(|a, b| a.name.timeline() == b.name.timeline())
+}
+
+/// A group that the newest records lack.
+pub(crate) struct Dropped {
+    pub group: GroupRecord,
+    /// The last copy that has it.
+    pub copy: RecordsName,
+}
+
+impl Archive {
+    /// The last readable copy of each timeline before the newest one, the latest first.
+    fn former_records(
+        &self,
+        copies: &[Listed<RecordsName>],
+    ) -> Result<Vec<(RecordsName, Records)>, Error> {
+        let mut found = Vec::new();
+        for timeline in timelines(copies).rev().skip(1) {
+            match self.last_records(timeline) {
+                Ok((at, records)) => found.push((timeline[at].name, records)),
+                Err(error) if error.is_unreadable() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
+    /// The groups that only former timelines have. The `copies` end with the `newest` records.
+    pub(crate) fn dropped_groups(
+        &self,
+        copies: &[Listed<RecordsName>],
+        newest: &Records,
+    ) -> Result<Vec<Dropped>, Error> {
+        let mut known: BTreeSet<u32> = newest.groups.iter().map(|it| it.group_id).collect();
+        let mut dropped = Vec::new();
+        for (copy, records) in self.former_records(copies)? {
+            let groups = records.groups.into_iter();
+            let groups =
+                groups.filter(|it| !is_directory(it.group_id) && known.insert(it.group_id));
+            dropped.extend(groups.map(|group| Dropped { group, copy }));
+        }
+        Ok(dropped)
+    }
+
+    /// The group id after all that have a folder or a record, in any timeline. A base can arrive before its group's record.
+    pub fn unused_id(
+        &self,
+        copies: &[Listed<RecordsName>],
+        newest: Option<&Records>,
+    ) -> Result<u32, Error> {
+        let former = self.former_records(copies)?;
+        let records = former.iter().map(|(_, records)| records).chain(newest);
+        let recorded = records.map(|it| it.cluster.unwrap_or_default().next_group_id);
+        let stored = self.groups()?.into_iter().map(|id| id.saturating_add(1));
+        Ok(recorded
+            .chain(stored)
+            .filter(|id| !is_directory(*id))
+            .fold(0, u32::max))
+    }
+}

@@ -1,0 +1,106 @@
+//! A feed's timeline and position, by a listing of the bucket.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use multiraft_kv::backup::slice::{Cut, Streams};
+use multiraft_server_backup::Error;
+use multiraft_server_backup::archive::Archive;
+use multiraft_server_backup::descent::{Descent, Tip};
+use multiraft_server_backup::name::Timeline;
+use multiraft_server_backup::ship::Position;
+
+use super::{Feed, Outcome, Progress};
+use crate::backup::{QUORUM_PATIENCE, Shipper};
+
+impl Feed {
+    /// Sets the timeline and the progress. Returns the round's outcome instead if a later round has to decide.
+    pub(super) fn list(
+        &self,
+        shipper: &Shipper,
+        archive: &Archive,
+        progress: &mut Progress,
+        streams: Streams,
+    ) -> Result<Option<Outcome>, Error> {
+        let mut tip = archive.tip(Timeline::of_term(self.group.0, self.term.0))?;
+        let end =
+            |position: Option<Position>| position?.last.map(|it| (it.timeline, it.end(), it.time));
+        let descent = if tip.position.is_some() && end(tip.position) == end(progress.position) {
+            Some(Descent::Proven)
+        } else {
+            self.descent(shipper, archive, &mut tip, streams)?
+        };
+        let (timeline, position, unproven) = match descent {
+            None => return Ok(Some(Outcome::Early)),
+            Some(Descent::NeedsJoin) => {
+                self.has_gap.store(true, SeqCst);
+                self.base_is_due.notify_one();
+                return Ok(Some(Outcome::AwaitsBase));
+            }
+            Some(Descent::Proven) => (tip.timeline, tip.position, None),
+            Some(Descent::Unknown) => (tip.timeline, None, tip.revision()),
+            Some(Descent::Behind | Descent::Diverged) => (self.branch(shipper, &tip)?, None, None),
+        };
+        *self.timeline.lock() = timeline;
+        *progress = Progress {
+            position,
+            unproven,
+            version: None,
+        };
+        Ok(None)
+    }
+
+    /// `None`: this replica may be stale.
+    ///
+    /// A group is behind the bucket only if it still is after a read index that follows the listing. Otherwise: 1. a leader is
+    /// deposed; 2. its successor uploads; 3. the old leader begins a newer timeline with older data.
+    fn descent(
+        &self,
+        shipper: &Shipper,
+        archive: &Archive,
+        tip: &mut Tip,
+        streams: Streams,
+    ) -> Result<Option<Descent>, Error> {
+        let host = &shipper.node.host;
+        let judge = || -> Result<(Descent, Cut), Error> {
+            let cut = host.machine().cut_with_digest(self.group, tip.revision());
+            let cut = cut.map_err(|error| Error::Replica(error.into()))?;
+            Ok((tip.descent(&cut)?, cut))
+        };
+        let (mut descent, mut cut) = judge()?;
+        if descent == Descent::Behind {
+            let confirmed = archive
+                .bucket
+                .wait(host.read_index_within(self.group, QUORUM_PATIENCE))?;
+            (descent, cut) = judge()?;
+            if !confirmed.is_ok_and(|index| index.0 <= cut.end().1) {
+                return Ok(None);
+            }
+        }
+        if !self.may_ship(&cut) {
+            return Ok(None);
+        }
+        // A join transfers as much as a base, and so needs the permits of one.
+        if descent == Descent::NeedsJoin && streams == Streams::Both {
+            descent = archive.descent_by_join(tip, &cut)?;
+        }
+        Ok(Some(descent))
+    }
+
+    /// The timeline of a group that has another history than the bucket.
+    ///
+    /// A group from before a recovery needs the directory's word. Otherwise: 1. the members that were declared lost start again;
+    /// 2. they elect a leader among themselves; 3. their old data becomes the tenant's newest point.
+    fn branch(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
+        if tip.follows_recovery_after(self.term.0) && !shipper.is_vouched_for(self.group) {
+            return Err(Error::Ahead {
+                group: self.group.0,
+                index: tip.index(),
+            });
+        }
+        let timeline = tip.next_timeline();
+        if timeline != self.timeline() {
+            tracing::warn!(group = %self.group, timeline = timeline.number, "the bucket has another history of the group, so a new timeline begins");
+        }
+        Ok(timeline)
+    }
+}

@@ -1,0 +1,76 @@
+//! The group ids that the bucket has, which the directory must not give out again.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use multiraft_proto::cluster::Records;
+use multiraft_server_backup::Error;
+use multiraft_server_backup::archive::Archive;
+use multiraft_server_backup::name::{Listed, RecordsName};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use super::Shipper;
+use crate::cluster::used_ids::UsedIds;
+use crate::groups::NodeParts;
+
+/// How long the first new group waits for the bucket.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The ids that are skipped without the bucket's word. The number is random, because a dropped history may have skipped too.
+const BLIND_SKIP: Range<u32> = 100_000..1_100_000;
+
+pub(super) struct Ids {
+    /// The node has started with records, so an empty bucket may be a folder that is not mounted yet.
+    expects_records: bool,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// `None`: the node has neither listed the bucket nor skipped any ids since its start.
+    unused: Option<u32>,
+    /// A listing has found no records, and no ids have been skipped since.
+    is_doubted: bool,
+}
+
+impl Ids {
+    pub fn new(node: &NodeParts) -> Self {
+        Self {
+            expects_records: node.gate.backend().records().is_enrolled(),
+            known: Mutex::default(),
+        }
+    }
+
+    /// Takes a whole listing of the records.
+    pub fn learn(
+        &self,
+        archive: &Archive,
+        copies: &[Listed<RecordsName>],
+        newest: Option<&Records>,
+    ) -> Result<(), Error> {
+        let unused = archive.unused_id(copies, newest)?;
+        let mut known = self.known.lock();
+        known.is_doubted |= known.unused.is_none() && newest.is_none() && self.expects_records;
+        known.unused = known.unused.max(Some(unused));
+        Ok(())
+    }
+}
+
+impl UsedIds for Shipper {
+    fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
+        Box::pin(async move {
+            if self.ids.known.lock().unused.is_none() {
+                // A failure is counted and logged.
+                drop(timeout(PATIENCE, self.open()).await);
+            }
+            let mut known = self.ids.known.lock();
+            let mut unused = next.max(known.unused.unwrap_or(0));
+            if std::mem::take(&mut known.is_doubted) || known.unused.is_none() {
+                unused = unused.saturating_add(rand::random_range(BLIND_SKIP));
+            }
+            *known.unused.insert(unused)
+        })
+    }
+}
