@@ -37,6 +37,7 @@ CASES = {
     "GroupNearQuota": [("multiraft_groups_near_quota", 0, 1)],
     "ApiCertificateExpires": [("multiraft_api_certificate_expiry_seconds", 22 * DAY, 20 * DAY)],
     "PeerCertificateExpires": [("multiraft_peer_certificate_expiry_seconds", 22 * DAY, 20 * DAY)],
+    "ClocksDiffer": [("multiraft_clock_difference_seconds", "0 7200 0", 2)],
     "ApplyBacklog": [("multiraft_unapplied_entries", 9000, 11000)],
     "SlowDisk": [(SYNCS % 0.1, "0+995", "0+980"), (SYNCS % 1, "0+1000", "0+1000"), (SYNCS % "+Inf", "0+1000", "0+1000")],
     "FewFilesLeft": [("process_open_fds", 79, 81), ("process_max_fds", 100, 100)],

@@ -49,6 +49,10 @@ pub enum Error {
     OldRecords { time: Time },
     #[error("the bucket is complete only until {complete}, which is older than --max-age")]
     Stale { complete: Time },
+    #[error(
+        "this machine's clock shows {now}, but the bucket has an upload from {stored}, so ages cannot be trusted"
+    )]
+    ClockBehind { now: Time, stored: Time },
     #[error("the group has no such timeline: see `multiraft backup list`")]
     NoTimeline,
     #[error("an old base of group {group} is missing, so {lost} cannot be restored")]

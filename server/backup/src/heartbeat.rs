@@ -17,6 +17,7 @@ use prost::Message;
 
 use crate::Error;
 use crate::archive::Archive;
+use crate::dates::{TOLERANCE, capped};
 use crate::name::{HEARTBEATS, HeartbeatName, Listed};
 use crate::retention::Keep;
 use crate::time::Time;
@@ -61,6 +62,13 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// Forgets a confirmed time from the future, which no later claim would replace.
+    pub fn retract_after(&mut self, now: Time) {
+        if self.complete_millis > now.0 {
+            self.complete_millis = 0;
+        }
+    }
+
     pub fn end(&self) -> (u64, i64, u64) {
         (self.timeline, self.revision, self.index)
     }
@@ -71,6 +79,8 @@ impl Claim {
 pub struct Heartbeats {
     /// The newest one, without its claims.
     newest: Option<Heartbeat>,
+    /// The last upload of any of them, by the bucket's clock.
+    pub(crate) stored: Time,
     /// The furthest claim for each group.
     pub claims: BTreeMap<u32, Claim>,
 }
@@ -84,6 +94,22 @@ impl Heartbeats {
     /// The cluster's last sign of life.
     pub fn last(&self) -> Option<Time> {
         self.newest.as_ref().map(|newest| Time(newest.millis))
+    }
+
+    /// Fails if the bucket has a heartbeat from this machine's future.
+    pub fn check_clock(&self, now: Time) -> Result<(), Error> {
+        if now < self.stored.minus(TOLERANCE) {
+            return Err(Error::ClockBehind {
+                now,
+                stored: self.stored,
+            });
+        }
+        Ok(())
+    }
+
+    /// Whether the cluster only looks stopped, because its clock is behind the bucket's.
+    pub(crate) fn runs_behind(&self, now: Time) -> bool {
+        self.last() < Some(self.stored.minus(TOLERANCE)) && !self.is_overdue(self.stored, now)
     }
 
     pub(crate) fn keep(&self) -> Option<Keep> {
@@ -102,9 +128,9 @@ impl Heartbeats {
 
     /// The time up to which a listing has all changes of a group. `None`: the listing has lost its end.
     pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
-        let last = objects.last().map(|object| object.name);
-        let last = last.filter(|last| last.timeline.group == group);
-        let time = last.map_or(Time::default(), |last| last.time);
+        let last = objects.last().filter(|it| it.name.timeline.group == group);
+        let time = last.map_or(Time::default(), Listed::capped);
+        let last = last.map(|object| object.name);
         let Some(claim) = self.claims.get(&group) else {
             return Some(time);
         };
@@ -123,7 +149,17 @@ impl Archive {
                 Err(error) if error.is_unreadable() => continue,
                 read => read?,
             };
-            heartbeat.claims.drain(..).for_each(|claim| all.note(claim));
+            // Else a clock that was ahead would confirm the backup for days after its cluster has stopped.
+            let written = Time(heartbeat.millis);
+            heartbeat.millis = capped(written, object.stored).0;
+            for mut claim in heartbeat.claims.drain(..) {
+                claim.retract_after(written);
+                claim.complete_millis = claim
+                    .complete_millis
+                    .saturating_sub(written.0 - heartbeat.millis);
+                all.note(claim);
+            }
+            all.stored = all.stored.max(object.stored);
             if all.last() < Some(Time(heartbeat.millis)) {
                 all.newest = Some(heartbeat);
             }

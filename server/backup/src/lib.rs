@@ -9,6 +9,7 @@
 //! | `tenants` | The directory's records in the bucket |
 //! | `heartbeat` | The nodes' signs of life, and the ends that the chains must have |
 //! | `plan`, `marks` | The objects that a point needs, and the times of revisions; without I/O |
+//! | `dates`, `hold` | Times that a wrong clock has written, and the pause of deletions after its step; without I/O |
 //! | `archive` | The objects of one cluster |
 //! | `name`, `object`, `keys` | The format |
 //! | `bucket` | S3, or a directory |
@@ -28,9 +29,11 @@
 
 pub mod archive;
 pub mod bucket;
+mod dates;
 pub mod descent;
 mod error;
 pub mod heartbeat;
+pub mod hold;
 pub mod keys;
 pub mod marks;
 pub mod name;

@@ -26,6 +26,8 @@ impl Marks {
 
     /// Takes the revision that the group had just before `now`. `None`: it has not changed since the node's start.
     pub fn sample(&mut self, now: Time, revision: Option<i64>) {
+        // A clock that goes back must not hide the lag until it has caught up.
+        self.behind_since = self.behind_since.map(|since| since.min(now));
         let known = self.last.map(|last| last.revision);
         let Some(revision) = revision.max(known) else {
             return;

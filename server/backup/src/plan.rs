@@ -8,6 +8,7 @@ use std::time::Duration;
 use multiraft_kv::backup::join::Ending;
 
 use crate::Error;
+use crate::dates;
 use crate::name::{Listed, Piece, Timeline};
 use crate::object::Header;
 use crate::time::Time;
@@ -192,7 +193,9 @@ pub fn plan(
         return Err(Error::Replaced { group, last });
     }
     let (mut below, mut above) = (None::<Moment>, None);
+    let mut ends = dates::ends(history);
     for line in lines(history).rev() {
+        let ends = ends.split_off(ends.len() - line.len());
         let (last, ranges) = (line[line.len() - 1].name, ranges(line));
         let Some(&Range { first, .. }) = ranges.first() else {
             // A running deletion leaves a former line without a base for a moment.
@@ -220,7 +223,7 @@ pub fn plan(
                     earlier + usize::from(end.revision == revision),
                 ))
             }
-            Point::At(time) => match resolve(line, time, header)? {
+            Point::At(time) => match resolve(line, &ends, time, header)? {
                 Resolved::Earlier => None,
                 Resolved::Found(moment, ended) if moment.revision >= first.revision => {
                     Some((moment, ended))
@@ -284,24 +287,37 @@ enum Resolved {
     Earlier,
     /// The revision, and the number of the line's objects that had ended.
     Found(Moment, usize),
-    /// The same, where an election or an outage has lost the times of the next revisions.
+    /// The same, where an election, an outage or a wrong clock has lost the times of the next revisions.
     Rough(Moment, usize),
     /// The group may have had this revision, which the line lacks.
     Unknown(i64),
 }
 
-fn resolve(line: &[Listed], time: Time, header: ReadHeader<'_>) -> Result<Resolved, Error> {
-    let ended = line
+fn resolve(
+    line: &[Listed],
+    ends: &[Time],
+    time: Time,
+    header: ReadHeader<'_>,
+) -> Result<Resolved, Error> {
+    let ended = ends
         .iter()
-        .rposition(|object| object.name.time <= time)
+        .rposition(|end| *end <= time)
         .map_or(0, |last| last + 1);
     let before = line[..ended]
         .last()
         .map(|object| Moment::end_of(object.name));
     let next = line.get(ended);
     let Header {
-        marks, is_thinned, ..
+        mut marks,
+        mut is_thinned,
+        ..
     } = next.map(header).transpose()?.unwrap_or_default();
+    if let Some(next) = next {
+        if ends[ended] != next.name.time {
+            marks.clear();
+        }
+        is_thinned |= dates::keep_ordered(&mut marks, line[..ended].last(), next.name.time);
+    }
     let reached = marks
         .iter()
         .filter(|mark| mark.millis <= time.0)

@@ -3,6 +3,7 @@
 use std::sync::atomic::AtomicU64;
 
 use crate::Error;
+use crate::dates::{self, Stamped};
 use crate::name::{Listed, Timeline};
 use crate::plan::{Moment, Plan, Point};
 use crate::restore::Snapshot;
@@ -52,7 +53,11 @@ impl Tenants {
         let highest = (history.iter().map(|object| object.name.revision))
             .chain(claims.map(|claim| claim.revision))
             .fold(0, i64::max);
-        let last_upload = history.last().map_or(Time::now(), |it| it.name.time);
+        let last_upload = history.last().map_or(Time::now(), Listed::capped);
+        let dispute = match wanted.point {
+            Point::At(time) => self.dispute(&history, time),
+            Point::Newest | Point::Revision(_) => None,
+        };
         let doubt = self.doubt(group, &history, wanted.point);
         if let Some(number) = wanted.timeline {
             history.retain(|object| object.name.timeline.number == number);
@@ -62,10 +67,10 @@ impl Tenants {
         }
         let (mut plan, snapshot, mut warnings) = self.search(wanted, history, progress)?;
         plan.moment = snapshot.moment;
-        warnings.extend(doubt);
+        warnings.extend(doubt.into_iter().chain(dispute));
         if plan.is_rough {
             warnings.push(
-                "an election or an outage has lost the times of the next revisions: --revision reaches them".to_owned(),
+                "a wrong clock, an election or an outage has lost the times of the next revisions: --revision reaches them".to_owned(),
             );
         }
         warnings.extend(snapshot.users_changed_by.map(|time| format!(
@@ -81,9 +86,16 @@ impl Tenants {
         Ok((choice, snapshot))
     }
 
+    /// Why a time may select the wrong ones of these objects.
+    pub(crate) fn dispute(&self, objects: &[Listed<impl Stamped>], time: Time) -> Option<String> {
+        let records = self.copies.iter().map(|it| it.stored);
+        let first_upload = objects.iter().map(|it| it.stored).chain(records).min()?;
+        dates::dispute(objects, time, first_upload)
+    }
+
     /// Why the end of a history may be older than the point.
     fn doubt(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
-        let (heartbeats, end) = (&self.heartbeats, history.last()?.name.time);
+        let (heartbeats, end) = (&self.heartbeats, history.last()?.capped());
         let complete = heartbeats.complete_until(group, history);
         let asked = match point {
             Point::Newest => heartbeats.last()?,

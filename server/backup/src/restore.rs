@@ -181,7 +181,8 @@ impl Archive {
             }
             // An interrupted deletion leaves slices without a base, but only before its anchor.
             let keep = heartbeats.keep();
-            let anchor = keep.and_then(|keep| keep.anchor(objects, last.timeline, Time::now()));
+            let anchor =
+                keep.and_then(|keep| keep.anchor(objects, last.timeline, self.bucket.now()));
             let kept = lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
             for (_, part) in kept.filter_map(|line| parts(line).next().filter(|part| part.0)) {
                 let lost = Moment::end_of(part[part.len() - 1].name);

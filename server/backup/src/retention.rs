@@ -19,6 +19,7 @@ use multiraft_proto::cluster::group_record::State;
 
 use crate::Error;
 use crate::archive::{Archive, RECORDS_COPIES};
+use crate::dates::Stamped;
 use crate::name::{HEARTBEATS, HeartbeatName, Listed, RecordsName, Timeline, group_folder};
 use crate::rollback::Dropped;
 use crate::time::Time;
@@ -40,14 +41,29 @@ impl Keep {
     /// Without the margin: 1. a restore plans the oldest kept point; 2. a later base becomes old enough; 3. the deletion takes
     /// the objects that the restore is reading.
     fn has_passed(self, written: Time, stored: Time, now: Time) -> bool {
-        written.max(stored) < now.minus(self.0 + self.0.min(HOUR))
+        written.max(stored) < now.minus(self.0 + self.margin())
+    }
+
+    pub(crate) fn margin(self) -> Duration {
+        self.0.min(HOUR)
+    }
+
+    /// The objects before the first one that is young by both clocks. An older time after that one is from a wrong clock.
+    fn old<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
+        let is_old = |it: &&Listed<N>| {
+            let earlier = it.name.stamp().min(it.stored);
+            self.has_passed(earlier, earlier, now)
+        };
+        &objects[..objects.iter().take_while(is_old).count()]
     }
 
     /// The place of the newest base that precedes all kept points. The leader of a former timeline deletes nothing in a later one.
     pub(crate) fn anchor(self, objects: &[Listed], own: Timeline, now: Time) -> Option<usize> {
-        objects.iter().rposition(|Listed { name, stored, .. }| {
-            name.is_base() && name.timeline <= own && self.has_passed(name.time, *stored, now)
-        })
+        self.old(objects, now)
+            .iter()
+            .rposition(|Listed { name, stored, .. }| {
+                name.is_base() && name.timeline <= own && self.has_passed(name.time, *stored, now)
+            })
     }
 }
 
@@ -83,7 +99,7 @@ impl Archive {
         let objects = self.list_records(None)?;
         let now = self.now(keep)?;
         let has_passed = |it: &Listed<RecordsName>| keep.has_passed(it.name.time, it.stored, now);
-        let Some(passed) = objects.iter().rposition(has_passed) else {
+        let Some(passed) = keep.old(&objects, now).iter().rposition(has_passed) else {
             return Ok(());
         };
         let ((anchor, records), stored) = (self.last_records(&objects[..=passed])?, self.groups()?);

@@ -164,7 +164,13 @@ impl Archive {
     /// Erases a group that has no object from before this shipment.
     pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
         let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
-        if objects.iter().all(|it| it.name.time >= shipment.time) {
+        // By the times alone, a clock that is behind would make all objects look later.
+        let end = (shipment.timeline, shipment.cut.end());
+        let is_new = |Listed { name, .. }: &Listed| {
+            name.time == shipment.time
+                || (name.time > shipment.time && (name.timeline, name.end()) > end)
+        };
+        if objects.iter().all(is_new) {
             self.erase(shipment.timeline.group)?;
         }
         Ok(())

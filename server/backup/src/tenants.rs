@@ -13,6 +13,7 @@ pub use multiraft_server_cluster::is_live;
 
 use crate::Error;
 use crate::archive::Archive;
+use crate::dates;
 use crate::heartbeat::Heartbeats;
 use crate::name::{Listed, RecordsName};
 use crate::rollback::{Dropped, timelines};
@@ -98,7 +99,8 @@ impl Tenants {
     pub fn complete_until(&self) -> Result<Time, Error> {
         let directory = self.archive.directory;
         let read = self.copies[..self.readable].last();
-        let RecordsName { position, time } = read.ok_or(Error::NoRecords { directory })?.name;
+        let read = read.ok_or(Error::NoRecords { directory })?;
+        let (position, time) = (read.name.position, read.capped());
         let claims = self.heartbeats.claims.values();
         let claims = claims.filter(|claim| is_directory(claim.group));
         let claim = claims.max_by_key(|claim| claim.end()).copied();
@@ -132,13 +134,13 @@ impl Tenants {
     /// Whether this cluster went on after another one had stopped. A drill has not outlived its source.
     pub fn has_outlived(&self, other: &Self) -> bool {
         let last = other.heartbeats.last().unwrap_or_default();
-        let has_stopped = other.heartbeats.is_overdue(last, Time::now());
+        let has_stopped = other.heartbeats.is_overdue(last, self.archive.bucket.now());
         let copy = if has_stopped {
             self.copies.last()
         } else {
             self.copies.first()
         };
-        copy.is_some_and(|copy| copy.name.time > last)
+        copy.is_some_and(|copy| copy.capped() > last)
     }
 
     /// Whether a rollback has dropped a group from the directory.
@@ -228,8 +230,8 @@ impl Tenants {
     /// An outage delays the records. A new tenant of the next copy therefore counts if it has a point at that time.
     pub fn live_at(&self, time: Option<Time>) -> Result<Option<Vec<GroupRecord>>, Error> {
         let copies = &self.copies[..self.readable];
-        let is_earlier = |copy: &Listed<RecordsName>| time.is_none_or(|it| copy.name.time <= it);
-        let Some(at) = copies.iter().rposition(is_earlier) else {
+        let is_earlier = |end: &Time| time.is_none_or(|it| *end <= it);
+        let Some(at) = dates::ends(copies).iter().rposition(is_earlier) else {
             return Ok(None);
         };
         let mut groups = self.groups_in(at)?;

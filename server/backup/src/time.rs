@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat};
 
@@ -15,9 +15,9 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 impl Time {
-    /// Rounded up, so that all that has happened is at or before it.
+    /// The agreed time on a node, and the machine's own in a command. Rounded up, so that all that has happened is at or before it.
     pub fn now() -> Self {
-        Self(millis(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()) + 1)
+        Self(millis(multiraft_kv::clock::agreed()) + 1)
     }
 
     pub fn elapsed(self) -> Duration {

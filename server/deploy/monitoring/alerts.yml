@@ -128,6 +128,13 @@ groups:
         annotations:
           summary: "The certificate for peers has less than 21 days left."
           runbook: docs/operations/recovery.md#a-certificate-has-expired
+      - alert: MultiraftClocksDiffer
+        expr: multiraft_clock_difference_seconds > 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node's clock differs from those of its peers by {{ $value | humanizeDuration }}."
+          runbook: docs/operations/monitoring.md#clocks-differ
       - alert: MultiraftApplyBacklog
         expr: multiraft_unapplied_entries > 10000
         for: 5m

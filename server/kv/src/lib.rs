@@ -34,6 +34,8 @@ pub mod backup;
 mod bolt;
 pub mod change;
 pub mod check;
+#[doc(hidden)]
+pub mod clock;
 pub mod command;
 pub mod compare;
 mod contain;

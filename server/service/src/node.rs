@@ -54,7 +54,7 @@ use crate::groups::{Backend, Gate, NodeInfo, NodeParts, condition};
 use crate::net::listener::Listener;
 use crate::net::{forward, group_ports};
 use crate::operations::Operations;
-use crate::tasks::{auto_compaction, corruption, log_size, saturation, scrub};
+use crate::tasks::{auto_compaction, clocks, corruption, log_size, saturation, scrub};
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
 use crate::{backup, peers};
@@ -270,7 +270,8 @@ impl Node {
         let console = Console::new(reporter.clone());
         let mut watching = watch(&parts, config, &health, collector);
         operations.agent.spawn(&mut watching);
-        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer));
+        let compared = clocks::spawn(&parts, &mut watching);
+        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), compared);
         watching.spawn(peers::serve(reporter));
         watching.spawn(console.clone().keep_history());
         watching.spawn(readiness.run(parts.clone()));

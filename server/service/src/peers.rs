@@ -19,6 +19,7 @@ use prost::Message;
 use tokio::task::JoinSet;
 
 use crate::console::{Reporter, usage};
+use crate::tasks::clocks;
 
 /// A request, by the part of the node that responds.
 #[derive(Debug, PartialEq)]
@@ -26,6 +27,7 @@ enum Request {
     Groups(PeerRequest),
     Join(Question),
     Usage,
+    Clock,
     /// `None`: the request is malformed, or unknown to this version.
     Report(Option<About>),
 }
@@ -38,11 +40,12 @@ fn decode(bytes: &[u8]) -> Request {
         Some(Subject::Adopt(address)) => Request::Join(Question::Adopt(address)),
         Some(Subject::Seat(seat)) => Request::Join(Question::Seat(seat)),
         Some(Subject::Usage(true)) => Request::Usage,
+        Some(Subject::Clock(true)) => Request::Clock,
         Some(Subject::Overview(asked)) => Request::Report(Some(About::Overview(asked))),
         Some(Subject::Group(asked)) => Request::Report(Some(About::Group(asked))),
         Some(Subject::Upkeep(asked)) => Request::Report(Some(About::Upkeep(asked))),
         Some(Subject::Identities(asked)) => Request::Report(Some(About::Identities(asked))),
-        Some(Subject::Usage(false)) | None => Request::Report(None),
+        Some(Subject::Usage(false) | Subject::Clock(false)) | None => Request::Report(None),
     }
 }
 
@@ -69,6 +72,7 @@ async fn respond(reporter: Arc<Reporter>, mut inquiry: Inquiry) {
             response.encode_to_vec()
         }
         Request::Usage => usage(operations).encode_to_vec(),
+        Request::Clock => clocks::own().encode_to_vec(),
         Request::Report(about) => tokio::select! {
             report = reporter.answer(inquiry.from, about) => report.encode_to_vec(),
             () = inquiry.answer.closed() => return,

@@ -72,6 +72,9 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
     let stored = source.work(|tenants| tenants.archive.groups()).await?;
     source.warn_of_unrecorded(&stored);
     source.warn_of_dropped(&stored, &wanted);
+    if let Some(dispute) = at.and_then(|at| source.tenants.dispute(&source.tenants.copies, at)) {
+        source.warn(&format!("the list of tenants: {dispute}"));
+    }
     let mut heirs = vec![Arc::clone(&source.tenants)];
     for other in source.work(Tenants::others).await? {
         warn_of_left_behind(&source, &other);

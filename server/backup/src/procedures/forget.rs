@@ -15,7 +15,12 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     let tenant = tenant_of(&lineage[0], own);
     let others = source.work(Tenants::others).await?;
     let is_purged = |it: &Tenants| it.is_purged(tenant) && it.has_outlived(&source.tenants);
-    let has_ended = source.tenants.heartbeats.last().is_some() && others.iter().any(is_purged);
+    let (heartbeats, now) = (
+        &source.tenants.heartbeats,
+        source.tenants.archive.bucket.now(),
+    );
+    let has_ended =
+        heartbeats.last().is_some() && !heartbeats.runs_behind(now) && others.iter().any(is_purged);
     if let Some(kept) = lineage
         .iter()
         .rfind(|it| !source.tenants.is_gone(it) && !has_ended)

@@ -20,7 +20,7 @@ use crate::plan::Point;
 use crate::point::Choice;
 use crate::restore::Snapshot;
 use crate::tenants::{is_live, tenant_of};
-use crate::time::millis;
+use crate::time::Time;
 
 const WHAT: &str = "restore";
 /// How long the command waits for the tenant's last writes to reach the bucket.
@@ -58,7 +58,8 @@ pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choi
     if source.directory() == directory_id(directory) {
         return REVISION_GAP;
     }
-    REVISION_GAP + millis(choice.last_upload.elapsed()) * REVISIONS_A_MILLISECOND
+    let now = Time::now().max(source.tenants.heartbeats.stored);
+    REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_A_MILLISECOND
 }
 
 /// `backup now` for these groups. Returns their highest revision.

@@ -18,6 +18,7 @@ use crate::plan::Point;
 use crate::point::{Choice, Wanted};
 use crate::restore::Snapshot;
 use crate::tenants::{Tenants, is_backed_up, is_live, tenant_of};
+use crate::time::Time;
 
 /// The groups that a command reads at a time.
 pub const TOGETHER: usize = 8;
@@ -110,6 +111,9 @@ impl Source {
         });
         let tenants = with_progress(note, || "waiting for the bucket".to_owned(), tenants).await?;
         if let Err(error) = tenants.complete_until() {
+            note(&format!("warning: {error}"));
+        }
+        if let Err(error) = tenants.heartbeats.check_clock(Time::now()) {
             note(&format!("warning: {error}"));
         }
         Ok(Self {

@@ -84,6 +84,10 @@ impl<'a> Verification<'a> {
             Err(error) => verdict.errors.push(error),
         }
         self.check_age(&mut verdict);
+        if request.max_age.is_some() {
+            let checked = source.tenants.heartbeats.check_clock(self.began);
+            verdict.errors.extend(checked.err());
+        }
         Ok(verdict)
     }
 

@@ -16,6 +16,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use super::{Auth, AuthRefusal, Caller};
+use crate::clock;
 
 /// How long a token holds. In etcd that is five minutes after its last use on the node that gave it: a client that does
 /// something all the time never needs another one. Here it needs one a day.
@@ -88,7 +89,7 @@ impl Auth {
         revision: u64,
         life: Duration,
     ) -> Result<String, AuthRefusal> {
-        self.token_until(user, revision, since_epoch(SystemTime::now()) + life)
+        self.token_until(user, revision, clock::agreed() + life)
     }
 
     pub(super) fn token_until(
@@ -135,7 +136,7 @@ impl Auth {
         let revision: u64 = parts.next()?.parse().ok()?;
         let end = Duration::from_secs(parts.next()?.parse().ok()?);
         let user = self.users.get(&name)?;
-        (revision >= user.since && since_epoch(time.unwrap_or_else(SystemTime::now)) < end)
+        (revision >= user.since && time.map_or_else(clock::agreed, since_epoch) < end)
             .then_some(name)
     }
 }

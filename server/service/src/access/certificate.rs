@@ -1,7 +1,7 @@
 //! Who a client is by its certificate, where the API asks for one.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tonic::{Extensions, Status};
 use x509_parser::error::X509Error;
@@ -119,7 +119,7 @@ impl ClientCertificate {
     /// How long it is valid from now on; its last second counts. One that cannot be read has its requests refused.
     pub fn valid_for(&self) -> Duration {
         let end = self.1.map_or(u64::MAX, |last| last.unsigned_abs() + 1);
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now = multiraft_kv::clock::agreed();
         Duration::from_secs(end).saturating_sub(now)
     }
 }

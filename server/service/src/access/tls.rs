@@ -10,6 +10,7 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::time_provider::TimeProvider;
 use tokio_rustls::rustls::{
     CertificateError as Invalid, Error as TlsError, ServerConfig, SupportedCipherSuite,
 };
@@ -72,7 +73,7 @@ impl Certificates {
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
         match (self.0.current().1, chain) {
             (Some(verifier), [own, others @ ..]) => verifier
-                .verify_client_cert(own, others, UnixTime::now())
+                .verify_client_cert(own, others, AgreedTime::now())
                 .map(drop),
             (Some(verifier), []) if verifier.client_auth_mandatory() => {
                 Err(TlsError::NoCertificatesPresented)
@@ -105,6 +106,22 @@ impl Certificates {
     /// Looks at the files again and again, until it is dropped.
     pub async fn renew_forever(self) {
         self.0.renew_forever().await;
+    }
+}
+
+/// The time for clients' certificates. A node whose own clock is behind would accept expired ones.
+#[derive(Debug)]
+struct AgreedTime;
+
+impl AgreedTime {
+    fn now() -> UnixTime {
+        UnixTime::since_unix_epoch(multiraft_kv::clock::agreed())
+    }
+}
+
+impl TimeProvider for AgreedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(Self::now())
     }
 }
 
@@ -190,6 +207,7 @@ fn server_config(
     // A resumed session would let a certificate in that has expired since.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
+    config.time_provider = Arc::new(AgreedTime);
     // The pages are also for those who know no newer HTTP.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((Arc::new(config), verifier))

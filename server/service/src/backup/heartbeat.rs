@@ -37,7 +37,11 @@ impl Shipper {
         let contact = self.node.gate.backend().records().contact();
         let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
         claim.complete_millis = claim.complete_millis.min(contact.0);
-        self.known.lock().note(claim);
+        let mut known = self.known.lock();
+        if let Some(earlier) = known.claims.get_mut(&claim.group) {
+            earlier.retract_after(Time::now());
+        }
+        known.note(claim);
     }
 
     pub(super) async fn keep_beating(self: Arc<Self>) {
@@ -60,14 +64,17 @@ impl Shipper {
             let catalog = self.node.gate.backend().catalog();
             is_directory(group) || catalog.group(group).is_some_and(is_backed_up)
         };
-        self.known.lock().claims.retain(|group, _| is_kept(*group));
+        self.known.lock().claims.retain(|group, claim| {
+            claim.retract_after(Time::now());
+            is_kept(*group)
+        });
         let claims: Vec<Claim> = self.known.lock().claims.values().copied().collect();
         let next = Sent {
             slot: !sent.slot,
             time: Time::now(),
             ends: claims.iter().map(|it| (it.group, it.end())).collect(),
         };
-        if sent.time > since && sent.ends == next.ends {
+        if sent.time > since && sent.time <= next.time && sent.ends == next.ends {
             return;
         }
         let heartbeat = Heartbeat {

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::Shipper;
 use crate::cluster::used_ids::UsedIds;
-use crate::groups::NodeParts;
+use crate::groups::{Backend, NodeParts};
 
 /// How long the first new group waits for the bucket.
 const PATIENCE: Duration = Duration::from_secs(3);

@@ -21,6 +21,7 @@ use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::Archive;
 use multiraft_server_backup::bucket::{Bucket, Closer, Retries};
 use multiraft_server_backup::heartbeat::{GRACE, Heartbeats};
+use multiraft_server_backup::hold::Hold;
 use multiraft_server_backup::ship::Shipment;
 use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
@@ -76,6 +77,7 @@ pub(crate) struct Shipper {
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
     records: RecordsFeed,
     ids: ids::Ids,
+    hold: Mutex<Hold>,
     /// The claims of its next heartbeat.
     known: Mutex<Heartbeats>,
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
@@ -104,9 +106,16 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Close
 pub(crate) struct Shipping(JoinSet<()>, oneshot::Sender<()>);
 
 impl Shipping {
-    pub fn start(shipper: Option<(Arc<Shipper>, Closer)>) -> Self {
+    /// The task waits until `clocks_compared` closes, because a machine's clock is most often wrong just after its boot.
+    pub fn start(
+        shipper: Option<(Arc<Shipper>, Closer)>,
+        clocks_compared: oneshot::Receiver<()>,
+    ) -> Self {
         let (stop, stopped) = oneshot::channel();
-        let run = shipper.map(|(shipper, closer)| shipper.run(closer, stopped));
+        let run = shipper.map(|(shipper, closer)| async {
+            drop(clocks_compared.await);
+            shipper.run(closer, stopped).await;
+        });
         Self(run.into_iter().collect(), stop)
     }
 
@@ -131,6 +140,7 @@ impl Shipper {
     pub fn new(node: NodeParts, settings: BackupSettings, bucket: Arc<Bucket>) -> Arc<Self> {
         Arc::new(Self {
             ids: ids::Ids::new(&node),
+            hold: Hold::new(settings.keep).into(),
             node,
             settings,
             bucket,
@@ -159,6 +169,7 @@ impl Shipper {
             while tasks.try_join_next().is_some() {}
             while farewells.try_join_next().is_some() {}
             self.follow_leadership(&mut tasks, &mut farewells);
+            self.remaining_hold();
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
             for (group, (feed, _)) in &*self.feeds.lock() {
                 feed.marks.lock().sample(now, revisions.get(group).copied());
@@ -195,6 +206,13 @@ impl Shipper {
         (self.settings.interval * factor).min(self.settings.keep.period())
     }
 
+    /// Looks for a step of the clock, and returns how long deletions still have to wait.
+    fn remaining_hold(&self) -> Option<Duration> {
+        self.hold
+            .lock()
+            .look(Time::now(), crate::groups::records::now())
+    }
+
     /// Calls `thin` once a period, `lead` before its end, and again after a failure that may pass.
     async fn thin_forever<F: Future<Output = Result<(), Error>>>(
         &self,
@@ -206,6 +224,9 @@ impl Shipper {
             match failures {
                 0 => sleep_until_turn(self.settings.keep.period(), lead).await,
                 _ => sleep(self.backoff(failures)).await,
+            }
+            while let Some(rest) = self.remaining_hold() {
+                sleep(rest).await;
             }
             let error = thin().await.err();
             let may_pass = error.as_ref().is_some_and(|it| !it.is_unreadable());

@@ -1,11 +1,12 @@
 //! What this node tells a console of itself.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::shard::GroupSummary;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_kv::clock;
 use multiraft_logdb::LogSpace;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::inquiry::About;
@@ -133,11 +134,7 @@ impl Reporter {
             .take(MOST_NAMES)
             .filter_map(|&(id, _)| Some((id, host.machine().name(GroupId(id))?)))
             .collect();
-        let now = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_secs()
-            .cast_signed();
+        let now = clock::agreed().as_secs().cast_signed();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let space = self.operations.log_status(&*self.space().await);
         let (missing, failing) = (
@@ -172,6 +169,7 @@ impl Reporter {
             missing_replicas: count(missing.len()),
             replaying_replicas: count(gate.backend().long_replays()),
             failing: failing.collect(),
+            clock_offset_seconds: clock::offset_seconds(),
             backup: self.operations.shipper.as_ref().map(|it| it.status()),
             ..Node::default()
         };

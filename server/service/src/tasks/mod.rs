@@ -1,6 +1,7 @@
 //! The background tasks that maintain this node's groups.
 
 pub mod auto_compaction;
+pub mod clocks;
 pub mod corruption;
 pub mod log_size;
 pub mod saturation;

@@ -253,6 +253,11 @@ impl Metrics {
             "Certificate, key and revocation files whose present contents are unusable",
             gauge(self.node.refused_files().len() as u64),
         );
+        registry.register(
+            "clock_difference_seconds",
+            "How far this machine's clock is from those of most of its peers; 0 if they agree within a second",
+            ConstGauge::new(multiraft_kv::clock::offset_seconds().abs()),
+        );
         let usage = self.node.host.machine().usage();
         for (name, help, value) in [
             (

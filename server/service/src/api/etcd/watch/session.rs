@@ -88,7 +88,7 @@ impl<B: Backend> Session<B> {
             gate,
             group,
             from,
-            opened: SystemTime::now(),
+            opened: SystemTime::UNIX_EPOCH + multiraft_kv::clock::agreed(),
             admitted: Admitted::ByRules,
             needs_leader,
             answers,

@@ -1,0 +1,123 @@
+//! The two times of an object: its writer's, and the bucket's. Each is a witness against the other. This module has no I/O.
+//!
+//! The bucket's time alone overrules nothing, because the copy of a bucket gives all objects the time of that copy.
+
+use std::time::Duration;
+
+use crate::name::{Listed, Piece, RecordsName};
+use crate::object::Mark;
+use crate::time::Time;
+
+/// The times of two leaders whose clocks agree may be out of order by so much.
+const DISORDER: Duration = Duration::from_secs(2);
+/// A clock agrees with the bucket's within this time, which covers a small upload and its retries.
+pub(crate) const TOLERANCE: Duration = Duration::from_secs(60);
+/// A large upload is taken to be at least so fast.
+const BYTES_A_SECOND: u64 = 1 << 20;
+const WRONG_CLOCK: &str =
+    "a clock may have been wrong, so check that the point is from the right time";
+
+/// A name with its writer's time.
+pub trait Stamped {
+    fn stamp(&self) -> Time;
+}
+
+impl Stamped for Piece {
+    fn stamp(&self) -> Time {
+        self.time
+    }
+}
+
+impl Stamped for RecordsName {
+    fn stamp(&self) -> Time {
+        self.time
+    }
+}
+
+/// A writer's time, or the bucket's if the writer was ahead of it.
+pub(crate) fn capped(stamp: Time, stored: Time) -> Time {
+    if stamp.minus(TOLERANCE) > stored {
+        stored
+    } else {
+        stamp
+    }
+}
+
+impl<N: Stamped> Listed<N> {
+    /// See [`capped`].
+    pub(crate) fn capped(&self) -> Time {
+        capped(self.name.stamp(), self.stored)
+    }
+
+    fn is_skewed(&self) -> bool {
+        let upload = TOLERANCE + Duration::from_secs(self.bytes / BYTES_A_SECOND);
+        self.name.stamp() != self.capped() || self.name.stamp() < self.stored.minus(upload)
+    }
+}
+
+/// A time by which each object of a history had ended. It is the bucket's if both the order and the bucket refute the writer's.
+///
+/// Otherwise: 1. a leader's clock is two hours behind; 2. its upload counts as the last one before each time of those hours;
+/// 3. a restore to such a time gets later data.
+pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
+    let mut latest = Time::default();
+    let end = |object: &Listed<N>| {
+        let stamp = object.name.stamp();
+        let is_backdated = stamp < latest.min(object.stored).minus(DISORDER);
+        latest = latest.max(object.capped());
+        if is_backdated { object.stored } else { stamp }
+    };
+    history.iter().map(end).collect()
+}
+
+/// Drops the marks that go back behind an earlier one, or behind the object before. Returns whether any mark is out of order.
+pub(crate) fn keep_ordered(marks: &mut Vec<Mark>, before: Option<&Listed>, end: Time) -> bool {
+    let (mut latest, mut is_disordered) = (Time::default(), false);
+    marks.retain(|mark| {
+        let earlier = before.filter(|it| it.name.revision < mark.revision);
+        latest = latest.max(earlier.map_or(latest, Listed::capped));
+        let time = Time(mark.millis);
+        let is_ordered = latest.minus(DISORDER) <= time && time.minus(DISORDER) <= end;
+        if is_ordered {
+            latest = latest.max(time);
+        }
+        is_disordered |= !is_ordered;
+        is_ordered
+    });
+    is_disordered
+}
+
+/// A warning if the witnesses disagree on the objects at a time. The bucket's clock knows nothing before its `first_upload`.
+pub(crate) fn dispute<N: Stamped>(
+    history: &[Listed<N>],
+    time: Time,
+    first_upload: Time,
+) -> Option<String> {
+    let ends = ends(history);
+    let next = ends
+        .iter()
+        .rposition(|end| *end <= time)
+        .map_or(0, |last| last + 1);
+    // A bucket on its writer's own disk has the same wrong clock, so only the order shows it.
+    if let Some((last, earlier)) = history[..next].split_last()
+        && let Some(latest) = earlier.iter().map(Listed::capped).max()
+        && latest > time
+        && latest.minus(TOLERANCE) > last.name.stamp()
+    {
+        let stamp = last.name.stamp();
+        return Some(format!(
+            "{WRONG_CLOCK}: an upload of {stamp} follows one of {latest}"
+        ));
+    }
+    let is_disputed = |(at, object): &(usize, &Listed<N>)| {
+        let has_ended = object.name.stamp() <= time;
+        let matters = *at == next || has_ended != (object.stored <= time);
+        (has_ended && ends[*at] > time) || (matters && object.is_skewed() && first_upload <= time)
+    };
+    let (_, object) = history.iter().enumerate().find(is_disputed)?;
+    Some(format!(
+        "{WRONG_CLOCK}: an upload is from {} by its node, and from {} by the bucket",
+        object.name.stamp(),
+        object.stored
+    ))
+}

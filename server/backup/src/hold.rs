@@ -1,0 +1,50 @@
+//! The times in which a node deletes nothing, because its clock has not proved steady.
+//!
+//! Otherwise: 1. a single node has its bucket on a local disk, so both have one clock; 2. that clock jumps ahead by a week;
+//! 3. all points but the newest ones look expired.
+
+use std::time::Duration;
+
+use crate::retention::Keep;
+use crate::time::Time;
+
+/// A smaller step may be a pause between the readings of the two clocks.
+const LEAST_STEP: Duration = Duration::from_secs(60);
+/// A machine has synchronised its clock so long after its boot.
+const AFTER_START: Duration = Duration::from_secs(3600);
+
+pub struct Hold {
+    keep: Keep,
+    /// The wall time at the monotonic clock's zero, by the last look.
+    origin: Option<Time>,
+    /// By the monotonic clock.
+    end: Duration,
+}
+
+impl Hold {
+    pub fn new(keep: Keep) -> Self {
+        Self {
+            keep,
+            origin: None,
+            end: Duration::ZERO,
+        }
+    }
+
+    /// Takes a reading of both clocks, and returns the rest of the hold.
+    ///
+    /// The hold after a step forwards lasts until the objects from before that step have really expired.
+    pub fn look(&mut self, wall: Time, monotonic: Duration) -> Option<Duration> {
+        let origin = wall.minus(monotonic);
+        match self.origin.replace(origin) {
+            None => self.end = monotonic + self.keep.period().min(AFTER_START),
+            Some(last) if last < origin.minus(self.keep.margin().max(LEAST_STEP)) => {
+                tracing::warn!(
+                    "the clock has jumped ahead, so this node deletes no backup for the time of --backup-keep"
+                );
+                self.end = monotonic.saturating_add(self.keep.0);
+            }
+            Some(_) => {}
+        }
+        self.end.checked_sub(monotonic).filter(|it| !it.is_zero())
+    }
+}

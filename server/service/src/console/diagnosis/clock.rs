@@ -1,0 +1,31 @@
+//! A node whose clock differs from those of its peers.
+
+use std::time::Duration;
+
+use multiraft_proto::console::{Health, Node, Problem};
+
+use super::{about, problem, remedy};
+
+pub(super) fn of_node(node: &Node) -> Option<Problem> {
+    let (id, offset) = (node.node_id, node.clock_offset_seconds);
+    let amount = match Duration::try_from_secs_f64(offset.abs().round())
+        .ok()?
+        .as_secs()
+    {
+        0 => return None,
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    };
+    let side = if offset < 0.0 { "behind" } else { "ahead of" };
+    let found = problem(
+        Health::Degraded,
+        format!("Node {id} has a clock that is {amount} {side} its peers"),
+        "It may refuse its peers' certificates. Its backups and tokens have wrong times unless two peers outvote it.",
+        vec![remedy(
+            "Check the time synchronisation of its machine. The node needs no restart.",
+            "timedatectl status",
+        )],
+    );
+    Some(about(id, found))
+}

@@ -1,0 +1,116 @@
+//! Reads the clocks of some peers, for the [agreed time](multiraft_kv::clock).
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use multiraft_engine::traits::PeerAddress;
+use multiraft_engine::types::NodeId;
+use multiraft_kv::clock::{self, Reading};
+use multiraft_proto::cluster::node_record::Wish;
+use multiraft_proto::peer::peer_request::Subject;
+use multiraft_proto::peer::{Clock, PeerRequest};
+use multiraft_server_cluster::address;
+use prost::Message;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use crate::groups::NodeParts;
+
+/// The peers that are asked. With the own clock, they outvote two wrong ones.
+const PEERS: usize = 4;
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The pause between two requests to a peer whose clock differs, or that is connected and has not responded.
+const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// The same for any other peer.
+const PERIOD: Duration = Duration::from_secs(30);
+/// A silent peer keeps its vote so long. Two clocks drift apart by much less than the tolerance in this time.
+const READING_LIFE: Duration = Duration::from_secs(600);
+
+/// What is known of one peer.
+#[derive(Default)]
+struct Peer {
+    asked: Option<Instant>,
+    has_responded: bool,
+    /// An earlier release gives none.
+    reading: Option<Reading>,
+}
+
+/// The response to a peer. It is never the agreed time, which would give one clock several votes.
+pub fn own() -> Clock {
+    Clock {
+        micros: clock::local().as_micros().try_into().ok(),
+    }
+}
+
+/// Adds the task. The returned channel closes once the peers have been asked.
+pub fn spawn(node: &NodeParts, tasks: &mut JoinSet<()>) -> oneshot::Receiver<()> {
+    let (first_round, compared) = oneshot::channel();
+    tasks.spawn(compare(node.clone(), first_round));
+    compared
+}
+
+async fn compare(node: NodeParts, first_round: oneshot::Sender<()>) {
+    let mut peers = BTreeMap::new();
+    round(&node, &mut peers).await;
+    drop(first_round);
+    loop {
+        tokio::time::sleep(LOOK_PERIOD).await;
+        round(&node, &mut peers).await;
+    }
+}
+
+async fn round(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
+    let connected = &node.events.connected();
+    let asking = choose(node, connected).into_iter().map(|(id, address)| {
+        let mut peer = peers.remove(&id).unwrap_or_default();
+        peer.reading.take_if(|it| it.asked.elapsed() > READING_LIFE);
+        let is_due = peer.asked.is_none_or(|at| at.elapsed() > PERIOD)
+            || peer.reading.is_some_and(|it| !it.agrees())
+            || (!peer.has_responded && connected.contains(&id));
+        async move {
+            if is_due {
+                peer.ask(node, id, &address).await;
+            }
+            (id, peer)
+        }
+    });
+    *peers = join_all(asking).await.into_iter().collect();
+    clock::set_peers(peers.values().filter_map(|peer| peer.reading).collect());
+}
+
+/// Connected peers come first. Each node begins after its own id, so that a large cluster shares the requests.
+fn choose(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> {
+    let (mut all, own) = (node.transport.peers(), node.about.node);
+    let catalog = node.gate.backend().catalog();
+    let enrolled = catalog.nodes().filter(|it| it.wish() != Wish::Retired);
+    all.extend(enrolled.filter_map(|it| NodeId::new(it.node_id).zip(address(&it.raft_address))));
+    all.remove(&own);
+    let mut chosen = Vec::from_iter(all);
+    chosen.sort_by_key(|(id, _)| (!connected.contains(id), *id < own));
+    chosen.truncate(PEERS);
+    chosen
+}
+
+impl Peer {
+    async fn ask(&mut self, node: &NodeParts, id: NodeId, address: &PeerAddress) {
+        let request = PeerRequest {
+            subject: Some(Subject::Clock(true)),
+            ..PeerRequest::default()
+        };
+        let (request, asked) = (request.encode_to_vec(), Instant::now());
+        let response = node
+            .transport
+            .inquire(id, address, &request, PATIENCE)
+            .await;
+        (self.asked, self.has_responded) = (Some(asked), response.is_ok());
+        if let Ok(response) = response {
+            let micros = Clock::decode(&response[..]).unwrap_or_default().micros;
+            self.reading = micros.map(|micros| Reading {
+                shown: Duration::from_micros(micros),
+                asked,
+                answered: Instant::now(),
+            });
+        }
+    }
+}
