@@ -2,10 +2,12 @@
 
 mod authorities;
 mod backup;
+mod clocks;
 mod credentials;
 mod disasters;
 mod first_use;
 mod recovery;
+mod rollbacks;
 mod seats;
 
 use std::path::Path;

@@ -1,7 +1,9 @@
 //! A real key-value machine and a directory. The tests take the place of the leader and of its clock.
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
+mod clocks;
 mod format;
+mod histories;
 mod losses;
 mod model;
 pub(crate) mod records;

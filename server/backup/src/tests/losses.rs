@@ -30,7 +30,7 @@ fn shipped() -> Bench {
 }
 
 impl Bench {
-    fn beat(&self, keep: Duration) {
+    pub(super) fn beat(&self, keep: Duration) {
         let position = self.archive.position(self.timeline()).unwrap().unwrap();
         let heartbeat = Heartbeat {
             millis: self.now.0,
@@ -46,7 +46,7 @@ impl Bench {
     }
 
     /// The revision and the warnings.
-    fn read(&self, point: Point, takes_older: bool) -> Result<(i64, String), Error> {
+    pub(super) fn read(&self, point: Point, takes_older: bool) -> Result<(i64, String), Error> {
         let wanted = Wanted {
             groups: vec![GROUP.0],
             point,
