@@ -9,7 +9,7 @@ use crate::object::Mark;
 use crate::time::Time;
 
 /// The times of two leaders whose clocks agree may be out of order by so much.
-const DISORDER: Duration = Duration::from_secs(2);
+pub(crate) const DISORDER: Duration = Duration::from_secs(2);
 /// A clock agrees with the bucket's within this time, which covers a small upload and its retries.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(60);
 /// A large upload is taken to be at least so fast.

@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::Error;
 use crate::archive::Archive;
-use crate::dates::{TOLERANCE, capped};
+use crate::dates::{DISORDER, TOLERANCE, capped};
 use crate::name::{HEARTBEATS, HeartbeatName, Listed};
 use crate::retention::Keep;
 use crate::time::Time;
@@ -64,7 +64,7 @@ pub struct Claim {
 impl Claim {
     /// Forgets a confirmed time from the future, which no later claim would replace.
     pub fn retract_after(&mut self, now: Time) {
-        if self.complete_millis > now.0 {
+        if Time(self.complete_millis).minus(DISORDER) > now {
             self.complete_millis = 0;
         }
     }
