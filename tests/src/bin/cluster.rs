@@ -17,8 +17,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Called with one of these first, the program is `multiraft` itself, so that the nodes are always of the same build.
-const MULTIRAFT: [&str; 7] = [
-    "serve", "node", "certs", "group", "top", "backup", "cluster",
+const MULTIRAFT: [&str; 8] = [
+    "serve", "node", "certs", "group", "top", "backup", "cluster", "kv",
 ];
 /// Registers of which a judge may be unable to decide, of a hundred.
 const UNDECIDED_PERCENT: u64 = 1;

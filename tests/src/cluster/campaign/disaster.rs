@@ -1,6 +1,7 @@
 //! The campaign's disasters: a cluster is lost at a random moment, and its tenants are restored onto other nodes.
 //!
 //! ```text
+//! a `rollback` of all volumes ─▶ a wrong `clock` ─▶
 //! `tenant`s write ─▶ all nodes are killed ─▶ the `bucket` loses an object ─▶ verify ─▶ a site with a sick node ─▶ `recovery`
 //!     ─▶ `identity` ─▶ a tenant is purged, and stays so ─▶ the node is cured ─▶ a second loss, onto one node
 //! ```
@@ -11,13 +12,18 @@
 //!   warns.
 //! - `verify`, the dry run and the restore give the same revisions. `--max-age` fails after the outage.
 //! - No certificate or old id opens another tenant, and no purged tenant returns. Revisions rise with each restore.
+//! - Both histories of a rollback can be restored, and no id of the dropped one is given out again.
+//! - One wrong clock changes no point, and `top` reports it.
 //! - The missing voters follow the cure, and no restore changes the bucket.
 
 mod bases;
 mod bucket;
+mod clock;
 mod identity;
 mod judge;
+mod probe;
 mod recovery;
+mod rollback;
 mod tenant;
 
 use std::sync::Arc;
@@ -84,12 +90,23 @@ enum SiteFault {
     PausedPlanner,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum LifeFault {
+    /// All volumes are set back to earlier copies.
+    Rollback,
+    /// One node's clock is hours or days ahead or behind, for a moment or for good.
+    WrongClock,
+}
+
 /// The choices of a disaster.
 #[derive(Debug, Clone, Parser)]
 pub struct Options {
     /// Faults of the bucket, separated by commas. Each strikes in two of three histories. The flag without a value selects none.
     #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = BucketFault::value_variants().to_vec())]
     bucket_faults: Vec<BucketFault>,
+    /// Faults of the first cluster, separated by commas. Each strikes in two of three histories. The flag without a value selects none.
+    #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = LifeFault::value_variants().to_vec())]
+    life_faults: Vec<LifeFault>,
     /// Faults of the new cluster, separated by commas. Each history has one. The flag without a value selects none.
     #[arg(long, value_delimiter = ',', num_args = 0.., value_enum, default_values_t = SiteFault::value_variants().to_vec())]
     site_faults: Vec<SiteFault>,
@@ -318,6 +335,15 @@ impl Disaster {
         if faults.contains(&BucketFault::Bases) {
             self.check_bases(site).await?;
         }
+        for fault in &self.options.life_faults {
+            if rng.random_ratio(2, 3) {
+                self.count(&name_of(fault));
+                match fault {
+                    LifeFault::Rollback => Box::pin(self.check_rollback(site, rng)).await?,
+                    LifeFault::WrongClock => Box::pin(self.check_clock(site, rng)).await?,
+                }
+            }
+        }
         self.insist(site, "group create erased").await?;
         let mut ways = self.issue(site, "erased", Due::Fails).await?;
         for (turn, tenant) in self.tenants.iter().enumerate() {
@@ -342,12 +368,7 @@ impl Disaster {
         ] {
             self.insist(site, line).await?;
         }
-        let forget = format!("backup forget erased --confirm erased {BUCKET}");
-        persist(&forget, self.patience(), || async {
-            site.command(&self.program, "backup now").await?;
-            self.program.run(&forget).await
-        })
-        .await?;
+        self.forget(site, "erased").await?;
         *self.prepared.lock() = Time::now();
         for tenant in &self.tenants {
             let (tenant, rng) = (Arc::clone(tenant), SmallRng::from_rng(rng));
@@ -367,6 +388,26 @@ impl Disaster {
         writers.shutdown().await;
         self.note("the cluster is lost");
         Ok((ways, outage))
+    }
+
+    /// Erases the backups of a tenant that the cluster no longer has.
+    async fn forget(&self, site: &Site, name: &str) -> Result<(), Problem> {
+        let forget = format!("backup forget {name} --confirm {name} {BUCKET}");
+        persist(&forget, self.patience(), || async {
+            site.command(&self.program, "backup now").await?;
+            self.program.run(&forget).await.map(drop)
+        })
+        .await
+    }
+
+    /// Waits until `top` has these words.
+    async fn await_top(&self, site: &Site, words: &str) -> Result<(), Problem> {
+        persist(words, self.patience(), || async {
+            let top = site.command(&self.program, "top").await;
+            let text = top.unwrap_or_else(|status| status.message().to_owned());
+            require(text.contains(words), &text)
+        })
+        .await
     }
 
     async fn sick_site(&self, rng: &mut SmallRng) -> Result<(Site, Option<Harm>), Problem> {
@@ -407,7 +448,7 @@ impl Disaster {
         self.insist(site, "group delete busy --confirm busy --now")
             .await?;
         self.json(site, line).await;
-        for name in ["busy", "erased"] {
+        for name in ["busy", "erased", rollback::DROPPED] {
             if site.record(name).await.is_ok() {
                 self.problem(format!("identity: the purged tenant {name} is back"));
             }

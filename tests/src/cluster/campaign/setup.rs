@@ -1,6 +1,7 @@
 //! The certificates and the nodes of a campaign, and the command line of the program under test.
 
 use std::ffi::OsString;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -20,6 +21,12 @@ const CA: &str = "certs/ca.pem";
 const OPERATOR_CERT: &str = "certs/client-multiraft-operator.pem";
 const OPERATOR_KEY: &str = "certs/client-multiraft-operator.key";
 const LIBRARY: &str = "machine.so";
+const CLOCK_LIBRARY: &str = "clock.so";
+/// The variable with the link whose target is the offset of a process's clock, in seconds.
+const CLOCK: &str = "CAMPAIGN_CLOCK";
+const ISSUERS_CLOCK: &str = "issuer.clock";
+/// Certificates are so many seconds old, so that a node whose clock is behind accepts them.
+pub const CERTIFICATE_AGE: i64 = 10 * 24 * 3600;
 /// The variable with the source address of a node's connections.
 pub const SOURCE: &str = "CAMPAIGN_HOST";
 const POLL: Duration = Duration::from_millis(10);
@@ -72,6 +79,19 @@ impl Program {
         } else {
             Err(Status::unknown(text))
         }
+    }
+
+    /// Runs `certs` at a time in the past.
+    async fn issue(&self, arguments: &str) -> Result<String, Status> {
+        let issuer = Self {
+            path: self.path.clone(),
+            dir: self.dir.clone(),
+            environment: vec![
+                ("LD_PRELOAD", self.dir.join(CLOCK_LIBRARY).into()),
+                (CLOCK, ISSUERS_CLOCK.into()),
+            ],
+        };
+        issuer.run(&format!("certs {arguments}")).await
     }
 
     /// Runs a subcommand as the operator.
@@ -132,10 +152,12 @@ pub fn plan(seed: u64, members: u32, has_tmpfs: bool) -> Plan {
 /// Writes the authorities, the operator's certificate and the nodes' library.
 pub async fn prepare(program: &Program) -> Result<(), Problem> {
     build_library(&program.dir).await?;
-    program.run("certs init").await?;
-    program
-        .run("certs client --name multiraft-operator")
-        .await?;
+    symlink(
+        (-CERTIFICATE_AGE).to_string(),
+        program.dir.join(ISSUERS_CLOCK),
+    )?;
+    program.issue("init").await?;
+    program.issue("client --name multiraft-operator").await?;
     Ok(())
 }
 
@@ -173,7 +195,7 @@ pub async fn equip(node: &mut Node, program: &Program, flags: &[OsString]) -> Re
         }
     }
     program
-        .run(&format!("certs node --{kind} {id} --host {}", node.host))
+        .issue(&format!("node --{kind} {id} --host {}", node.host))
         .await?;
     let files = [
         ("--cert-file", format!("certs/{kind}-{id}.pem")),
@@ -189,6 +211,7 @@ pub async fn equip(node: &mut Node, program: &Program, flags: &[OsString]) -> Re
     node.flags.extend_from_slice(flags);
     node.environment = vec![
         ("LD_PRELOAD", program.dir.join(LIBRARY).into()),
+        (CLOCK, clock_link(node).into()),
         (SOURCE, node.host.to_string().into()),
     ];
     node.environment.extend(files::environment(node));
@@ -198,14 +221,23 @@ pub async fn equip(node: &mut Node, program: &Program, flags: &[OsString]) -> Re
     Ok(())
 }
 
+/// The link with the offset of a node's clock. Without it, the clock is right.
+pub fn clock_link(node: &Node) -> PathBuf {
+    node.log.with_extension("clock")
+}
+
 async fn build_library(dir: &Path) -> Result<(), Problem> {
     std::fs::write(dir.join("machine.c"), include_str!("machine.c"))?;
+    std::fs::write(dir.join("clock.c"), include_str!("clock.c"))?;
     let compiler = Program {
         path: "cc".into(),
         dir: dir.to_owned(),
         environment: Vec::new(),
     };
-    let line = format!("-shared -fPIC -o {LIBRARY} machine.c");
-    compiler.run(&line).await?;
+    for (library, sources) in [(LIBRARY, "machine.c clock.c"), (CLOCK_LIBRARY, "clock.c")] {
+        compiler
+            .run(&format!("-shared -fPIC -o {library} {sources}"))
+            .await?;
+    }
     Ok(())
 }

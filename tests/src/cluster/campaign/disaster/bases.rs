@@ -6,13 +6,12 @@ use std::time::Duration;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{CompactionRequest, PutRequest};
 use tokio::time::sleep;
-use tonic::Status;
 
 use super::super::RETRY;
 use super::super::clients::Client;
 use super::{BUCKET, Disaster, Site};
 use crate::cluster::Problem;
-use crate::cluster::directory::{persist, require};
+use crate::cluster::directory::persist;
 
 const NAME: &str = "forgetful";
 const KEPT_REVISIONS: usize = 6;
@@ -45,13 +44,7 @@ impl Disaster {
     pub(super) async fn check_bases(&self, site: &Site) -> Result<(), Problem> {
         self.insist(site, &format!("group create {NAME}")).await?;
         self.insist(site, "backup now").await?;
-        let shows = |words: &'static str| {
-            persist(words, self.patience(), move || async move {
-                let top = site.command(&self.program, "top").await;
-                let text = top.unwrap_or_else(|status: Status| status.message().to_owned());
-                require(text.contains(words), &text)
-            })
-        };
+        let shows = |words| self.await_top(site, words);
         let check = async {
             self.bucket.mood.lock().denies_bases = true;
             drop(

@@ -51,7 +51,7 @@ fn time(value: &Value) -> Option<Time> {
 }
 
 impl Disaster {
-    fn slack(site: &Site) -> Duration {
+    pub(super) fn slack(site: &Site) -> Duration {
         SLACK + *site.cluster.stall.lock()
     }
 
