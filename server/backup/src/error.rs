@@ -49,6 +49,10 @@ pub enum Error {
     OldRecords { time: Time },
     #[error("the bucket is complete only until {complete}, which is older than --max-age")]
     Stale { complete: Time },
+    #[error(
+        "this machine's clock shows {now}, but the bucket has an upload from {stored}, so ages cannot be trusted"
+    )]
+    ClockBehind { now: Time, stored: Time },
     #[error("the group has no such timeline: see `multiraft backup list`")]
     NoTimeline,
     #[error("an old base of group {group} is missing, so {lost} cannot be restored")]
@@ -71,6 +75,11 @@ pub enum Error {
     TooNew { point: Point, newest: Moment },
     #[error("the bucket has entry {index} of group {group}, and this replica does not")]
     Ahead { group: u32, index: u64 },
+    #[error(
+        "the bucket has the records of a recovery that has retired this node. If all volumes were set back to a time before that \
+         recovery, `multiraft backup now --base` continues the backup"
+    )]
+    Retired,
     #[error("{0}")]
     Replica(Box<multiraft_kv::KvError>),
     #[error("a scratch file in {} (see TMPDIR): {}", std::env::temp_dir().display(), .0)]

@@ -11,7 +11,7 @@ use crate::archive::Archive;
 use crate::error::{Error, invalid};
 use crate::heartbeat::Heartbeats;
 use crate::name::Listed;
-use crate::plan::{self, Moment, Plan, Point, chain, lines, parts, reach, runs};
+use crate::plan::{self, Moment, Plan, Point, lines, parts, reach, runs};
 use crate::time::Time;
 
 /// The objects whose first ranges are fetched together. A chain may have thousands of small slices.
@@ -91,7 +91,7 @@ impl Archive {
     }
 
     /// Returns the plan's moment, with the earliest time that had its keys and users, and [`Snapshot::users_changed_by`].
-    fn join(
+    pub(crate) fn join(
         &self,
         plan: &Plan,
         join: &mut Join,
@@ -181,7 +181,8 @@ impl Archive {
             }
             // An interrupted deletion leaves slices without a base, but only before its anchor.
             let keep = heartbeats.keep();
-            let anchor = keep.and_then(|keep| keep.anchor(objects, last.timeline, Time::now()));
+            let anchor =
+                keep.and_then(|keep| keep.anchor(objects, last.timeline, self.bucket.now()));
             let kept = lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
             for (_, part) in kept.filter_map(|line| parts(line).next().filter(|part| part.0)) {
                 let lost = Moment::end_of(part[part.len() - 1].name);
@@ -201,15 +202,7 @@ impl Archive {
     }
 
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
-        let (last, objects) = (reach(run), chain(run).copied().collect::<Vec<_>>());
-        let plan = Plan {
-            timeline: last.timeline,
-            moment: Moment::end_of(last),
-            is_rough: false,
-            point: Point::Newest,
-            ended: objects.len(),
-            chain: objects,
-        };
+        let (last, plan) = (reach(run), Plan::of_run(run));
         self.verify_plan(&plan, verdict, progress);
         for object in run.iter().filter(|object| {
             plan.chain

@@ -8,15 +8,20 @@
 //! heartbeats keep the latter current in an idle cluster.
 //!
 //! The directory's leader thins the records alike, and keeps both copies. It erases a group that the oldest kept records show
-//! as purged. A missing record deletes nothing.
+//! as purged, unless a rollback has brought it back. A missing record deletes nothing: a group that a rollback has dropped
+//! keeps its objects, and the last records that have it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::group_record::State;
 
 use crate::Error;
 use crate::archive::{Archive, RECORDS_COPIES};
+use crate::dates::Stamped;
 use crate::name::{HEARTBEATS, HeartbeatName, Listed, RecordsName, Timeline, group_folder};
+use crate::rollback::Dropped;
 use crate::time::Time;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -36,14 +41,29 @@ impl Keep {
     /// Without the margin: 1. a restore plans the oldest kept point; 2. a later base becomes old enough; 3. the deletion takes
     /// the objects that the restore is reading.
     fn has_passed(self, written: Time, stored: Time, now: Time) -> bool {
-        written.max(stored) < now.minus(self.0 + self.0.min(HOUR))
+        written.max(stored) < now.minus(self.0 + self.margin())
+    }
+
+    pub(crate) fn margin(self) -> Duration {
+        self.0.min(HOUR)
+    }
+
+    /// The objects before the first one that is young by both clocks. An older time after that one is from a wrong clock.
+    fn old<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
+        let is_old = |it: &&Listed<N>| {
+            let earlier = it.name.stamp().min(it.stored);
+            self.has_passed(earlier, earlier, now)
+        };
+        &objects[..objects.iter().take_while(is_old).count()]
     }
 
     /// The place of the newest base that precedes all kept points. The leader of a former timeline deletes nothing in a later one.
     pub(crate) fn anchor(self, objects: &[Listed], own: Timeline, now: Time) -> Option<usize> {
-        objects.iter().rposition(|Listed { name, stored, .. }| {
-            name.is_base() && name.timeline <= own && self.has_passed(name.time, *stored, now)
-        })
+        self.old(objects, now)
+            .iter()
+            .rposition(|Listed { name, stored, .. }| {
+                name.is_base() && name.timeline <= own && self.has_passed(name.time, *stored, now)
+            })
     }
 }
 
@@ -79,18 +99,37 @@ impl Archive {
         let objects = self.list_records(None)?;
         let now = self.now(keep)?;
         let has_passed = |it: &Listed<RecordsName>| keep.has_passed(it.name.time, it.stored, now);
-        let Some(passed) = objects.iter().rposition(has_passed) else {
+        let Some(passed) = keep.old(&objects, now).iter().rposition(has_passed) else {
             return Ok(());
         };
         let ((anchor, records), stored) = (self.last_records(&objects[..=passed])?, self.groups()?);
-        for group in records.groups {
-            if group.state() == State::Purged && stored.binary_search(&group.group_id).is_ok() {
-                self.erase(group.group_id)?;
+        let current = objects[objects.len() - 1].name.timeline();
+        let first = objects.partition_point(|it| it.name.timeline() < current);
+        let (_, newest) = self.last_records(&objects[first..])?;
+        let is_purged = |group: &&GroupRecord| group.state() == State::Purged;
+        let purged = |groups: &[GroupRecord]| -> BTreeSet<u32> {
+            groups
+                .iter()
+                .filter(is_purged)
+                .map(|it| it.group_id)
+                .collect()
+        };
+        let mut erased = &purged(&records.groups) & &purged(&newest.groups);
+        let mut spared = BTreeSet::new();
+        for Dropped { group, copy } in self.dropped_groups(&objects, &newest)? {
+            if is_purged(&&group) && copy <= objects[anchor].name {
+                erased.insert(group.group_id);
+            } else if stored.binary_search(&group.group_id).is_ok() {
+                spared.insert(copy.position);
             }
+        }
+        for group in stored.into_iter().filter(|it| erased.contains(it)) {
+            self.erase(group)?;
         }
         self.bucket.delete(
             objects[..(anchor + 1).saturating_sub(RECORDS_COPIES)]
                 .iter()
+                .filter(|object| !spared.contains(&object.name.position))
                 .map(|object| self.path(object.name)),
         )
     }

@@ -1,6 +1,5 @@
 //! `backup forget`: the erasure of a purged tenant from the folder of one cluster.
 
-use multiraft_proto::cluster::group_record::State;
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef};
 
@@ -16,10 +15,15 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     let tenant = tenant_of(&lineage[0], own);
     let others = source.work(Tenants::others).await?;
     let is_purged = |it: &Tenants| it.is_purged(tenant) && it.has_outlived(&source.tenants);
-    let has_ended = source.tenants.heartbeats.last().is_some() && others.iter().any(is_purged);
+    let (heartbeats, now) = (
+        &source.tenants.heartbeats,
+        source.tenants.archive.bucket.now(),
+    );
+    let has_ended =
+        heartbeats.last().is_some() && !heartbeats.runs_behind(now) && others.iter().any(is_purged);
     if let Some(kept) = lineage
         .iter()
-        .rfind(|it| it.state() != State::Purged && !has_ended)
+        .rfind(|it| !source.tenants.is_gone(it) && !has_ended)
     {
         let (title, id) = (group_title(kept), kept.group_id);
         return Err(source.refusal(format!(
@@ -27,7 +31,13 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
-    let ids: Vec<u32> = lineage.iter().map(|record| record.group_id).collect();
+    let is_whole = lineage == source.tenants.of(tenant);
+    let undone = source.tenants.undone(tenant).filter(|_| is_whole);
+    let ids: Vec<u32> = lineage
+        .iter()
+        .chain(undone)
+        .map(|record| record.group_id)
+        .collect();
     let erasing = source.work(move |tenants| ids.iter().map(|id| tenants.archive.erase(*id)).sum());
     let count = with_progress(source.note, || "erasing".to_owned(), erasing).await?;
     for other in others {

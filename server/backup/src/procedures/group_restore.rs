@@ -20,7 +20,7 @@ use crate::plan::Point;
 use crate::point::Choice;
 use crate::restore::Snapshot;
 use crate::tenants::{is_live, tenant_of};
-use crate::time::millis;
+use crate::time::Time;
 
 const WHAT: &str = "restore";
 /// How long the command waits for the tenant's last writes to reach the bucket.
@@ -58,7 +58,8 @@ pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choi
     if source.directory() == directory_id(directory) {
         return REVISION_GAP;
     }
-    REVISION_GAP + millis(choice.last_upload.elapsed()) * REVISIONS_A_MILLISECOND
+    let now = Time::now().max(source.tenants.heartbeats.stored);
+    REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_A_MILLISECOND
 }
 
 /// `backup now` for these groups. Returns their highest revision.
@@ -112,6 +113,13 @@ pub async fn restore(
     let live = present
         .iter()
         .find(|group| is_live(group) && tenant_of(group, own) == tenant);
+    let is_unknown = tenant.0 == own && present.iter().all(|it| tenant_of(it, own) != tenant);
+    if is_unknown && request.clone.is_none() {
+        return Err(source.refusal(format!(
+            "a rollback has dropped {} from the directory: restore it with --as, and issue new credentials",
+            group_title(&lineage[0])
+        )));
+    }
     let target = target(&request, &source, &lineage[0], live).await?;
     let takeover = Takeover {
         target,

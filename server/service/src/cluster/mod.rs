@@ -19,6 +19,7 @@ mod peer;
 mod recovery;
 mod steward;
 mod storage;
+pub(crate) mod used_ids;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +60,7 @@ const CONFLICT_LOG_PERIOD: Duration = Duration::from_secs(60);
 pub(crate) struct Agent {
     node: NodeParts,
     pub links: Links,
+    used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
     /// What the leader is to be told of groups, and the signal that there is something.
@@ -94,13 +96,14 @@ fn specific(text: &str) -> String {
 }
 
 impl Agent {
-    pub fn new(node: NodeParts) -> Arc<Self> {
+    pub fn new(node: NodeParts, used_ids: Option<Arc<dyn used_ids::UsedIds>>) -> Arc<Self> {
         Arc::new(Self {
             links: Links::new(
                 Arc::clone(&node.transport),
                 node.gate.backend().election_time(),
             ),
             node,
+            used_ids,
             leading: Mutex::default(),
             outbox: Default::default(),
             new_replicas: Notify::new(),
