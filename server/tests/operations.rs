@@ -188,6 +188,24 @@ fn a_rolling_upgrade_from_e2537ba_with_a_directory_serves_tenants() {
 }
 
 #[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn a_rolling_upgrade_from_9491041_keeps_writes_and_protects_its_volumes() {
+    passes_with("upgrade", &["9491041"]);
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn a_rolling_upgrade_from_9491041_with_a_directory_serves_tenants() {
+    passes_with("upgrade_directory", &["9491041"]);
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and the git history"]
+fn etcd_members_of_9491041_are_upgraded_and_rolled_back() {
+    passes_with("etcd_upgrade", &["9491041"]);
+}
+
+#[test]
 #[ignore = "needs Python 3.11"]
 fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
     passes("documents");

@@ -37,7 +37,7 @@ def test(older):
         assert first.ends("data directory of an etcd") == 1
         section = (REPOSITORY / "docs/drop-in.md").read_text().split("### Directories of release 0.1.2")[1]
         run("sh", "-ec", shell_blocks(section)[0], cwd=first.data)
-    else:
+    elif RELEASE == "e2537ba":
         (first.data / "member/snap/db").unlink()
     switch(first, older)
     for member in cluster:

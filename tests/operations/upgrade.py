@@ -5,12 +5,14 @@ Usage: upgrade.py PROGRAM BASE-PORT [CACHE [RELEASE]]. `build-previous` provides
 """
 
 import itertools
+import shutil
 import sys
 import threading
 import time
 from pathlib import Path
 
 from etcd import call
+from json_calls import Endpoint
 from support import HERE, PROGRAM, REPOSITORY, SKIPPED, Node, attempt, cleanup, main, metric, run, skip, until
 
 GROUPS = ["orders", "bills"]
@@ -18,7 +20,7 @@ RELEASE = sys.argv[4] if len(sys.argv) > 4 else "e2537ba"
 # The puts take most of the processor time. The release whose store is migrated gets the higher rate.
 WRITE_PAUSE_SECONDS = 0.02 if RELEASE == "09a7341" else 0.1
 # The groups of a controller. These ids all prefer node 1, which this version finds too many.
-FOUNDED = range(102, 138, 3) if RELEASE == "e2537ba" else ()
+FOUNDED = {"e2537ba": range(102, 138, 3), "9491041": range(102, 114, 3)}.get(RELEASE, ())
 # A preferred leader requests its leadership after ten seconds.
 STABLE_SECONDS = 15
 
@@ -92,9 +94,9 @@ def version(node):
     return status["version"], status.get("peerProtocol"), status.get("commandFormat", 1)
 
 
-def bootstrap(nodes):
+def bootstrap(nodes, called=None):
     members = [(2, [(1, node.id), (2, "127.0.0.1"), (3, node.port + 1), (4, 1)]) for node in nodes]
-    for group, node in itertools.product(FOUNDED, nodes):
+    for group, node in itertools.product(FOUNDED, called or nodes):
         call(node, str(group), "atomix.multiraft.v1.Node/Bootstrap", (1, [(1, group), *members]))
 
 
@@ -123,6 +125,37 @@ def check_repeated_bootstrap(nodes):
         until(f"group {group} serves", lambda: call(node, str(group), "KV/Put", (1, "key"), (2, "value")))
 
 
+def clients(*nodes):
+    return [Endpoint(node.port, multiraft_group=str(group)) for node in nodes for group in FOUNDED]
+
+
+def check_start_without_volumes(nodes):
+    """The controller founds its groups again on empty directories. The volumes then return one at a time."""
+    one, two, three = nodes
+
+    def start(*chosen):
+        bootstrap(nodes, [node.start() for node in chosen])
+
+    def put_back(node):
+        node.kill()
+        shutil.rmtree(node.data)
+        node.data.with_suffix(".intact").rename(node.data)
+        start(node)
+
+    for node in nodes:
+        node.kill()
+        node.data.rename(node.data.with_suffix(".intact"))
+    # A late founder is recorded by a later entry, so the second history's membership may look like the newer one.
+    for chosen in (one, two), (three,):
+        start(*chosen)
+        assert not any(client.get("founder") for client in clients(*chosen))
+    put_back(three)
+    three.says("another history")
+    for node in two, one:
+        put_back(node)
+        assert all(client.get("founder") == RELEASE for client in clients(node, three))
+
+
 def test(older):
     Path("secret").write_text("the secret of this cluster")
     nodes = [Node(n, "--cluster-secret-file", "secret").start(older) for n in (1, 2, 3)]
@@ -130,6 +163,8 @@ def test(older):
     for group in GROUPS:
         run(older, "group", "create", group, "--endpoint", ",".join(node.api for node in nodes))
     bootstrap(nodes)
+    for client in clients(one):
+        client.put("founder", RELEASE)
     writers = [Writer(node, group) for node in nodes for group in GROUPS]
     progress(writers)
 
@@ -156,12 +191,16 @@ def test(older):
     roll(older, one, *rest)
     for node in one, two:
         roll(PROGRAM, node)
-        if FOUNDED:
+        if RELEASE == "e2537ba":
             with pause:
                 await_stable_leaders(node)
     roll(PROGRAM, three)
     if FOUNDED:
         check_repeated_bootstrap(nodes)
+    if RELEASE == "9491041":
+        with pause:
+            check_start_without_volumes(nodes)
+            check_data(nodes, writers)
     print(sum(len(writer.acknowledged) for writer in writers), "writes were acknowledged")
 
 
