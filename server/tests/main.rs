@@ -43,6 +43,7 @@ mod slow_link;
 mod support;
 mod tenants;
 mod tls;
+mod volumes;
 mod watch;
 mod watch_progress;
 
