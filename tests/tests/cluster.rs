@@ -14,6 +14,7 @@ use std::time::Duration;
 use clap::Parser;
 use multiraft_judges::linearize::{Call, Operation, Verdict, check};
 use multiraft_tests::cluster::campaign::disaster;
+use multiraft_tests::cluster::controller::volumes;
 use multiraft_tests::cluster::{
     self, Check, Choice, Fault, Plan, Porcupine, Register, Settings, campaign, controller,
 };
@@ -131,6 +132,20 @@ async fn a_sick_node_hurts_no_tenant() {
         "points in gaps",
         "points of former timelines",
     ] {
+        assert!(report.counts[kind] > 0, "no {kind}: {report}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes long"]
+async fn a_controller_loses_no_write_to_missing_or_earlier_volumes() {
+    let flags = "volumes --stories all-empty,earlier-copy --nodes 3 --pause 300";
+    let options = volumes::Options::parse_from(flags.split(' '));
+    let report = volumes::run(1, &options, &settings("volumes"))
+        .await
+        .unwrap();
+    assert!(report.problems.is_empty(), "{}", report.problems.join("\n"));
+    for kind in ["AllEmpty", "EarlierCopy", "writes found"] {
         assert!(report.counts[kind] > 0, "no {kind}: {report}");
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use clap::{Parser, Subcommand, ValueEnum};
 use multiraft_server::stop::StopSignals;
 use multiraft_tests::cluster::campaign::disaster;
+use multiraft_tests::cluster::controller::volumes;
 use multiraft_tests::cluster::{
     self, Check, Choice, Fault, Outcome, Plan, Porcupine, Problem, Settings, campaign,
     check_small_disks, controller,
@@ -78,6 +79,8 @@ enum Mode {
     Disaster(disaster::Options),
     /// A controller restarts, wipes, grows and shrinks groups through the Node API, with slow links and small disks.
     Controller(controller::Options),
+    /// Nodes start without their volumes, get them back, or get earlier copies, while a controller repeats its calls.
+    Volumes(volumes::Options),
 }
 
 impl Arguments {
@@ -124,6 +127,10 @@ fn main() -> ExitCode {
         }
         Some(Mode::Controller(options)) => {
             return until_signal(run_controller(&arguments, options));
+        }
+        Some(Mode::Volumes(options)) => {
+            let history = async |seed, settings: &_| volumes::run(seed, &options, settings).await;
+            return until_signal(run_reports(&arguments, history));
         }
         None => {}
     }

@@ -20,6 +20,8 @@
 //!
 //! Between steps, the replicas must have the intended members, and the events must give their members and leaders. No term may
 //! have two leaders. Each data directory, and its log, must always stay within the planned size.
+//!
+//! [`volumes`] has the histories in which nodes change their volumes, beyond the faults that Raft tolerates.
 
 mod audit;
 mod bulk;
@@ -28,10 +30,12 @@ mod placement;
 mod space;
 mod steps;
 mod view;
+pub mod volumes;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +43,7 @@ use clap::{Parser, ValueEnum};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use tokio::task::JoinSet;
 
 use super::events::watch_all;
 use super::run::{Load, Script, play, under_load};
@@ -86,7 +91,6 @@ impl Options {
 /// One history while it runs.
 struct Controller<'a> {
     cluster: &'a Arc<Cluster>,
-    options: &'a Options,
     /// The time within which a group with a quorum must serve.
     recovery: Duration,
     groups: BTreeMap<u32, Placement>,
@@ -94,27 +98,58 @@ struct Controller<'a> {
     rng: SmallRng,
 }
 
+impl<'a> Controller<'a> {
+    /// The controller gets events until the tasks are dropped.
+    fn new(cluster: &'a Arc<Cluster>, recovery: Duration) -> (Self, JoinSet<()>) {
+        let view = Arc::<Mutex<View>>::default();
+        let place = |group| (group, Placement::round_robin(group, cluster.plan.members));
+        let controller = Self {
+            cluster,
+            recovery,
+            groups: GROUPS.map(place).collect(),
+            view: Arc::clone(&view),
+            rng: SmallRng::from_rng(&mut *cluster.rng.lock()),
+        };
+        let watching = watch_all(cluster, move |node, event| {
+            view.lock().on_event(node, event);
+        });
+        (controller, watching)
+    }
+}
+
 /// Runs and judges one history. An error means that the nodes could not be started.
 pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Outcome, Problem> {
     let dir = settings.empty_dir(seed)?;
     let members = SmallRng::seed_from_u64(seed).random_range(4..=5);
     let plan = Plan {
+        small_disks: (1..=members).filter(|_| !options.no_tmpfs).collect(),
+        ..plan(seed, members)
+    };
+    let cluster = prepare(plan, settings, &dir).await?;
+    Box::pin(play(cluster, Script::Controller(options), settings, dir)).await
+}
+
+fn plan(seed: u64, members: u32) -> Plan {
+    Plan {
         seed,
         members,
         witnesses: 0,
         groups: CLIENT_GROUPS,
         keys: 3,
         clients: 4,
-        small_disks: (1..=members).filter(|_| !options.no_tmpfs).collect(),
+        small_disks: Vec::new(),
         rounds: Vec::new(),
-    };
-    let mut cluster = Cluster::prepare(plan, &settings.program, &dir).await?;
+    }
+}
+
+async fn prepare(plan: Plan, settings: &Settings, dir: &Path) -> Result<Cluster, Problem> {
+    let mut cluster = Cluster::prepare(plan, &settings.program, dir).await?;
     let flags = format!("--metrics-port {METRICS_PORT} {}", space::flags());
     for node in cluster.nodes.values_mut() {
         node.flags = flags.split(' ').map(OsString::from).collect();
     }
     space::size_disks(&cluster)?;
-    Box::pin(play(cluster, Script::Controller(options), settings, dir)).await
+    Ok(cluster)
 }
 
 /// Founds the groups, and takes all steps under the clients' load.
@@ -124,22 +159,10 @@ pub(super) async fn live(
     recovery: Duration,
     options: &Options,
 ) -> Result<(), Problem> {
-    let view = Arc::<Mutex<View>>::default();
-    let place = |group| (group, Placement::round_robin(group, cluster.plan.members));
-    let mut controller = Controller {
-        cluster,
-        options,
-        recovery,
-        groups: GROUPS.map(place).collect(),
-        view: Arc::clone(&view),
-        rng: SmallRng::from_rng(&mut *cluster.rng.lock()),
-    };
-    let mut watching = watch_all(cluster, move |node, event| {
-        view.lock().on_event(node, event);
-    });
+    let (mut controller, mut watching) = Controller::new(cluster, recovery);
     let mut result = supervise(cluster, Box::pin(controller.found())).await;
     if result.is_ok() {
-        let steps = supervise(cluster, Box::pin(controller.take_steps()));
+        let steps = supervise(cluster, Box::pin(controller.take_steps(options)));
         result = under_load(cluster, load, recovery, steps).await;
     }
     watching.shutdown().await;

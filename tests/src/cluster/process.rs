@@ -13,7 +13,7 @@ use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
 use multiraft_transport::credentials::SEAT_STRIDE;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
 const API_PORT: u16 = 7401;
@@ -280,6 +280,17 @@ impl Node {
                 false
             }
         }
+    }
+
+    /// Pauses it, and returns when none of its threads can change a file.
+    pub fn freeze(&self) -> io::Result<()> {
+        if let Some(pid) = self.pid()
+            && self.pause()
+        {
+            let changes = WaitIdOptions::STOPPED | WaitIdOptions::EXITED;
+            waitid(WaitId::Pid(pid), changes | WaitIdOptions::NOWAIT)?;
+        }
+        Ok(())
     }
 
     /// SIGCONT, if it is paused.

@@ -61,7 +61,7 @@ impl Report {
         }
     }
 
-    pub(super) fn count(&mut self, kind: &str, count: usize) {
+    pub(crate) fn count(&mut self, kind: &str, count: usize) {
         *self.counts.entry(kind.to_owned()).or_default() += count;
     }
 

@@ -84,12 +84,7 @@ impl Controller<'_> {
     async fn compare(&self) -> Result<(), Status> {
         let (mut groups, mut fresh) = (BTreeMap::<u32, Replicas>::new(), View::default());
         for node in self.cluster.nodes.values() {
-            let mut admin = AdminClient::new(node.channel.clone());
-            let replicas = admin
-                .status(StatusRequest::default())
-                .await?
-                .into_inner()
-                .groups;
+            let replicas = self.replicas(node.id).await?;
             if !replicas.is_empty() {
                 self.read_present(node.id, &mut fresh).await?;
             }
@@ -116,6 +111,12 @@ impl Controller<'_> {
         Ok(())
     }
 
+    pub(super) async fn replicas(&self, node: u32) -> Result<Vec<GroupStatus>, Status> {
+        let mut admin = AdminClient::new(self.cluster.node(node).channel.clone());
+        let status = admin.status(StatusRequest::default()).await?;
+        Ok(status.into_inner().groups)
+    }
+
     /// Reads the groups at the start of a new stream. The connections follow them.
     async fn read_present(&self, node: u32, view: &mut View) -> Result<(), Status> {
         let mut client = NodeClient::new(self.cluster.node(node).channel.clone());
@@ -128,7 +129,7 @@ impl Controller<'_> {
         Ok(())
     }
 
-    async fn readyz(&self, node: u32) -> Result<(), Status> {
+    pub(super) async fn readyz(&self, node: u32) -> Result<(), Status> {
         let mut stream = TcpStream::connect((self.cluster.node(node).host, METRICS_PORT)).await?;
         stream
             .write_all(b"GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")

@@ -25,7 +25,7 @@ const LOW_BYTES: u64 = space::RESERVE_BYTES - (16 << 20);
 
 impl Controller<'_> {
     /// Writes more to a node's groups than its links carry. Each write must succeed through the other members.
-    pub(super) async fn outrun(&mut self, slow: u32) -> Result<(), Problem> {
+    pub(super) async fn outrun(&mut self, slow: u32, mib: u64) -> Result<(), Problem> {
         let (value, links) = (self.draw_value(), self.cluster.links(|_, to| to == slow));
         let groups = self.groups.range(CLIENT_GROUPS + 1..);
         let groups: Vec<u32> = groups
@@ -35,7 +35,7 @@ impl Controller<'_> {
         let round_bytes = (groups.len() * VALUE_BYTES) as u64;
         let period = Duration::from_millis(1000 * round_bytes / space::WRITE_RATE);
         let (began, mut written) = (Instant::now(), 0);
-        while round_bytes > 0 && written < self.options.bulk << 20 {
+        while round_bytes > 0 && written < mib << 20 {
             let (next, mut writes) = (Instant::now() + period, JoinSet::new());
             for &group in &groups {
                 // A group that the slow node leads would hold the other writes back.

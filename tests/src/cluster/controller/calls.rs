@@ -28,6 +28,14 @@ pub enum Call {
 impl Controller<'_> {
     /// The calls that follow every start of a process.
     pub(super) async fn on_start(&self, node: u32) -> Result<(), Problem> {
+        for calls in self.calls_at_start(node) {
+            self.call_all(&calls).await?;
+        }
+        Ok(())
+    }
+
+    /// The Joins, and then the Bootstraps.
+    pub(super) fn calls_at_start(&self, node: u32) -> [Vec<(Call, u32, u32)>; 2] {
         let (mut joins, mut bootstraps) = (Vec::new(), Vec::new());
         for (&group, placement) in &self.groups {
             if placement.joined.contains(&node) {
@@ -41,12 +49,19 @@ impl Controller<'_> {
                 }
             }
         }
-        self.call_all(&joins).await?;
-        self.call_all(&bootstraps).await
+        [joins, bootstraps]
     }
 
     /// Makes calls concurrently. Each names its group, and then its node.
     pub(super) async fn call_all(&self, calls: &[(Call, u32, u32)]) -> Result<(), Problem> {
+        self.spawn_calls(calls)
+            .join_all()
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    pub(super) fn spawn_calls(&self, calls: &[(Call, u32, u32)]) -> JoinSet<Result<(), Problem>> {
         let mut calling = JoinSet::new();
         for &(call, group_id, node) in calls {
             let placement = &self.groups[&group_id];
@@ -60,7 +75,7 @@ impl Controller<'_> {
                 GroupConfig { group_id, members },
             ));
         }
-        calling.join_all().await.into_iter().collect()
+        calling
     }
 
     pub(super) fn configs(&self, members: &Members) -> Vec<MemberConfig> {

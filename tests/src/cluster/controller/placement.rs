@@ -47,6 +47,12 @@ impl Placement {
         self.select(|role| role != Role::Witness)
     }
 
+    /// Whether most voters, witnesses included, meet a condition.
+    pub fn has_majority(&self, holds: impl Fn(u32) -> bool) -> bool {
+        let voters = self.select(|role| role != Role::Observer);
+        2 * voters.iter().filter(|&&node| holds(node)).count() > voters.len()
+    }
+
     /// The members that may leave.
     pub fn dispensable(&self) -> Vec<u32> {
         let has_spare = self.select(|role| role == Role::Member).len() > VOTERS as usize;

@@ -8,7 +8,7 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 
 use super::calls::Call;
-use super::{Controller, PATIENCE};
+use super::{Controller, Options, PATIENCE};
 use crate::cluster::Problem;
 use crate::cluster::harm::Harm;
 use crate::cluster::process::Stopped;
@@ -54,10 +54,10 @@ impl Controller<'_> {
         self.audit().await
     }
 
-    pub(super) async fn take_steps(&mut self) -> Result<(), Problem> {
-        let (mut pass, mut steps) = (self.options.steps.clone(), Vec::new());
-        pass.retain(|&step| step != Step::LowDisk || !self.options.no_tmpfs);
-        for _ in 0..self.options.passes {
+    pub(super) async fn take_steps(&mut self, options: &Options) -> Result<(), Problem> {
+        let (mut pass, mut steps) = (options.steps.clone(), Vec::new());
+        pass.retain(|&step| step != Step::LowDisk || !options.no_tmpfs);
+        for _ in 0..options.passes {
             steps.extend_from_slice(&pass);
             pass.shuffle(&mut self.rng);
         }
@@ -65,7 +65,7 @@ impl Controller<'_> {
             let name = format!("step {}, {step:?}", at + 1);
             self.cluster.note(&name);
             let in_step = |problem: Problem| Problem(format!("{name}: {}", problem.0));
-            self.take(step).await.map_err(in_step)?;
+            self.take(step, options).await.map_err(in_step)?;
             // An audit would give the members time to agree before the first of them stops.
             if steps.get(at + 1) != Some(&Step::Restart) {
                 self.audit().await.map_err(in_step)?;
@@ -75,7 +75,7 @@ impl Controller<'_> {
     }
 
     /// One node hears of everything late during each step.
-    async fn take(&mut self, step: Step) -> Result<(), Problem> {
+    async fn take(&mut self, step: Step, options: &Options) -> Result<(), Problem> {
         let slow = self.rng.random_range(self.cluster.plan.nodes());
         let links = self.cluster.links(|_, to| to == slow);
         let delay = Duration::from_millis(self.rng.random_range(DELAY_MS));
@@ -87,7 +87,7 @@ impl Controller<'_> {
             Step::Grow => self.grow().await,
             Step::Restart => self.roll(Volume::Kept).await,
             Step::Wipe => self.roll(Volume::Lost).await,
-            Step::SlowLink => self.outrun(slow).await,
+            Step::SlowLink => self.outrun(slow, options.bulk).await,
             Step::Shrink => self.shrink().await,
             Step::LowDisk => self.run_low().await,
             Step::Idle => self.check_snapshot_files().await,
@@ -95,7 +95,7 @@ impl Controller<'_> {
         harm.end(self.cluster)
     }
 
-    async fn grow(&mut self) -> Result<(), Problem> {
+    pub(super) async fn grow(&mut self) -> Result<(), Problem> {
         let (began, mut calls) = (SystemTime::now(), Vec::new());
         for (&group, placement) in &mut self.groups {
             let others = self
@@ -143,7 +143,7 @@ impl Controller<'_> {
         Ok(())
     }
 
-    async fn stop(&mut self, node: u32) -> Result<(), Problem> {
+    pub(super) async fn stop(&mut self, node: u32) -> Result<(), Problem> {
         if self.rng.random() {
             self.cluster.note(format!("node {node} is killed"));
             self.cluster.node(node).kill();

@@ -85,6 +85,11 @@ impl View {
             .is_some_and(|it| it.deleted_snapshots.contains(&index))
     }
 
+    /// Two histories of a group use the same terms.
+    pub fn forget_terms(&mut self) {
+        self.leaders.clear();
+    }
+
     /// Each term has at most one leader (Raft §5.2).
     pub fn check_terms(&self) -> Result<(), String> {
         match self.leaders.iter().find(|(_, leaders)| leaders.len() > 1) {
