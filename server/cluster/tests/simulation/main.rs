@@ -53,8 +53,8 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 
 use multiraft_engine::types::{GroupId, NodeId};
-use multiraft_proto::cluster::UpdateClusterRequest;
 use multiraft_proto::cluster::submit_request::Order;
+use multiraft_proto::cluster::{DeleteGroupRequest, UndeleteGroupRequest, UpdateClusterRequest};
 use world::{SECOND, World};
 
 /// How often each kind of event has happened.
@@ -117,8 +117,6 @@ fn the_control_plane_survives_faults_and_operators() {
         "hours",
         "wrong clock",
         "rollback",
-        "second history",
-        "noticed rollback",
         "failed export",
         "authority",
         "partial change",
@@ -130,12 +128,53 @@ fn the_control_plane_survives_faults_and_operators() {
     }
 }
 
-/// These seeds have an outcast that learns of its recovery before its record does, and a learner of both sides.
 #[test]
-fn a_recovery_may_overtake_its_record() {
-    for seed in [171, 475, 1097, 4762] {
-        assert!(run(seed).contains_key("export"), "{seed}");
+fn a_rolled_back_directory_leaves_a_forgotten_group_alone() {
+    for (creations, event) in [
+        (0, "noticed rollback"),
+        (1, "second history"),
+        (3, "second history"),
+    ] {
+        let mut world = World::new(0);
+        world.come_to_rest();
+        // Each node gets a replica, so the next group goes to a new node.
+        for number in 0..world.nodes.len() {
+            world.create_alone(&format!("t{number}"));
+        }
+        world.outlive_rolled_back_directory(creations);
+        assert!(world.counts.contains_key(event), "{creations}");
     }
+}
+
+#[test]
+fn an_undeleted_group_outlives_the_time_of_its_purge() {
+    let (mut world, name) = (World::new(1), operator::NAMES[0]);
+    world.create_alone(name);
+    let group = world.judge.newest.named(name)[0].to_string();
+    world.carry_out(Order::DeleteGroup(DeleteGroupRequest {
+        group: group.clone(),
+        ..DeleteGroupRequest::default()
+    }));
+    assert!(world.judge.newest.named(name).is_empty());
+    world.carry_out(Order::UndeleteGroup(UndeleteGroupRequest {
+        group,
+        ..UndeleteGroupRequest::default()
+    }));
+    world.pass(world.limits.kept_millis * SECOND / 1000);
+    assert_eq!(world.judge.newest.named(name).len(), 1);
+}
+
+#[test]
+fn a_recovered_directory_and_the_old_one_give_out_different_ids() {
+    let (mut world, founder) = recovered_in_isolation();
+    world.pass(5 * SECOND);
+    let sides = [(NodeId::new(1).unwrap(), "old"), (founder, "new")];
+    let [old, new] = sides.map(|(at, name)| {
+        world.submit(at, rollbacks::creation_alone(name), |_, _| {});
+        world.pass(5 * SECOND);
+        world.nodes[&at].catalog.find(name).unwrap().group_id
+    });
+    assert_ne!(old, new);
 }
 
 #[test]

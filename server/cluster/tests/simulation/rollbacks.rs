@@ -10,7 +10,6 @@ use multiraft_logdb::Disk;
 use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{CreateGroupsRequest, DeleteGroupRequest, UpdateClusterRequest};
-use rand::Rng;
 
 use crate::judge::{Judge, OWNER};
 use crate::tenants::Choice;
@@ -31,6 +30,16 @@ fn copy_of(disk: &Arc<SimDisk>) -> Arc<SimDisk> {
     }
     copy.sync_dir().unwrap();
     copy
+}
+
+/// The order for a group with one voter.
+pub fn creation_alone(name: &str) -> Order {
+    Order::CreateGroups(CreateGroupsRequest {
+        names: vec![name.to_owned()],
+        voters: 1,
+        labels: [(OWNER.to_owned(), name.to_owned())].into(),
+        ..CreateGroupsRequest::default()
+    })
 }
 
 impl World {
@@ -68,7 +77,7 @@ impl World {
     }
 
     /// Submits an order when the directory has a leader again.
-    fn carry_out(&mut self, order: Order) {
+    pub fn carry_out(&mut self, order: Order) {
         let leader = |world: &Self| {
             let mut ids = world.nodes.keys().copied();
             ids.find(|id| world.is_open(*id) && world.nodes[id].leader(world.now()) == Some(*id))
@@ -82,18 +91,8 @@ impl World {
     }
 
     /// Creates a group with one voter, and writes to it through each node.
-    fn create_alone(&mut self, name: &str) {
-        let request = CreateGroupsRequest {
-            names: vec![name.to_owned()],
-            voters: 1,
-            labels: [(OWNER.to_owned(), name.to_owned())].into(),
-            ..CreateGroupsRequest::default()
-        };
-        self.carry_out(Order::CreateGroups(request));
-        self.put_everywhere(name);
-    }
-
-    fn put_everywhere(&mut self, name: &str) {
+    pub fn create_alone(&mut self, name: &str) {
+        self.carry_out(creation_alone(name));
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.put(id, Choice::Name(name.to_owned()));
         }
@@ -101,7 +100,9 @@ impl World {
     }
 
     /// All disks go back, except that of a node whose only replica is a later group. That group must stay as it is.
-    pub fn outlive_rolled_back_directory(&mut self) {
+    ///
+    /// The node returns after up to three `creations`, with a copy that is ahead, as far on, or behind.
+    pub fn outlive_rolled_back_directory(&mut self, creations: usize) {
         self.carry_out(Order::UpdateCluster(UpdateClusterRequest {
             is_paused: Some(true),
             ..UpdateClusterRequest::default()
@@ -119,8 +120,7 @@ impl World {
         let machine = self.machines.remove(&id).unwrap();
         moment.machines.remove(&id);
         self.roll_back(moment);
-        // The node returns with a copy that is ahead, as far on, or behind.
-        let names = &["shop", "mill", "farm"][..self.rng.random_range(0..=3)];
+        let names = &["shop", "mill", "farm"][..creations];
         for name in names {
             self.create_alone(name);
         }
@@ -132,7 +132,8 @@ impl World {
             self.pass(3 * SECOND);
         }
         self.create_alone("shop");
-        let shop = self.judge.newest.find("shop").unwrap().group_id;
+        let shop = self.judge.newest.find("shop");
+        let shop = shop.expect("the directory works again").group_id;
         self.carry_out(Order::DeleteGroup(DeleteGroupRequest {
             group: shop.to_string(),
             is_immediate: true,

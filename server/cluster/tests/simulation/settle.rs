@@ -70,7 +70,8 @@ impl World {
             assert_eq!(lost, None, "group {group} has lost an acknowledged write");
         }
         if self.rng.random_ratio(1, 4) && self.check_rest().is_ok() {
-            self.outlive_rolled_back_directory();
+            let creations = self.rng.random_range(0..=3);
+            self.outlive_rolled_back_directory(creations);
         }
     }
 
