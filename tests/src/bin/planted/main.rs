@@ -3,6 +3,7 @@
 //! had the bug been there from the start, its text would have it too. So only what a history or a seed catches is
 //! caught. Where chance has a part in it, the median of several tries counts.
 
+mod control_plane;
 mod patches;
 
 use std::collections::BTreeSet;
@@ -90,12 +91,15 @@ fn main() -> ExitCode {
         println!("the build failed");
         return ExitCode::FAILURE;
     }
-    let target = target.join(match arguments.profile.as_str() {
+    let programs = target.join(match arguments.profile.as_str() {
         "dev" => "debug",
         other => other,
     });
     // What fails without a bug catches every bug.
-    let alarm = look_for(NONE, &target, &arguments);
+    let mut alarm = look_for(NONE, &programs, &arguments);
+    alarm
+        .seeds
+        .extend(look_in_control_plane(NONE, &target, &arguments).seeds);
     if !alarm.scenarios.is_empty() || alarm.is_caught() || alarm.seeds.iter().any(Option::is_some) {
         println!(
             "without any bug this fails, mend it first: {:?}",
@@ -119,7 +123,11 @@ fn main() -> ExitCode {
     ]);
     let (mut missed, mut rules) = (Vec::new(), BTreeSet::new());
     for bug in bugs {
-        let found = look_for(&bug.name, &target, &arguments);
+        let found = if bug.is_in_control_plane() {
+            look_in_control_plane(&bug.name, &target, &arguments)
+        } else {
+            look_for(&bug.name, &programs, &arguments)
+        };
         if !found.is_caught() {
             missed.push(&bug.name);
         }
@@ -195,6 +203,23 @@ fn look_for(bug: &str, target: &Path, arguments: &Arguments) -> Findings {
         scenarios: changed_scenarios(target, bug),
         histories: histories.min_by_key(|(_, tries)| median(tries)),
         seeds: tries(&target.join("simulate"), bug, &flags, arguments),
+    }
+}
+
+/// Only the control plane's own simulator runs its code.
+fn look_in_control_plane(bug: &str, target: &Path, arguments: &Arguments) -> Findings {
+    let failure = |first| {
+        control_plane::first_failure(
+            target,
+            &arguments.profile,
+            bug,
+            first..first + arguments.seeds,
+        )
+    };
+    Findings {
+        scenarios: Vec::new(),
+        histories: None,
+        seeds: tries_of(arguments, failure),
     }
 }
 
@@ -282,9 +307,16 @@ fn changed_scenarios(target: &Path, bug: &str) -> Vec<String> {
 
 /// How many seeds each try took, `None` if that many were not enough, and the rule that was broken.
 fn tries(program: &Path, bug: &str, flags: &[String], arguments: &Arguments) -> Tries {
+    tries_of(arguments, |first| {
+        first_failure(program, bug, flags, first, arguments.seeds)
+    })
+}
+
+/// The same for any search that begins at a given seed.
+fn tries_of(arguments: &Arguments, search: impl Fn(u64) -> Option<(u64, String)>) -> Tries {
     let failure = |nth: u64| {
         let first = nth * arguments.seeds;
-        let (seed, rule) = first_failure(program, bug, flags, first, arguments.seeds)?;
+        let (seed, rule) = search(first)?;
         Some((seed - first + 1, rule))
     };
     (0..arguments.tries).map(failure).collect()
@@ -300,7 +332,10 @@ fn first_failure(
 ) -> Option<(u64, String)> {
     let mut flags = flags.to_vec();
     flags.extend([format!("--seed={first}"), format!("--seeds={count}")]);
-    let output = run(program, bug, &flags)?;
+    failure_in(&run(program, bug, &flags)?)
+}
+
+fn failure_in(output: &Output) -> Option<(u64, String)> {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let line = text.lines().find(|line| line.contains(" failed: "))?;
     let (seed, rule) = line.strip_prefix("seed ")?.split_once(" failed: ")?;

@@ -100,6 +100,11 @@ impl Patch {
         self.text.lines().next().unwrap_or_default()
     }
 
+    /// Whether it changes the rules of the directory or the steward.
+    pub fn is_in_control_plane(&self) -> bool {
+        self.text.contains("+++ b/server/cluster/")
+    }
+
     fn apply(&self, root: &Path, patched: &mut Patched) -> Result<(), String> {
         for file in PatchSet::parse(&self.text, ParseOptions::unidiff()) {
             let file = file.map_err(|error| error.to_string())?;
