@@ -53,8 +53,6 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(8);
 /// How long a read waits for the leader's answer, and a copy for the records that the leader has named.
 const READ_PATIENCE: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The least time between two log lines about records of another history.
-const CONFLICT_LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// See the module's documentation.
 pub(crate) struct Agent {
@@ -71,8 +69,6 @@ pub(crate) struct Agent {
     confirmed: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Held during an outcast's export, so that each one finds the free space that it has checked.
     exporting: tokio::sync::Mutex<()>,
-    /// When records of another history were last logged.
-    conflict_logged: Mutex<Option<Instant>>,
     /// Held while the node enrols, founds or recovers. It has who last claimed the node for an adoption, and when.
     enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
@@ -109,7 +105,6 @@ impl Agent {
             new_replicas: Notify::new(),
             confirmed: tokio::sync::Mutex::default(),
             exporting: tokio::sync::Mutex::default(),
-            conflict_logged: Mutex::default(),
             enrolling: tokio::sync::Mutex::default(),
         })
     }
@@ -177,9 +172,7 @@ impl Agent {
     }
 
     fn log_two_histories(&self) {
-        let mut logged = self.conflict_logged.lock();
-        if logged.is_none_or(|at| at.elapsed() >= CONFLICT_LOG_PERIOD) {
-            *logged = Some(Instant::now());
+        if self.records().note_contradiction() {
             tracing::error!(
                 cause = two_histories().message(),
                 "a peer's records are refused"

@@ -29,6 +29,8 @@ use crate::error::BackendError;
 pub const FILE: &str = "cluster";
 /// The pause between two writes of the file: at least this long, and twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
+/// How long records of another history count as evidence. A node without a leader asks its peers far more often.
+const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
 /// The time by which contacts and the steward's waits are measured.
 pub(crate) fn now() -> Duration {
@@ -41,6 +43,8 @@ pub(crate) fn now() -> Duration {
 pub struct LocalRecords {
     catalog: RwLock<Catalog>,
     contact: Mutex<Option<Contact>>,
+    /// When a peer last showed records of another history.
+    contradicted: Mutex<Option<Instant>>,
     /// The shards may learn of a recovery before the records do.
     shards: OnceLock<Arc<Supervision>>,
     changes: watch::Sender<()>,
@@ -108,6 +112,20 @@ impl LocalRecords {
     /// The same if the copy is current.
     pub(crate) fn current_leader(&self) -> Option<Contact> {
         self.contact().filter(|contact| contact.is_current(now()))
+    }
+
+    /// A peer has records of another history. Returns whether that is news.
+    pub(crate) fn note_contradiction(&self) -> bool {
+        let last = self.contradicted.lock().replace(Instant::now());
+        last.is_none_or(|at| at.elapsed() >= CONFLICT_TIME)
+    }
+
+    /// Whether peers have another history, and no leader has confirmed this copy lately.
+    pub(crate) fn is_in_conflict(&self) -> bool {
+        let is_confirmed = |contact: Contact| now().saturating_sub(contact.at) < CONFLICT_TIME;
+        let contradicted = *self.contradicted.lock();
+        contradicted.is_some_and(|at| at.elapsed() < CONFLICT_TIME)
+            && !self.contact().is_some_and(is_confirmed)
     }
 
     pub(crate) fn note_contact(&self, contact: Contact) {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use multiraft_engine::state_machine::Withdrawal;
+use multiraft_server_cluster::internal::leading::two_histories;
 use multiraft_server_cluster::internal::seats::{self, Unhealed, check_healed};
 use multiraft_transport::credentials::SEAT_STRIDE;
 
@@ -62,6 +63,9 @@ impl Readiness {
             return Some(format!(
                 "{word}: group {group} (1 of {count}): {cause}\n{remedy}\n"
             ));
+        }
+        if node.gate.backend().records().is_in_conflict() {
+            return Some(format!("CONFLICT: {}\n", two_histories().message()));
         }
         if !self.has_caught_up.load(Ordering::Relaxed) {
             return Some("CATCHING_UP".to_owned());
