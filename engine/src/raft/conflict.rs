@@ -8,7 +8,7 @@
 //! |---|---|
 //! | Serves on | Its own history has a leader. |
 //! | Stops serving | It has no leader, and no quorum can elect one without the rivals, or none has for some time. |
-//! | Does not lead | A rival has recorded another volume of this node, and has a quorum or is older than this replica. |
+//! | Does not lead | The other history has this node as a member, and has a quorum or is the older one. |
 //! | Gives way | It has stopped, the rivals are a quorum, and its log has no command of a client. |
 
 use std::collections::BTreeMap;
@@ -98,16 +98,23 @@ impl Group {
         told.filter(|_| is_blank && self.is_in_conflict())
     }
 
-    /// Whether the replica must not lead. Otherwise: 1. one node founds a group, and two join; 2. it is wiped, and founds the
-    /// group again alone; 3. both histories have a quorum, and take writes.
+    /// Whether the replica must not lead. Otherwise: 1. one node founds a group, and two join; 2. it is wiped or rolled back,
+    /// and leads the group alone again; 3. both histories have a quorum, and take writes.
     pub(super) fn defers_to_rivals(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
-        let disowns = |told: &Membership| told.disowns(self.node, self.incarnation);
-        let mut rivals = conflict.rivals.values();
-        conflict.rival_quorum().is_some_and(disowns)
-            || (self.is_new_founder && rivals.any(|rival| disowns(&rival.membership)))
+        let own = &*self.membership;
+        // This history still has its founders, and has never counted the rival. The rival's history has counted this node.
+        let is_ahead = |node: &NodeId, told: &Membership| {
+            told.incarnations.contains_key(&self.node)
+                && !own.incarnations.contains_key(node)
+                && !own.was_founded_without(own)
+        };
+        let is_older = |told: &Membership| self.is_new_founder && told.disowns(self.node, self.incarnation);
+        let mut rivals = conflict.rivals.iter();
+        conflict.rival_quorum().is_some_and(|told| told.members.contains_key(&self.node))
+            || rivals.any(|(node, it)| is_ahead(node, &it.membership) || is_older(&it.membership))
     }
 
     pub(super) fn is_rival(&self, sender: Sender) -> bool {

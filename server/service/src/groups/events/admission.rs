@@ -90,6 +90,11 @@ impl EventHub {
         }
     }
 
+    /// Whether the replica has stopped because its peers have another history.
+    pub(crate) fn is_in_conflict(&self, group: GroupId) -> bool {
+        self.present.lock().withdrawn.get(&group) == Some(&Withdrawal::Conflict)
+    }
+
     pub(crate) fn doubts(&self) -> Doubts {
         let present = self.present.lock();
         Doubts {

@@ -147,6 +147,9 @@ impl Forwarder {
         if serves_here(self.node.about.node, own, record) {
             return None;
         }
+        if id.is_some_and(|id| events.is_in_conflict(id)) {
+            return None; // the other members would respond from another history
+        }
         if catalog.cluster().is_some()
             && record.is_none()
             && id.and_then(|id| events.term(id)).is_none()
