@@ -139,7 +139,7 @@ async fn a_sick_node_hurts_no_tenant() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes long"]
 async fn a_controller_loses_no_write_to_missing_or_earlier_volumes() {
-    let flags = "volumes --stories all-empty,earlier-copy --nodes 3 --pause 300";
+    let flags = "volumes --stories all-empty,earlier-copy --nodes 3 --short-logs false --pause 300";
     let options = volumes::Options::parse_from(flags.split(' '));
     let report = volumes::run(1, &options, &settings("volumes"))
         .await

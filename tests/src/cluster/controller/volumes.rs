@@ -33,7 +33,7 @@ use shelf::{Shelf, Volume};
 use stories::Story;
 use writes::Write;
 
-/// Half of the histories compact their logs, so that replicas meet through snapshots.
+/// With these flags, replicas catch up through snapshots.
 const SHORT_LOGS: [&str; 2] = [
     "--snapshot-entry-threshold=8",
     "--compaction-retain-entries=2",
@@ -50,6 +50,9 @@ pub struct Options {
     /// The number of nodes. It is drawn for each history by default.
     #[arg(long, value_parser = clap::value_parser!(u32).range(3..=5))]
     nodes: Option<u32>,
+    /// Whether the nodes compact their logs every few entries. It is drawn for each history by default.
+    #[arg(long)]
+    short_logs: Option<bool>,
     /// The longest pause after the start of a node, in milliseconds.
     #[arg(long, default_value_t = 3000)]
     pause: u64,
@@ -73,7 +76,7 @@ pub async fn run(seed: u64, options: &Options, settings: &Settings) -> Result<Re
     let (dir, mut rng) = (settings.empty_dir(seed)?, SmallRng::seed_from_u64(seed));
     let nodes = options.nodes.unwrap_or(rng.random_range(3..=5));
     let mut cluster = prepare(plan(seed, nodes), settings, &dir).await?;
-    if rng.random() {
+    if options.short_logs.unwrap_or(rng.random()) {
         for node in cluster.nodes.values_mut() {
             node.flags.extend(SHORT_LOGS.map(OsString::from));
         }
