@@ -119,6 +119,10 @@ impl Stage<'_> {
             due.retain(|&node| !(is_away(node, away) && written.contains(&group)));
             due.sort_by_key(|&node| is_away(node, away));
             for node in due {
+                if is_away(node, away) && self.stays_in_doubt(group, node).await? {
+                    self.report.count("empty replicas in doubt", 1);
+                    continue;
+                }
                 if with_data.contains(&node) {
                     self.extend_original(group, node).await?;
                 }
@@ -127,6 +131,23 @@ impl Stage<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Waits until a replica of an empty volume has rejoined, or has stopped because its log cannot show that it is empty.
+    async fn stays_in_doubt(&self, group: u32, node: u32) -> Result<bool, Problem> {
+        let is_witness = !self.controller.groups[&group].with_data().contains(&node);
+        let what = format!("node {node} gives way in group {group}");
+        persist(&what, PATIENCE, || async {
+            let replicas = self.controller.replicas(node).await?;
+            let replica = replicas.iter().find(|it| it.group_id == group);
+            let is_in_doubt = replica.is_some_and(|it| {
+                it.failure.contains("another history") && (is_witness || it.first_index > 1)
+            });
+            let has_rejoined =
+                replica.is_some_and(|it| it.leader_id != 0 && self.has_role(node, it));
+            require(is_in_doubt || has_rejoined, &replica).map(|()| is_in_doubt)
+        })
+        .await
     }
 
     async fn check_role(&self, group: u32, node: u32) -> Result<(), Status> {
