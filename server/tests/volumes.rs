@@ -69,7 +69,7 @@ async fn found_again_without_volumes(cluster: &mut Cluster) {
 }
 
 /// The node must be down.
-fn copy_volume(node: &Process) {
+pub fn copy_volume(node: &Process) {
     let paths = [&node.data_dir, &node.data_dir.with_extension(SPARE)];
     assert!(
         Command::new("cp")
@@ -82,7 +82,7 @@ fn copy_volume(node: &Process) {
 }
 
 /// The node must be down.
-fn start_on_spare(node: &mut Process) {
+pub fn start_on_spare(node: &mut Process) {
     fs::remove_dir_all(&node.data_dir).unwrap();
     fs::rename(node.data_dir.with_extension(SPARE), &node.data_dir).unwrap();
     node.start();
@@ -101,6 +101,11 @@ async fn until_conflict(node: &Process) {
     })
     .await;
     assert!(all(node.channel().await, GROUP).await.is_err());
+    until("top names the conflict and a remedy", || {
+        let (_, shown) = multiraft(&[node], &["top"]);
+        (shown.contains("histor") && shown.contains("volume"), shown)
+    })
+    .await;
 }
 
 /// Imports the node's only export as another group, and returns its keys.
@@ -149,11 +154,6 @@ async fn a_returned_volume_stops_beside_a_second_founding_and_serves_with_a_quor
     first.kill();
     start_on_spare(first);
     until_conflict(first).await;
-    until("top names the conflict and a remedy", || {
-        let (_, shown) = multiraft(&[first], &["top"]);
-        (shown.contains("histor") && shown.contains("volume"), shown)
-    })
-    .await;
 
     second.kill();
     start_on_spare(second);
@@ -180,6 +180,9 @@ async fn a_replica_ahead_of_a_rolled_back_majority_stops_and_is_exported_when_it
     let ahead = &cluster.nodes[2];
     until_conflict(ahead).await;
     assert_eq!(keys(&cluster.nodes[0], GROUP).await, ["branch", "original"]);
+
+    let file = ahead.data_dir.with_extension("db");
+    done(&[ahead], &["group", "export", "1", file.to_str().unwrap()]);
 
     let mut client = NodeClient::new(ahead.channel().await);
     retried(async || client.leave(LeaveRequest { group_id: GROUP }).await).await;
@@ -226,4 +229,34 @@ async fn a_member_that_a_recovery_left_out_is_exported_without_a_directory() {
     })
     .await;
     assert_eq!(exported_keys(outcast).await, ["missed", "original"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sole_founder_does_not_lead_alone_again_after_its_group_has_grown() {
+    let mut cluster = Cluster::start(2);
+    let group = Some(GroupConfig {
+        group_id: GROUP,
+        members: cluster.members(),
+    });
+    let [founder, joiner] = &mut cluster.nodes[..] else {
+        unreachable!("there are two nodes");
+    };
+    done(&[founder], &["group", "create", "1"]);
+    put_soon(founder, GROUP, "alone", "v").await;
+    founder.kill();
+    copy_volume(founder);
+    founder.start();
+    let (mut client, join) = (
+        NodeClient::new(joiner.channel().await),
+        JoinRequest { group },
+    );
+    retried(async || client.join(join.clone()).await).await;
+    put_soon(joiner, GROUP, "grown", "v").await;
+    joiner.kill();
+    founder.kill();
+    start_on_spare(founder);
+    put_soon(founder, GROUP, "branch", "v").await;
+    joiner.start();
+    until_page(founder, "/readyz", "CONFLICT: ").await;
+    assert!(all(founder.channel().await, GROUP).await.is_err());
 }

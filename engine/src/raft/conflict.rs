@@ -88,14 +88,25 @@ impl Group {
         memberships.max_by_key(|told| told.index)
     }
 
+    /// Whether the log of a replica with rivals is known to have no client's command.
+    fn is_blank(&self, conflict: &Conflict) -> bool {
+        let end = (self.log.last(), self.log.last_term());
+        // A quarantined replica has its data in its state alone.
+        !conflict.has_data && conflict.searched == end && !self.is_lost()
+    }
+
+    /// Whether the replica has no client data, and a rival has recorded another volume of its node.
+    pub(crate) fn is_wiped_to_rivals(&self) -> bool {
+        let disowns = |it: &Rival| it.membership.disowns(self.node, self.incarnation);
+        let conflict = self.history.conflict.as_ref();
+        conflict.is_some_and(|it| self.is_blank(it) && it.rivals.values().any(disowns))
+    }
+
     /// The membership of the history to which this replica gives way.
     pub(crate) fn gives_way_to(&self) -> Option<&Membership> {
         let conflict = self.history.conflict.as_ref()?;
-        let end = (self.log.last(), self.log.last_term());
-        // A quarantined replica has its data in its state alone.
-        let is_blank = !conflict.has_data && conflict.searched == end && !self.is_lost();
         let told = conflict.rival_quorum();
-        told.filter(|_| is_blank && self.is_in_conflict())
+        told.filter(|_| self.is_blank(conflict) && self.is_in_conflict())
     }
 
     /// Whether the replica must not lead. Otherwise: 1. one node founds a group, and two join; 2. it is wiped or rolled back,
@@ -111,9 +122,12 @@ impl Group {
                 && !own.incarnations.contains_key(node)
                 && !own.was_founded_without(own)
         };
-        let is_older = |told: &Membership| self.is_new_founder && told.disowns(self.node, self.incarnation);
+        let is_older =
+            |told: &Membership| self.is_new_founder && told.disowns(self.node, self.incarnation);
         let mut rivals = conflict.rivals.iter();
-        conflict.rival_quorum().is_some_and(|told| told.members.contains_key(&self.node))
+        conflict
+            .rival_quorum()
+            .is_some_and(|told| told.members.contains_key(&self.node))
             || rivals.any(|(node, it)| is_ahead(node, &it.membership) || is_older(&it.membership))
     }
 

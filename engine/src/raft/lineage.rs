@@ -227,15 +227,27 @@ impl Evidence<'_> {
             let shares_volume = !self.recorded.is_disjoint(&peer.recorded)
                 || self.recorded.contains(&peer.volume)
                 || peer.recorded.contains(&self.volume);
-            shares_mark || shares_volume || self.may_precede(peer) || peer.may_precede(self)
+            // A node that has left, or runs an earlier release, tells only a membership. It may have dropped all common members.
+            let is_open =
+                *peer.account == Account::default() && !self.disowns(peer) && !peer.disowns(self);
+            shares_mark
+                || shares_volume
+                || is_open
+                || self.may_precede(peer)
+                || peer.may_precede(self)
         })
+    }
+
+    /// Whether this side has recorded another volume of the other's node.
+    fn disowns(&self, other: &Self) -> bool {
+        let mut recorded = self.recorded.iter();
+        recorded.any(|known| known.0 == other.volume.0 && *known != other.volume)
     }
 
     /// Whether this may be a founder of the other's history that has not applied a record of incarnations yet.
     fn may_precede(&self, other: &Self) -> bool {
-        let is_replaced = other.recorded.iter().any(|known| known.0 == self.volume.0);
         let is_younger = self.account.lineage.founding.is_some() && !other.recorded.is_empty();
-        self.recorded.is_empty() && !is_replaced && !is_younger
+        self.recorded.is_empty() && !other.disowns(self) && !is_younger
     }
 }
 

@@ -87,11 +87,16 @@ impl<P, R> Replica<P, R> {
     }
 
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
-        if self.failure() != Some(&Withdrawal::Conflict.error()) {
+        let reason = if self.raft.is_wiped_to_rivals() {
+            Withdrawal::Uncounted
+        } else {
+            Withdrawal::Conflict
+        };
+        if self.failure().and_then(Withdrawal::of) != Some(reason) {
             let nodes: Vec<u32> = self.raft.rivals().iter().map(|id| id.get()).collect();
-            let (cause, remedy) = (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
+            let (cause, remedy) = (reason.cause(), reason.remedy());
             tracing::error!(group = %self.group, ?nodes, "{cause}. {remedy}");
-            self.stop_serving(turn, Withdrawal::Conflict.error());
+            self.stop_serving(turn, reason.error());
         }
         if turn.uncounted == Uncounted::Rejoins
             && let Some(told) = self.raft.gives_way_to().cloned()

@@ -300,7 +300,7 @@ impl<P, R> Shard<P, R> {
     /// Somebody asks, of a group that is not here any more, whether it is a member: who has left tells
     /// by which configuration, for it may be all that the other one can reach.
     pub(super) fn answer_for_left(&mut self, envelope: &Envelope) {
-        let Some((_, membership)) = self.left.get(&envelope.group) else {
+        let Some((kept, membership)) = self.left.get(&envelope.group) else {
             return;
         };
         let is_asked = matches!(envelope.message, Message::AmIMember);
@@ -309,7 +309,11 @@ impl<P, R> Shard<P, R> {
                 membership: Arc::clone(membership),
                 applied: membership.index,
             };
-            self.turn.out.send.push(envelope.reply(removed));
+            // The term tells whether a recovery separates the two.
+            self.turn.out.send.push(Envelope {
+                term: kept.term,
+                ..envelope.reply(removed)
+            });
         }
     }
 

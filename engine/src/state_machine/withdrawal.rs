@@ -68,8 +68,9 @@ impl Withdrawal {
         match self {
             Self::Conflict => {
                 "Start each node on its original volume: a history serves again when a quorum of its volumes is back. To give up a \
-                 stopped replica instead, run `multiraft group leave` at its node, which exports it first, and then \
-                 `multiraft group add`."
+                 stopped replica instead, run `multiraft group leave` at its node, which exports it first. A planner then \
+                 refills it; otherwise run `multiraft group add`. With `multiraft etcd`, keep the member's data directory, and \
+                 replace the member."
             }
             Self::Kept => {
                 "The node exports the replica to `outcasts` in its data directory, which needs twice the group's size in free \

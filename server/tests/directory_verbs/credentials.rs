@@ -6,8 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::Shell;
-use crate::support::Cluster;
 use crate::support::cli::until;
+use crate::support::{Cluster, Process};
+use crate::volumes::{copy_volume, start_on_spare};
 
 impl Shell<'_> {
     fn yaml(&self, file: &str) -> Vec<Yaml> {
@@ -76,6 +77,30 @@ async fn credentials_open_their_tenant_in_every_format_until_they_are_revoked() 
     hypershift(&shell);
     wrong_authorities(&shell);
     rotate_and_delete(&shell);
+    roll_back(&shell, &mut cluster.nodes[0]).await;
+}
+
+/// The credentials of a tenant that a rollback has dropped do not open the next new tenant.
+async fn roll_back(shell: &Shell<'_>, node: &mut Process) {
+    let create = async |name: &str| {
+        until("the group is created", || {
+            let (code, _, error) = shell.run(&format!("group create {name}"));
+            (code == Some(0), error)
+        })
+        .await;
+        shell.done(&format!("kv put --group {name} key of-{name}"));
+    };
+    node.kill();
+    copy_volume(node);
+    node.start();
+    create("dropped").await;
+    shell.done("group credentials dropped --out dropped");
+    assert_eq!(shell.done(&get("dropped")), "of-dropped");
+    node.kill();
+    start_on_spare(node);
+    create("later").await;
+    let (code, out, error) = shell.run(&get("dropped"));
+    assert_eq!((code, &*out), (Some(1), ""), "{error}");
 }
 
 fn kubeadm(shell: &Shell) {

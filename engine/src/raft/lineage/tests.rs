@@ -79,3 +79,12 @@ fn a_long_lineage_keeps_its_founding_and_proves_only_its_latest_terms() {
     assert!(!long.covers(&account(&marks[..24], (24, 24))));
     assert!(!long.covers(&account(&marks, (41, 40))));
 }
+
+#[test]
+fn a_node_that_has_left_is_no_rival_for_lack_of_common_members() {
+    let (own, none) = (account(&[(1, 1, 7)], (2, 1)), Account::default());
+    for recorded in [&[][..], &[20, 30]] {
+        let found = evidence(&own, 20, recorded).relation_to(&evidence(&none, 10, &[10]));
+        assert_eq!(found, Relation::Same, "{recorded:?}");
+    }
+}

@@ -1,6 +1,5 @@
 //! The group ids that the bucket has, which the directory must not give out again.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +12,11 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::Shipper;
-use crate::cluster::used_ids::UsedIds;
+use crate::cluster::used_ids::{UsedIds, skip_blindly};
 use crate::groups::{Backend, NodeParts};
 
 /// How long the first new group waits for the bucket.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The ids that are skipped without the bucket's word. The number is random, because a dropped history may have skipped too.
-const BLIND_SKIP: Range<u32> = 100_000..1_100_000;
 
 pub(super) struct Ids {
     /// The node has started with records, so an empty bucket may be a folder that is not mounted yet.
@@ -68,7 +65,7 @@ impl UsedIds for Shipper {
             let mut known = self.ids.known.lock();
             let mut unused = next.max(known.unused.unwrap_or(0));
             if std::mem::take(&mut known.is_doubted) || known.unused.is_none() {
-                unused = unused.saturating_add(rand::random_range(BLIND_SKIP));
+                unused = skip_blindly(unused);
             }
             *known.unused.insert(unused)
         })

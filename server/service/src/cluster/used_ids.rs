@@ -1,20 +1,49 @@
-//! The directory skips the group ids that its backup has.
+//! The directory skips the group ids that it may have given out before a rollback.
 //!
 //! Otherwise: 1. all volumes are set back to earlier copies; 2. a new tenant gets the id of one that the rollback has dropped;
 //! 3. the two share a folder in the bucket, and each one's certificates open the other's data.
 
-use std::sync::Arc;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use multiraft_proto::cluster::UpdateClusterRequest;
 use multiraft_proto::cluster::submit_request::Order;
 
 use super::Agent;
+use crate::groups::{Backend, NodeParts};
+
+/// The ids that are skipped without a bucket's word. The number is random, because a dropped history may have skipped too.
+const BLIND_SKIP: Range<u32> = 100_000..1_100_000;
 
 /// A witness of the ids that the directory has given out.
 pub(crate) trait UsedIds: Send + Sync {
     /// The id from which on all are unused. `next` is that id by the directory's own records.
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32>;
+}
+
+/// An id that a dropped history is unlikely to have reached from `next`.
+pub(crate) fn skip_blindly(next: u32) -> u32 {
+    next.saturating_add(rand::random_range(BLIND_SKIP))
+}
+
+/// Stands in for a bucket. Any start may be one on an earlier copy, so each process skips once.
+#[derive(Default)]
+struct Unwitnessed(OnceLock<u32>);
+
+impl UsedIds for Unwitnessed {
+    fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
+        Box::pin(async move { *self.0.get_or_init(|| skip_blindly(next)) })
+    }
+}
+
+/// The witness of a node without a bucket. Only certificates outlive a rollback there.
+pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
+    if node.about.has_tls && node.gate.backend().records().is_enrolled() {
+        Some(Arc::new(Unwitnessed::default()))
+    } else {
+        None
+    }
 }
 
 impl Agent {
@@ -31,7 +60,7 @@ impl Agent {
             tracing::info!(
                 from = next,
                 to = least_group_id,
-                "the directory skips group ids that the bucket may have"
+                "the directory skips group ids that may be in use"
             );
             Order::UpdateCluster(UpdateClusterRequest {
                 least_group_id,

@@ -193,6 +193,7 @@ pub(super) fn of_cluster(
         .filter_map(|node| Some(about(node.node_id, of_node(node, nodes, directory)?)))
         .collect();
     let live = nodes.iter().filter(|node| node.silence.is_empty());
+    problems.extend(live.clone().flat_map(conflict::of_node));
     problems.extend(live.clone().filter_map(clock::of_node));
     problems.extend(live.flat_map(|node| serving::of_node(node, nodes)));
     // The states are newer than `full`.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::shard::GroupSummary;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::clock;
 use multiraft_logdb::LogSpace;
@@ -169,6 +170,9 @@ impl Reporter {
             missing_replicas: count(missing.len()),
             replaying_replicas: count(gate.backend().long_replays()),
             failing: failing.collect(),
+            conflicting_replicas: count(events.count_withdrawn(Withdrawal::Conflict)),
+            rolled_back_replicas: count(events.count_withdrawn(Withdrawal::RolledBack)),
+            has_conflicting_records: gate.backend().records().is_in_conflict(),
             clock_offset_seconds: clock::offset_seconds(),
             backup: self.operations.shipper.as_ref().map(|it| it.status()),
             ..Node::default()

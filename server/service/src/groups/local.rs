@@ -18,6 +18,7 @@ use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::host::{Host, Timeline};
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{MemberRole, Membership};
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
@@ -201,6 +202,11 @@ impl Backend for HostBackend {
             Standing::Witness | Standing::Stateless => {
                 Err(match self.events.data_elsewhere(group) {
                     Some(members) => read_error(ReadError::Witness(members)),
+                    None if self.events.is_in_conflict(group) => {
+                        let (cause, remedy) =
+                            (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
+                        BackendError::Unavailable(format!("group {group}: {cause}. {remedy}"))
+                    }
                     None => without_state(group),
                 })
             }

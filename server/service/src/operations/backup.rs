@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::backup::{self, BEGINNING, Bump};
 use multiraft_proto::admin::import_request::Part;
@@ -76,8 +77,13 @@ impl Operations {
 
     /// Exports a group. A backup that may be stale needs no quorum.
     pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
-        self.group(group).await?;
-        let (index, is_confirmed) = if may_be_stale {
+        let status = self.group(group).await?;
+        // A replica that has stopped with its state may hold the last copy of a history.
+        let reason = status.failure.as_ref().and_then(Withdrawal::of);
+        let has_stopped = reason.is_some_and(|it| it != Withdrawal::Uncounted);
+        let (index, is_confirmed) = if may_be_stale && has_stopped {
+            (status.commit, false)
+        } else if may_be_stale {
             let point = self.node.gate.copy_point(group).await?;
             (point.index, point.is_confirmed)
         } else {

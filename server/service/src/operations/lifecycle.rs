@@ -14,6 +14,7 @@ use std::time::Duration;
 use multiraft_engine::error::BootstrapError;
 use multiraft_engine::host::Host;
 use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::KvMachine;
 use tonic::Status;
@@ -137,12 +138,18 @@ impl Lifecycle {
     pub async fn leave(&self, group: GroupId, patience: Duration) -> Result<(), Status> {
         let members = (self.events.membership(group)).map(|membership| membership.members.len());
         let mut is_last = false;
-        if let Some(agent) = self.agent().filter(|_| members.is_some()) {
+        // A replica in conflict changes no membership, and its node may not reach the directory.
+        let asks_group = members.is_some() && !self.events.is_in_conflict(group);
+        if let Some(agent) = self.agent().filter(|_| asks_group) {
             agent.pin(group).await?;
             is_last = members == Some(1) && agent.is_last_member(group).await;
         }
         let leaving = tokio::time::timeout(patience, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
+            if self.host.supervision().unexported().contains(&group) {
+                let (cause, remedy) = (Withdrawal::Kept.cause(), Withdrawal::Kept.remedy());
+                return Status::unavailable(format!("{cause}. {remedy}"));
+            }
             Status::unavailable(format!(
                 "no quorum of group {group} answered in time: it may still take this node out; call again \
                  when more members run, until it is known"

@@ -18,10 +18,12 @@ use super::machine::{Command, Value};
 /// The number of a volume.
 pub type VolumeId = usize;
 
+type Writes = BTreeMap<Index, Value>;
+
 /// The writes of one replica, in its log or in the state before it.
 #[derive(Debug, Clone, Default)]
 struct Holding {
-    writes: BTreeMap<Index, Value>,
+    writes: Writes,
     commit: Index,
 }
 
@@ -34,7 +36,7 @@ pub struct Ledger {
     acknowledged: BTreeSet<Value>,
     exported: BTreeSet<Value>,
     /// The contents of the snapshots that have arrived.
-    snapshots: BTreeMap<(VolumeId, GroupId, (Index, Term)), BTreeMap<Index, Value>>,
+    snapshots: BTreeMap<(VolumeId, GroupId, (Index, Term)), Writes>,
 }
 
 impl Ledger {

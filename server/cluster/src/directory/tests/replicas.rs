@@ -280,7 +280,7 @@ fn a_recovered_group_removes_the_learner_of_an_earlier_move() {
     };
     match replica.lead(&directory, true) {
         Action::Change(change, _) => {
-            assert_eq!(change.changes, [conf_change::Change::Remove(id(4))])
+            assert_eq!(change.changes, [conf_change::Change::Remove(id(4))]);
         }
         action => panic!("{action:?}"),
     }

@@ -1,8 +1,9 @@
 //! Conflicts between groups or their members, as problems.
 
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_proto::console::{Health, Node, Problem};
 
-use super::{MOST_LISTED, endpoints, label, last_resort, list, problem, remedy};
+use super::{MOST_LISTED, about, endpoints, label, last_resort, list, problem, remedy};
 use crate::console::identity::Conflict;
 
 /// Adds the first conflicts to problems that are sorted worst first.
@@ -21,6 +22,44 @@ pub fn add_conflicts<'a>(
     });
     let at = problems.partition_point(|problem| problem.health() > Health::Damaged);
     problems.splice(at..at, found);
+}
+
+/// What a node has found out about its own volume.
+pub(super) fn of_node(node: &Node) -> Vec<Problem> {
+    let id = node.node_id;
+    let found = |state: &str, cause: String, advice: &str| {
+        let title = format!("Node {id} {state}");
+        about(
+            id,
+            problem(Health::Damaged, title, cause, vec![remedy(advice, "")]),
+        )
+    };
+    let mut problems = Vec::new();
+    if node.has_conflicting_records {
+        problems.push(found(
+            "is in conflict with another history of the directory",
+            "Some volumes went back in time. The node keeps its own records and replicas.".to_owned(),
+            "Start each node on its latest volume. Otherwise export the groups that you need from one side, and replace that side's nodes.",
+        ));
+    }
+    for (count, state, reason) in [
+        (
+            node.conflicting_replicas,
+            "is in conflict with another history",
+            Withdrawal::Conflict,
+        ),
+        (
+            node.rolled_back_replicas,
+            "runs on an earlier copy of its volume",
+            Withdrawal::RolledBack,
+        ),
+    ] {
+        if count > 0 {
+            let cause = format!("In {count} of its groups, {}.", reason.cause());
+            problems.push(found(state, cause, reason.remedy()));
+        }
+    }
+    problems
 }
 
 fn describe(conflict: &Conflict, nodes: &[Node]) -> Problem {

@@ -95,6 +95,15 @@ impl EventHub {
         self.present.lock().withdrawn.get(&group) == Some(&Withdrawal::Conflict)
     }
 
+    pub(crate) fn count_withdrawn(&self, reason: Withdrawal) -> usize {
+        let present = self.present.lock();
+        present
+            .withdrawn
+            .values()
+            .filter(|it| **it == reason)
+            .count()
+    }
+
     pub(crate) fn doubts(&self) -> Doubts {
         let present = self.present.lock();
         Doubts {

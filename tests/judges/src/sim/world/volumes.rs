@@ -98,26 +98,26 @@ impl World {
     }
 
     fn swap_at_random(&mut self) {
-        let mut shelves: Vec<Vec<Detached>> = self.nodes.iter().map(|_| Vec::new()).collect();
+        let mut detached: Vec<Vec<Detached>> = self.nodes.iter().map(|_| Vec::new()).collect();
         let end = self.tick + self.plan.ticks / 2;
         while self.tick < end {
             let (step, takes_newest) = (self.rng.random_range(0..8), self.rng.random_bool(0.7));
             for at in self.some_nodes() {
-                let shelf = &mut shelves[at];
+                let spares = &mut detached[at];
                 let next = match step {
                     0 => self.empty_volume(at),
-                    1..5 if !shelf.is_empty() => {
-                        let any = self.rng.random_range(0..shelf.len());
-                        shelf.remove(if takes_newest { shelf.len() - 1 } else { any })
+                    1..5 if !spares.is_empty() => {
+                        let any = self.rng.random_range(0..spares.len());
+                        spares.remove(if takes_newest { spares.len() - 1 } else { any })
                     }
                     _ => {
-                        shelf.push(self.copy_volume(at));
+                        spares.push(self.copy_volume(at));
                         continue;
                     }
                 };
                 let former = self.attach(at, next);
                 if self.rng.random() {
-                    shelf.push(former);
+                    spares.push(former);
                 } else {
                     self.volumes().ledger.destroy(former.0);
                 }
