@@ -138,6 +138,7 @@ impl Group {
         let mark = Mark {
             term: self.term(),
             first: self.log.last(),
+            previous: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
             random: (mix(self.history.random, self.term().0) >> 32) as u32,
         };
         let lineage = self.history.lineage.within(&self.log).continued(mark);

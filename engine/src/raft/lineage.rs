@@ -31,6 +31,8 @@ pub(super) struct Mark {
     pub term: Term,
     /// The leader's first entry.
     pub first: Index,
+    /// The term of the entry before it. The log has no term in between, although a lineage may lack marks.
+    pub previous: Term,
     pub random: u32,
 }
 
@@ -38,7 +40,7 @@ impl Mark {
     /// Whether a log with this mark cannot have such an entry. Terms in a log never fall.
     fn rules_out(self, index: Index, term: Term) -> bool {
         if index < self.first {
-            term > self.term
+            term > self.previous
         } else {
             term < self.term
         }
@@ -140,7 +142,14 @@ impl Account {
             self.acknowledged.0,
         ];
         let marks = self.lineage.marks.iter();
-        let marks = marks.flat_map(|mark| [mark.term.0, mark.first.0, u64::from(mark.random)]);
+        let marks = marks.flat_map(|mark| {
+            [
+                mark.term.0,
+                mark.first.0,
+                mark.previous.0,
+                u64::from(mark.random),
+            ]
+        });
         let numbers = head.into_iter().chain(marks);
         let words: Vec<String> = numbers.map(|number| format!("{number:x}")).collect();
         words.join(" ")
@@ -157,6 +166,7 @@ impl Account {
             Some(Mark {
                 term: Term(next()?),
                 first: Index(next()?),
+                previous: Term(next()?),
                 random: u32::try_from(next()?).ok()?,
             })
         });

@@ -6,6 +6,7 @@ fn account(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> Account {
         lineage.continued(Mark {
             term: Term(term),
             first: Index(first),
+            previous: lineage.marks.last().map_or(Term::ZERO, |mark| mark.term),
             random,
         })
     };
@@ -38,6 +39,7 @@ fn marks_tell_histories_on_the_same_volumes_apart() {
         (vec![first, (3, 10, 9)], (30, 3), Relation::Branch),
         (vec![first, (4, 10, 9)], (900, 4), Relation::Branch),
         (vec![first, second, (4, 20, 9)], (30, 4), Relation::Branch),
+        (vec![first, (4, 25, 9)], (30, 4), Relation::Branch), // term 1 went on
         (vec![(2, 1, 9)], (30, 2), Relation::Foreign),
     ] {
         let other = account(&marks, commit);
