@@ -79,7 +79,7 @@ def check_rules():
 
 def check_unit_tests(rules, tests):
     Path("tests.yml").write_text(json.dumps({"rule_files": [str(rules)], "tests": tests}))
-    run("promtool", "test", "rules", "tests.yml")
+    run("promtool", "test", "rules", "tests.yml", timeout=900)
 
 
 def start_nodes():
