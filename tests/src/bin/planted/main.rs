@@ -1,12 +1,14 @@
 //! Shows that the tests would find the bugs they are there for: builds each bug in on purpose, and tries all
 //! scenarios, random histories and random clusters on it. A scenario compares texts: it guards against a change, but
-//! had the bug been there from the start, its text would have it too. So only what a history or a seed catches is
-//! caught. Where chance has a part in it, the median of several tries counts.
+//! had the bug been there from the start, its text would have it too. So only what a history, a seed or the fuzzer
+//! catches is caught. Where chance has a part in it, the median of several tries counts.
 
 mod control_plane;
+mod fuzz;
 mod patches;
 
 use std::collections::BTreeSet;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Output};
 
@@ -14,6 +16,9 @@ use clap::Parser;
 use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use indicatif::ProgressBar;
+
+use self::fuzz::Fuzzer;
+use self::patches::{Breaks, Patch};
 
 /// Builds bugs in on purpose and counts the scenarios, histories and seeds that catch them.
 #[derive(Parser)]
@@ -33,9 +38,21 @@ struct Arguments {
     /// How to build: `release`, or `dev`, which takes less time to build and more to run.
     #[arg(long, default_value = "release")]
     profile: String,
-    /// Only these bugs, separated by commas.
+    /// Only these bugs, by their present or former names, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
+    /// Run only the fuzzer, on the bugs of the Raft core, and print the median time to find each.
+    #[arg(long, conflicts_with_all = ["seeds", "tries", "ticks"])]
+    fuzz: bool,
+    /// The duration of one search of the fuzzer.
+    #[arg(long, default_value_t = 60)]
+    seconds: u64,
+    /// Searches of the fuzzer for each bug, each with another seed.
+    #[arg(long, default_value = "5")]
+    fuzz_seeds: NonZero<u64>,
+    /// One target of the fuzzer instead of its default.
+    #[arg(long)]
+    target: Option<String>,
 }
 
 /// Rules of Raft and of clients that prove something only when each has found a bug, and words of what they say.
@@ -68,53 +85,84 @@ struct Findings {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    run_all(&Arguments::parse()).unwrap_or_else(|error| {
+        eprintln!("{error}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run_all(arguments: &Arguments) -> Result<ExitCode, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let target = root.join("target/planted");
-    let bugs = match patches::bugs(&root) {
-        Ok(bugs) => bugs,
-        Err(error) => {
-            println!("tests/planted cannot be read: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let is_bug = |name: &&String| bugs.iter().any(|bug| bug.name == **name);
-    if let Some(name) = arguments.only.iter().find(|name| !is_bug(name)) {
-        println!("there is no tests/planted/{name}.patch");
-        return ExitCode::FAILURE;
-    }
-    println!("building with the bugs compiled in…");
+    let bugs =
+        patches::bugs(&root).map_err(|error| format!("tests/planted cannot be read: {error}"))?;
+    let bugs = chosen(&bugs, arguments)?;
+    eprintln!("building with the bugs compiled in…");
     let source = target.join("source");
-    if let Err(error) = patches::copy_with_bugs(&root, &source) {
-        println!("the sources cannot be copied: {error}");
-        return ExitCode::FAILURE;
-    }
-    if !build(&source, &target, &arguments.profile) {
-        println!("the build failed");
-        return ExitCode::FAILURE;
+    patches::copy_with_bugs(&root, &source)
+        .map_err(|error| format!("the sources cannot be copied: {error}"))?;
+    if !build(&source, &target, arguments) {
+        return Err("the build failed".to_owned());
     }
     let programs = target.join(match arguments.profile.as_str() {
         "dev" => "debug",
         other => other,
     });
+    let fuzzer = Fuzzer::new(&programs, arguments);
+    if bugs.iter().any(|bug| bug.is_in_core()) {
+        fuzzer.check_baseline()?;
+    }
+    if arguments.fuzz {
+        return Ok(fuzz::report(&fuzzer, &bugs));
+    }
+    check_baseline(&target, &programs, arguments)?;
+    report(&bugs, &target, &programs, &fuzzer, arguments)
+}
+
+/// The bugs that the arguments ask for.
+fn chosen<'a>(bugs: &'a [Patch], arguments: &Arguments) -> Result<Vec<&'a Patch>, String> {
+    let is_in_reach = |bug: &Patch| !arguments.fuzz || bug.is_in_core();
+    for name in &arguments.only {
+        match bugs.iter().find(|bug| bug.is_named(name)) {
+            None => return Err(format!("there is no tests/planted/{name}.patch")),
+            Some(bug) if !is_in_reach(bug) => {
+                return Err(format!("{name} is not in the Raft core: omit --fuzz"));
+            }
+            Some(_) => {}
+        }
+    }
+    let only = &arguments.only;
+    let is_wanted = |bug: &Patch| only.is_empty() || only.iter().any(|name| bug.is_named(name));
+    let chosen = bugs.iter().filter(|bug| is_in_reach(bug) && is_wanted(bug));
+    Ok(chosen.collect())
+}
+
+fn check_baseline(target: &Path, programs: &Path, arguments: &Arguments) -> Result<(), String> {
     // What fails without a bug catches every bug.
-    let mut alarm = look_for(NONE, &programs, &arguments);
+    let mut alarm = look_for(NONE, programs, arguments);
     alarm
         .seeds
-        .extend(look_in_control_plane(NONE, &target, &arguments).seeds);
+        .extend(look_in_control_plane(NONE, target, arguments).seeds);
     alarm
         .seeds
-        .extend(look_for(VOLUME_PREFIX, &programs, &arguments).seeds);
+        .extend(look_for(VOLUME_PREFIX, programs, arguments).seeds);
     if !alarm.scenarios.is_empty() || alarm.is_caught() || alarm.seeds.iter().any(Option::is_some) {
-        println!(
+        return Err(format!(
             "without any bug this fails, mend it first: {:?}",
             alarm.row()
-        );
-        return ExitCode::FAILURE;
+        ));
     }
-    let is_wanted =
-        |bug: &&patches::Patch| arguments.only.is_empty() || arguments.only.contains(&bug.name);
-    let bugs: Vec<_> = bugs.iter().filter(is_wanted).collect();
+    Ok(())
+}
+
+/// Tries all tests on each bug. The fuzzer gets the bugs of the core that the others miss.
+fn report(
+    bugs: &[&Patch],
+    target: &Path,
+    programs: &Path,
+    fuzzer: &Fuzzer,
+    arguments: &Arguments,
+) -> Result<ExitCode, String> {
     let bar = ProgressBar::new(bugs.len() as u64);
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY);
@@ -125,15 +173,22 @@ fn main() -> ExitCode {
         "HISTORIES",
         "SEEDS",
         "RULE",
+        "FUZZER",
     ]);
     let (mut missed, mut rules) = (Vec::new(), BTreeSet::new());
     for bug in bugs {
         let found = if bug.is_in_control_plane() {
-            look_in_control_plane(&bug.name, &target, &arguments)
+            look_in_control_plane(&bug.name, target, arguments)
         } else {
-            look_for(&bug.name, &programs, &arguments)
+            look_for(&bug.name, programs, arguments)
         };
-        if !found.is_caught() {
+        let mut finding = None;
+        if !found.is_caught() && bug.is_in_core() {
+            finding = fuzzer.measure(&bug.name)?;
+        }
+        // As with `--fuzz`, only a safety bug of the core has to be found.
+        let is_due = bug.breaks().is_none_or(|breaks| breaks == Breaks::Safety);
+        if is_due && !found.is_caught() && finding.is_none() {
             missed.push(&bug.name);
         }
         rules.extend(
@@ -143,7 +198,10 @@ fn main() -> ExitCode {
                 .flatten()
                 .filter_map(|(_, words)| rule_in(words)),
         );
-        let row = [vec![bug.name.clone(), bug.what().to_owned()], found.row()].concat();
+        let mut row = [vec![bug.name.clone(), bug.what().to_owned()], found.row()].concat();
+        row.push(finding.map_or("-".to_owned(), |it| {
+            format!("{:.2} s: {}", it.seconds, it.rule)
+        }));
         bar.suspend(|| println!("{}", row.join(" | ")));
         table.add_row(row);
         bar.inc(1);
@@ -156,27 +214,24 @@ fn main() -> ExitCode {
         .filter(|rule| !rules.contains(rule));
     let silent: Vec<_> = silent.filter(|_| arguments.only.is_empty()).collect();
     if missed.is_empty() && silent.is_empty() {
-        println!("all are caught, and every rule has caught one");
-        return ExitCode::SUCCESS;
+        println!("all required bugs are caught, and every rule has caught one");
+        return Ok(ExitCode::SUCCESS);
     }
     println!("not caught: {missed:?}; rules that caught nothing: {silent:?}");
-    ExitCode::FAILURE
+    Ok(ExitCode::FAILURE)
 }
 
-fn build(source: &Path, target: &Path, profile: &str) -> bool {
-    let built = Command::new(env!("CARGO"))
-        .args([
-            "build",
-            "--quiet",
-            "--profile",
-            profile,
-            "-p",
-            "multiraft-tests",
-            "-p",
-            "multiraft-judges",
-        ])
-        .args(["--bin", "simulate"])
-        .args(["--bin", "raftscript", "--bin", "histories"])
+fn build(source: &Path, target: &Path, arguments: &Arguments) -> bool {
+    let mut command = Command::new(env!("CARGO"));
+    command
+        .args(["build", "--quiet", "--profile", &arguments.profile])
+        .args(["-p", "multiraft-judges", "--bin", "fuzz"]);
+    if !arguments.fuzz {
+        command
+            .args(["-p", "multiraft-tests", "--bin", "simulate"])
+            .args(["--bin", "raftscript", "--bin", "histories"]);
+    }
+    let built = command
         .arg("--target-dir")
         .arg(target)
         .current_dir(source)

@@ -1,16 +1,7 @@
 //! The bugs: a patch for each in `tests/planted`. One copy of the sources gets them all, so that one build has them
 //! all, and the sources themselves none.
 //!
-//! These commands add or update a patch:
-//!
-//! ```sh
-//! git add -u                                                      # staged work stays out of the patch
-//! patch -p1 --no-backup-if-mismatch < tests/planted/B1.patch      # then edit the rejected hunks, or write the new bug
-//! { echo "what the bug does"; git diff -- '*.rs'; } > tests/planted/B1.patch
-//! git restore '*.rs'                                              # removes the bug from the sources
-//! ```
-//!
-//! Guard the bug with `crate::planted::is("B1")` in the engine, or `multiraft_engine::planted::is("B1")` elsewhere.
+//! `docs/testing/injected-bugs.md` describes the header lines of a patch, and how to add or update one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -33,16 +24,19 @@ pub struct Patch {
     text: String,
 }
 
-/// The bugs, in the order of their numbers, those without a number behind them.
+/// The kind of property that a bug of the Raft core breaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Breaks {
+    Safety,
+    Liveness,
+    /// A second rule makes the bug harmless.
+    Nothing,
+}
+
+/// The bugs, in the order of their names.
 pub fn bugs(root: &Path) -> io::Result<Vec<Patch>> {
     let mut patches = patches(root)?;
     patches.retain(|patch| patch.name != COMMON);
-    patches.sort_by_key(|patch| {
-        let number = patch.name.strip_prefix('B');
-        number
-            .and_then(|digits| digits.parse().ok())
-            .unwrap_or(u32::MAX)
-    });
     Ok(patches)
 }
 
@@ -89,7 +83,7 @@ fn patched(root: &Path) -> Result<Patched, String> {
         return Ok(patched);
     }
     Err(format!(
-        "{}The code around these bugs has changed; tests/src/bin/planted/patches.rs says how to renew a patch.",
+        "{}The code around these bugs has changed; docs/testing/injected-bugs.md says how to update a patch.",
         misfits.concat()
     ))
 }
@@ -98,6 +92,33 @@ impl Patch {
     /// The first line: what the bug does.
     pub fn what(&self) -> &str {
         self.text.lines().next().unwrap_or_default()
+    }
+
+    /// The value of a header line, such as `Breaks: safety`.
+    pub fn header(&self, key: &str) -> Option<&str> {
+        let lines = self.text.lines().skip(1);
+        let mut header = lines.take_while(|line| !line.starts_with("--- "));
+        header.find_map(|line| line.strip_prefix(key)?.strip_prefix(": "))
+    }
+
+    /// Whether this is its present or its former name.
+    pub fn is_named(&self, name: &str) -> bool {
+        self.name == name || self.header("Formerly") == Some(name)
+    }
+
+    /// `None` outside the Raft core.
+    pub fn breaks(&self) -> Option<Breaks> {
+        match self.header("Breaks")? {
+            "safety" => Some(Breaks::Safety),
+            "liveness" => Some(Breaks::Liveness),
+            "nothing" => Some(Breaks::Nothing),
+            _ => None,
+        }
+    }
+
+    /// Whether it changes the Raft core.
+    pub fn is_in_core(&self) -> bool {
+        self.text.contains("+++ b/engine/src/raft/")
     }
 
     /// Whether it changes the rules of the directory or the steward.
@@ -210,6 +231,38 @@ mod tests {
                 is_told,
                 "{name}.patch: the first line has to say what the bug does"
             );
+        }
+    }
+
+    #[test]
+    fn every_bug_of_the_core_says_what_it_breaks() {
+        for bug in bugs(&root()).unwrap() {
+            let name = &bug.name;
+            assert_eq!(
+                bug.breaks().is_some(),
+                bug.is_in_core(),
+                "{name}.patch: exactly the bugs of the core need `Breaks: safety`, `liveness` or `nothing`"
+            );
+            assert_eq!(
+                bug.header("Because").is_some(),
+                bug.breaks() == Some(Breaks::Nothing),
+                "{name}.patch: `Breaks: nothing` and `Because:` belong together"
+            );
+        }
+    }
+
+    #[test]
+    fn a_present_or_former_name_chooses_one_bug() {
+        let bugs = bugs(&root()).unwrap();
+        let named = |name: &str| -> Vec<&str> {
+            let chosen = bugs.iter().filter(|bug| bug.is_named(name));
+            chosen.map(|bug| bug.name.as_str()).collect()
+        };
+        assert_eq!(named("old-term"), ["commit-old-term-by-counting"]);
+        for bug in &bugs {
+            for name in bug.header("Formerly").into_iter().chain([&*bug.name]) {
+                assert_eq!(named(name), [&bug.name]);
+            }
         }
     }
 
