@@ -15,12 +15,14 @@
 //! A group with a large message forms a **backlog** of its own. Backlogs take turns behind the data of all other groups, so a small
 //! append waits for one large message at most.
 
+mod lane;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use multiraft_engine::prefetch;
-use multiraft_engine::raft::message::Message;
 use multiraft_engine::types::GroupId;
 
+pub use self::lane::Lane;
 use crate::codec::{Item, weight};
 use crate::config::Config;
 
@@ -28,45 +30,6 @@ use crate::config::Config;
 const LARGE_BYTES: usize = 64 << 10;
 /// A frame takes no further message from the backlogs once it has so much of them.
 const BACKLOG_FRAME_BYTES: usize = 256 << 10;
-
-/// Which messages keep their order among each other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
-    /// Small, and elections depend on it.
-    Control,
-    /// May be large, or must stay behind what may be.
-    Data,
-}
-
-impl Lane {
-    /// The lane of a message.
-    pub fn of(message: &Message) -> Self {
-        match message {
-            Message::AppendEntries { .. }
-            | Message::InstallSnapshot { .. }
-            | Message::Propose { .. } => Self::Data,
-            Message::PreVote(_)
-            | Message::PreVoteResponse { .. }
-            | Message::RequestVote(_)
-            | Message::RequestVoteResponse { .. }
-            | Message::AppendEntriesResponse(_)
-            | Message::Heartbeat { .. }
-            | Message::Rest { .. }
-            | Message::HeartbeatResponse { .. }
-            | Message::TimeoutNow
-            | Message::TransferLeadership { .. }
-            | Message::WantLeadership
-            | Message::ProposeConfChange { .. }
-            | Message::ProposeResponse { .. }
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. }
-            | Message::AmIMember
-            | Message::Removed { .. }
-            | Message::Join(_)
-            | Message::JoinRefused(_) => Self::Control,
-        }
-    }
-}
 
 /// The messages that wait for one peer.
 #[derive(Debug, Default)]
@@ -224,6 +187,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use multiraft_engine::raft::message::Message;
     use multiraft_engine::types::{NodeId, Term};
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};

@@ -38,7 +38,7 @@ pub mod transfers;
 mod volume;
 mod world;
 
-use multiraft_transport::codec::Item;
+use multiraft_judges_wire::codec::Item;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

@@ -88,7 +88,15 @@ fn turns() -> Vec<Vec<Item>> {
         .filter(|items| !items.is_empty())
         .collect();
     let step = said.len() / COUNT;
-    said.into_iter().step_by(step.max(1)).take(COUNT).collect()
+    let chosen = said.into_iter().step_by(step.max(1)).take(COUNT);
+    let item = |said: multiraft_judges_wire::codec::Item| Item {
+        group: said.group,
+        term: said.term,
+        message: said.message,
+    };
+    chosen
+        .map(|items| items.into_iter().map(item).collect())
+        .collect()
 }
 
 /// The bytes of a real transfer, said on one connection in pieces; see `Hostile::step`.

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Bytes, BytesMut};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::types::NodeId;
-use multiraft_transport::codec::{Item, decode, encode};
-use multiraft_transport::queue::Lane;
+use multiraft_judges_wire::codec::{Item, decode, encode};
+use multiraft_judges_wire::queue::Lane;
 use rand::Rng;
 
 use super::dice::Dice;

@@ -17,9 +17,9 @@ use multiraft_engine::start::{forget_left, load};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{GroupWrite, Log, StoredGroup, WriteBatch};
 use multiraft_engine::types::{GroupId, HardState, Index, Moment, NodeId};
+use multiraft_judges_wire::snapshot::Receiver;
 use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{Error, Identity, LogDb, Options, SnapshotDir, Turn, Writer};
-use multiraft_transport::snapshot::Receiver;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

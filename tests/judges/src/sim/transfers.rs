@@ -11,9 +11,9 @@ use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::snapshot::{SnapshotSending, SnapshotStore, Travelling};
 use multiraft_engine::types::NodeId;
-use multiraft_transport::config::SnapshotLimits;
-use multiraft_transport::snapshot::wire::{self, Taken};
-use multiraft_transport::snapshot::{Ends, Incoming, SendingSnapshot};
+use multiraft_judges_wire::config::SnapshotLimits;
+use multiraft_judges_wire::snapshot::wire::{self, Taken};
+use multiraft_judges_wire::snapshot::{Ends, Incoming, SendingSnapshot};
 
 use super::node::Node;
 
@@ -202,7 +202,7 @@ impl Transfer {
         tick: u64,
         to: NodeId,
         news: &mut News,
-    ) -> Result<(), multiraft_transport::Error> {
+    ) -> Result<(), multiraft_judges_wire::Error> {
         if let Some(connection) = &mut self.connection {
             let mut delivered = Vec::new();
             let result = connection.exchange(&mut self.sender, now(tick), &mut delivered);
@@ -232,7 +232,7 @@ impl Connection {
         sender: &mut SendingSnapshot,
         now: Duration,
         delivered: &mut Vec<Envelope>,
-    ) -> Result<(), multiraft_transport::Error> {
+    ) -> Result<(), multiraft_judges_wire::Error> {
         for bytes in self.back.drain(..) {
             sender.on_frame(wire::decode(bytes)?, now)?;
         }

@@ -28,7 +28,7 @@ use multiraft_engine::shard::{ApplyTask, ShardInput, TurnEffects};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{Log, PeerAddress, Unsent};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
-use multiraft_transport::codec::Item;
+use multiraft_judges_wire::codec::Item;
 use rand::Rng;
 use rand::seq::SliceRandom;
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Buf;
 use multiraft_engine::snapshot::{SnapshotError, SnapshotStore};
 use multiraft_engine::types::Index;
+use multiraft_judges_wire::snapshot::Receiver;
 use multiraft_logdb::SnapshotDir;
 use multiraft_logdb::sim::SimDisk;
-use multiraft_transport::snapshot::Receiver;
 
 use super::genuine::{
     GENUINE, INCARNATION, Place, Sent, bytes_of, drain, genuine_at, node, parts, save, send,

@@ -14,11 +14,11 @@ use multiraft_engine::snapshot::{
 };
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
+use multiraft_judges_wire::config::SnapshotLimits;
+use multiraft_judges_wire::snapshot::hostile::Genuine;
+use multiraft_judges_wire::snapshot::{Ends, Offer, Receiver, SendingSnapshot, wire};
 use multiraft_logdb::SnapshotDir;
 use multiraft_logdb::sim::SimDisk;
-use multiraft_transport::config::SnapshotLimits;
-use multiraft_transport::snapshot::hostile::Genuine;
-use multiraft_transport::snapshot::{Ends, Offer, Receiver, SendingSnapshot, wire};
 
 use multiraft_judges::sim::transfers::{Connection, limits};
 

@@ -7,9 +7,9 @@ use bytes::Buf;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::snapshot::SnapshotStore;
 use multiraft_engine::types::{GroupId, Index};
+use multiraft_judges_wire::snapshot::hostile::Hostile;
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{SNAPSHOT_RESERVE_BYTES, SnapshotDir};
-use multiraft_transport::snapshot::hostile::Hostile;
 
 use super::genuine::{
     GENUINE, GROUPS, INCARNATION, INDEXES, LEADER, Place, Sent, bytes_of, drain, genuine_at, node,
