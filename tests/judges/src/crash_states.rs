@@ -5,6 +5,9 @@
 //!         run to the disk's operation `cut` ─▶ power fails: what was not synced is drawn
 //!         ─▶ recovery, which may be cut too ─▶ second recovery ─▶ the log goes on
 //! ```
+//! In every second history the writer stalls until the last append. Whole segments are then written with records that
+//! a queued batch already supersedes. A history uses one to three groups, since a segment dies sooner with fewer.
+//!
 //! The rules: what was acknowledged is there; what is there was written, and is one of the states
 //! since the last acknowledged one, so nothing truncated comes back; who recovers twice finds the
 //! same; and what is written then is found as well.
@@ -25,7 +28,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
 use crate::caught::caught;
-use crate::log_model::{Model, contents, draw_write, open};
+use crate::log_model::{GROUPS, Model, contents, draw_write, draw_write_among, open};
 
 /// Crashes that are drawn for each cut.
 pub const DRAWS: u64 = 2;
@@ -162,12 +165,13 @@ impl History {
         let mut input = Unstructured::new(&bytes);
         let mut model = Model::new();
         let (mut steps, mut models) = (Vec::new(), vec![model.clone()]);
+        let (groups, stalls) = (input.int_in_range(1..=GROUPS).unwrap(), seed % 2 == 1);
         for _ in 0..input.int_in_range(MAX_STEPS / 4..=MAX_STEPS).unwrap() {
-            if input.ratio(1, 3).unwrap() {
+            if !stalls && input.ratio(1, 3).unwrap() {
                 steps.push(Step::Turn);
                 continue;
             }
-            let write = draw_write(&mut model, &mut input);
+            let write = draw_write_among(groups, &mut model, &mut input);
             models.push(model.clone());
             steps.push(Step::Append(write));
         }

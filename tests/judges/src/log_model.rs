@@ -15,7 +15,7 @@ use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::traits::{GroupWrite, Log, LogError};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 use multiraft_logdb::sim::SimDisk;
-use multiraft_logdb::{Compression, Error, Identity, LogDb, Options, Writer, Writes};
+use multiraft_logdb::{Compression, Disk, Error, Identity, LogDb, Options, Writer, Writes};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -85,6 +85,17 @@ impl Settings {
 pub fn open(disk: &Arc<SimDisk>, draw: u64) -> std::result::Result<(Arc<LogDb>, Writer), Error> {
     let disk = Arc::<SimDisk>::clone(disk);
     LogDb::open_on(disk, 0x1234_5678, options(Path::new(""), draw))
+}
+
+/// A second disk with what a power failure at this moment may leave: all names, and only the synced bytes.
+pub fn durable_copy(disk: &SimDisk) -> Arc<SimDisk> {
+    let copy = SimDisk::new();
+    for name in disk.names() {
+        let bytes = disk.bytes(&name);
+        copy.create(&name, bytes.len() as u64).unwrap();
+        copy.set_bytes(&name, &bytes);
+    }
+    copy
 }
 
 /// What is stored of a group.
@@ -164,7 +175,16 @@ pub fn try_contents(log: &LogDb) -> std::result::Result<Model, LogError> {
 
 /// A write of a drawn group, which the model then has too.
 pub fn draw_write(model: &mut Model, input: &mut Unstructured<'_>) -> GroupWrite {
-    let group = input.int_in_range(1..=GROUPS).unwrap();
+    draw_write_among(GROUPS, model, input)
+}
+
+/// The same, of one of the first `groups` groups.
+pub(crate) fn draw_write_among(
+    groups: u32,
+    model: &mut Model,
+    input: &mut Unstructured<'_>,
+) -> GroupWrite {
+    let group = input.int_in_range(1..=groups).unwrap();
     let (write, after) = write(group, model.remove(&group), input).unwrap();
     if let Some(after) = after {
         model.insert(group, after);

@@ -10,10 +10,12 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{Error, LogDb, Turn, Writer};
 
-use multiraft_judges::log_model::{GROUPS, Model, Stored, contents, open, write};
+use multiraft_judges::log_model::{GROUPS, Model, Stored, contents, durable_copy, open, write};
 
 /// Crashes drawn from here on are of the process alone.
 const KILLS_FROM: u16 = 0xc000;
+/// Appends or turns in a row. So many appends fill about four segments.
+const MAX_BURST: u8 = 32;
 const FIRST_SEGMENT: &str = "0000000000000001.seg";
 
 /// Writes, crashes and recoveries: what was acknowledged is there, in one of the states that were
@@ -30,6 +32,21 @@ pub fn logdb_ops(data: &[u8]) {
         }
     }
     bench.crash(&mut input);
+    backlogs(data);
+}
+
+/// The same bytes as a history in which the writer falls behind by whole segments.
+///
+/// Steps that are drawn one by one keep the queue short, and a few crashes miss a state that lasts for one batch.
+/// Here appends and turns come in bursts, and a copy of the disk is recovered after each turn.
+fn backlogs(data: &[u8]) {
+    let mut input = Unstructured::new(data);
+    let mut bench = Bench::open(SimDisk::new(), Model::new(), data.len() as u64);
+    while !input.is_empty() && bench.burst(&mut input).is_ok() {
+        if input.ratio(1, 4).unwrap_or(false) {
+            bench = bench.crash(&mut input);
+        }
+    }
 }
 
 struct Bench {
@@ -78,6 +95,34 @@ impl Bench {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Appends of some of the groups while the writer stalls, then turns of the writer. The disk never fails.
+    fn burst(&mut self, input: &mut Unstructured<'_>) -> Result<()> {
+        let groups = input.int_in_range(1..=GROUPS)?;
+        for _ in 0..input.int_in_range(0..=MAX_BURST)? {
+            let group = input.int_in_range(1..=groups)?;
+            assert!(self.append(group, input)?, "an open log takes writes");
+        }
+        for _ in 0..input.int_in_range(0..=MAX_BURST)? {
+            let operations = self.disk.operations();
+            assert!(self.turn(), "nothing failed");
+            if self.disk.operations() == operations {
+                break;
+            }
+            self.check_copy();
+        }
+        Ok(())
+    }
+
+    /// No batch is in flight between turns, so a recovery finds exactly what was acknowledged.
+    fn check_copy(&self) {
+        let (log, _writer) = open(&durable_copy(&self.disk), 0).expect("a crash is no damage");
+        let (found, acknowledged) = (contents(&log), &self.states[self.durable]);
+        assert!(
+            found == *acknowledged,
+            "found {found:?}, acknowledged {acknowledged:?}"
+        );
     }
 
     fn turn(&mut self) -> bool {
