@@ -1,13 +1,7 @@
-//! A lack of file descriptors or kernel memory. It passes, and says nothing about the file that was wanted.
+//! A shortage of file descriptors or kernel memory. Such an error passes, and says nothing about the file that was wanted.
 //!
-//! | Work | During the shortage |
-//! |---|---|
-//! | A client's read or export that needs a file | It fails with `UNAVAILABLE`. |
-//! | An entry for an unloaded group | It waits beside the apply stage, and its client gets a timeout. |
-//! | An entry that reads a stored value | The shard's apply stage waits. |
-//! | Checkpoints, merges, snapshots, restores, removals, log reads and new log segments | They are repeated. |
-//!
-//! A repeated checkpoint writes new files. A failed write or sync of a log batch still stops the node's service.
+//! Callers therefore wait, retry or fail one request, and take no file for damaged.
+//! `docs/internals/store.md#lack-of-descriptors-or-memory` lists the effect on each kind of work.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};

@@ -1,4 +1,4 @@
-//! A group's state out of a node and into another cluster.
+//! Exports a group's state from a node, and imports it into another cluster.
 //!
 //! An import creates the group on one node, with its snapshot and membership in one log write. The other nodes join and receive the
 //! state from that node. If each node imported its own file, two different files would produce replicas that differ for ever.

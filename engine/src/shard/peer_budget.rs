@@ -1,7 +1,7 @@
 //! The node's budget for log entries that only lagging peers need. All shards of a node share it.
 //!
-//! A peer whose link carries more than is written needs only one snapshot, unless the leader changes, or other groups or a low disk
-//! leave too little of the budget.
+//! A leader keeps these entries so that a peer can continue from the log after it has installed a snapshot. When they exceed the
+//! budget, some groups compact anyway, and their peers get a snapshot. `docs/internals/state.md#entries-for-peers` has the reasons.
 
 use std::collections::BTreeMap;
 

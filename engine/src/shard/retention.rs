@@ -5,12 +5,7 @@
 //!
 //! A sweep visits the replicas that retain something, about once a second. It wakes no quiesced group.
 //!
-//! | File | Deleted |
-//! |---|---|
-//! | Sent, installed, imported, requested by an operator, or found at startup | 15 s after its last use, or 2 s on a disk with less than 576 MiB free |
-//! | Older than another file, or than the start of the log | At once |
-//! | Partly received | 30 s after its last chunk; 2 minutes in an embedded node |
-//! | Corrupt (`*.snap.damaged`) | With its group, or with the group's next corrupt file |
+//! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! One change of a key: what the store keeps, what watchers are told and what a read gives.
 //!
-//! A change is one allocation, shared by the index, the next checkpoint, watchers and responses.
+//! Each change is allocated once. The index, the next checkpoint, watchers and responses all refer to that allocation.
 
 use std::sync::Arc;
 

@@ -19,9 +19,7 @@
 //!
 //! Pure: hashes come from [`KvMachine`], and what is decided is for the caller to do.
 //!
-//! A leader with the alarm transfers leadership to a connected voter without it, because no lease would expire otherwise. A
-//! replica with the alarm writes no snapshot. Until the alarm is raised, for up to one interval, a snapshot can still spread
-//! its state.
+//! `docs/internals/state.md#digests` describes how the alarm restricts a leader and its snapshots.
 //!
 //! [`KvMachine`]: super::KvMachine
 

@@ -8,19 +8,9 @@
 //! log has what was applied since. Reads go through a [`View`], which pins files of its own group only.
 //!
 //! A restore writes the snapshot into a new generation, which supersedes the old one as soon as its directory exists. A tree
-//! without a summary is empty, and its group rejects reads until it is filled.
+//! without a summary row counts as empty, and its group rejects reads until it is filled.
 //!
-//! A group's own tree frees its space when the group is deleted. A shared tree keeps that garbage until it merges, and a
-//! copy-on-write B-tree writes more bytes for each put.
-//!
-//! These checks find damage:
-//!
-//! | Moment | Check |
-//! |---|---|
-//! | A tree is opened | The manifest, and the table of contents of each file (`store/file.rs`) |
-//! | A read | The checksum of each block and value |
-//! | A load, a snapshot or a backup | The group's digest |
-//! | A scrub | Every byte of every file, against the checksums in the manifest (`store/scrub.rs`) |
+//! `docs/internals/store.md` explains why each group has a tree of its own, and which checks find damage.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -2,13 +2,7 @@
 //!
 //! The batch is collected with the group locked, so it never has half of an entry. It is written without that lock.
 //!
-//! A checkpoint has one of these causes:
-//! - Unstored changes exceed 8 MiB plus 128 KiB for each written group, or a sixteenth of `--memory`. The largest go first.
-//! - The group's log or history is compacted, or the group is unloaded.
-//! - A name, user, role or alarm changes. It is stored within a second, because it must hold before a replay.
-//! - The node stops. It writes checkpoints for at most 15 s.
-//!
-//! The apply stage writes checkpoints itself while the background threads (`machine/keeper.rs`) lag by more than 56 MiB.
+//! `docs/internals/store.md#checkpoints` lists what causes a checkpoint, and which thread writes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

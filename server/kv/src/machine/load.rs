@@ -10,8 +10,7 @@
 //! a checkpoint says how far the group has really come, so that a restart applies them again. Only their outcomes are
 //! lost: so requests wait for their group before they are proposed ([`KvMachine::load`]).
 //!
-//! A restart, an election, a lease checkpoint, a comparison of digests, a snapshot and a watcher load no index. A restart after
-//! a crash loads the groups that were written since their last checkpoint, to apply those writes again.
+//! `docs/internals/store.md#idle-groups` lists the work that needs no index, and so leaves a group unloaded.
 
 use std::sync::atomic::Ordering;
 use std::thread;

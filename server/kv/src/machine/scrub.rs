@@ -1,7 +1,6 @@
-//! The scrubber: a thread that slowly reads all files of the store, so that damage is mended before other replicas have some too.
+//! The scrubber: a thread that slowly reads all files of the store, so that damage is repaired while other replicas are intact.
 //!
-//! A scrub reads at most 8 MiB or 32 files per second, past the page cache. It wakes no intact group. A replica in which it
-//! finds damage halts only once its group has a leader.
+//! Its reads bypass the page cache, and wake no intact group. `docs/internals/store.md#damage` has its schedule and its rate.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};

@@ -4,15 +4,8 @@
 //! member can refill the others. The error counts as damage once it has lasted in one group's files while a probe succeeds,
 //! and while another member leads the group. The last replica with a state is the leader, and thus keeps it.
 //!
-//! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are handled like a lack of descriptors. After each error the store writes, syncs
-//! and reads a probe file.
-//!
-//! | Observation | Result |
-//! |---|---|
-//! | The probe fails too, or its read takes 200 ms | The node is stuck until a probe succeeds. |
-//! | Reads that are older than 200 ms were open for a third of the last 3 s | The same |
-//! | The probe succeeds, and one group's errors last for 10 s | A follower is damaged. A leader hands over first, so the last copy stays. |
-//! | They last for 2 minutes, and no other member leads | The replica is damaged, because it holds up other groups. A restart opens its files again. |
+//! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are first handled like a lack of descriptors. After each such error the store
+//! writes, syncs and reads a probe file. `docs/internals/store.md#a-failing-disk` lists what follows from each result.
 
 use std::collections::BTreeMap;
 use std::io;

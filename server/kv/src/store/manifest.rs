@@ -3,7 +3,7 @@
 //! The library writes a checksum of each manifest, and never reads it. A damaged manifest makes it delete tables as
 //! unreferenced, or ask for more memory than there is.
 //!
-//! This module reads the library's own format, which is one reason why its version is pinned.
+//! This module parses the library's private file format. That is one reason why `Cargo.toml` pins the library's exact version.
 
 use std::fs;
 use std::io::{self, Cursor, ErrorKind, Read};

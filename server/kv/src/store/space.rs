@@ -1,8 +1,10 @@
 //! The free space of the store's disk, and waiting for space or for file descriptors.
 //!
-//! On a full disk, entries are applied in memory until the limit of unstored changes. Applying then waits for free space.
+//! A full disk takes no checkpoint. Entries are then applied in memory up to the limit of unstored changes, and the apply
+//! stage waits for free space after that.
 //!
-//! All merges and rewrites of a node share half of the free space above 320 MiB, or up to 32 MiB if that is more.
+//! Merges and rewrites need space before they free any. All of them together get half of the free space above 320 MiB, or up
+//! to 32 MiB if that is more.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

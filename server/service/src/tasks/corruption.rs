@@ -6,7 +6,7 @@
 //! [`compare`] decides what follows. A member whose state differs from the majority's refuses its clients until
 //! an operator has it join again.
 //!
-//! The group id spreads the comparisons over the period.
+//! Each group's id determines its moment within the period, so the groups of a node do not all compare at once.
 //!
 //! [`compare`]: multiraft_kv::compare
 

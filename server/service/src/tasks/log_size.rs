@@ -4,11 +4,8 @@
 //! shortens the largest logs while their sum is over the node's limit. Entries that only lagging peers need do not count: the
 //! engine has a budget for them.
 //!
-//! | Condition | Logs | Entries kept |
-//! |---|---|---|
-//! | All entries exceed four times `--snapshot-byte-threshold`, plus 256 KiB for each group | The largest | The newest quarter, for peers that restart |
-//! | The disk has less than 320 MiB free | All from 1 MiB | None |
-//! | A group has shrunk to half its size, and by 8 MiB; or `Defragment` | That group's | None |
+//! The task also empties logs on a nearly full disk, and after a group has shrunk.
+//! `docs/internals/store.md#the-size-of-the-log` has the conditions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
 //! `etcdserverpb.Lease`: keys that go when their owner is silent.
 //!
+//! Only the leader measures a lease's age, so the TTL in a response must not promise more than the leader will grant:
 //! - `TimeToLive` returns the leader's figure, rounded down. A follower asks the leader, which adds about 5 ms for a
 //!   sequential client.
-//! - A renewal returns the full TTL if it completes within 0.4 s. Any excess is subtracted, rounded up to whole seconds. If
-//!   no time is left, the node renews the lease again.
+//! - A renewal returns the full TTL if it completes within 0.4 s. The time beyond that is rounded up to whole seconds, and
+//!   subtracted from the TTL. If no time is left, the node renews the lease again.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -9,10 +9,11 @@
 //! memory or from the store. A client that does not read holds up its own session only ([`backlog`]). It loses
 //! nothing: what it missed is in the history, unless that is compacted.
 //!
-//! - Watchers that start in the past share one scan. It serves the least and the most behind in turn, so a long scan delays no
-//!   resuming client.
-//! - A stream sends nothing beyond the dispatcher's position, so all its watchers meet at one revision for a progress
-//!   notification.
+//! Two further rules apply to the reading of the history:
+//! - A group's watchers that start in the past share one scan of the store. The scan alternates between the watcher that is
+//!   least behind and the one that is most behind, so a long scan delays no client that only resumes.
+//! - A stream sends no event beyond the dispatcher's position. All its watchers thus meet at one revision, which a progress
+//!   notification can name.
 
 mod backlog;
 mod dispatcher;
