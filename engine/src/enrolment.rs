@@ -7,15 +7,8 @@
 //! A group cannot establish this alone: two founders that have lost their disks hold exactly what two founders of a new
 //! group hold.
 //!
-//! Both ends check connections for messages, snapshots and introductions. Inquiries and tunnels are not checked, because a node
-//! joins through them.
-//!
-//! | Peer of an enrolled node | Result |
-//! |---|---|
-//! | Enrolled by another directory, or listed with another incarnation | Refused. An open connection ends when the node learns of another incarnation. |
-//! | Listed with its incarnation | Admitted, also with protocol 2.6 or before it knows of its adoption |
-//! | Not listed, but enrolled by the same directory | Admitted, because the local copy may be behind |
-//! | Not listed and not enrolled | Refused. A connection from before the node's own enrolment stays open. |
+//! Both ends of a connection check their peer in the handshake. `docs/internals/cluster.md#enrolment` lists which connections
+//! are checked, and which peers are admitted.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;

@@ -6,10 +6,12 @@
 //! The replica serves nothing and is not ready until the last step. Each description on the way has a note with its place.
 //! Otherwise: 1. the node restarts as a learner; 2. no caller asks for its vote; 3. the group stays a voter short.
 //!
-//! The replica joins with its recorded role and address, or those of a `Join`. A call that
-//! differs from a stored founding call can name a new address.
+//! The replica asks for the role and the address that its group has recorded, or for those of a caller's `Join`. A `Bootstrap`
+//! that differs from the group's founding call can name a new address too.
 //!
-//! A live member is not replaced (`transport/src/twin.rs`). After any evidence of one, a silent address needs a waiting `Join`.
+//! The member that it would replace may be alive, as another process with the same node id. The node therefore dials the recorded
+//! address before it asks, and does not ask if that process responds (`transport/src/twin.rs`). Once it has seen such a process,
+//! silence at the address proves nothing, because the member may be restarting. It then asks only while a call of `Join` waits.
 
 use super::Shard;
 use super::membership::changed_nodes;

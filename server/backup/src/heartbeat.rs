@@ -1,14 +1,7 @@
 //! The nodes' heartbeats. They tell an idle group from one whose uploads have stopped, and show where each chain must end.
 //!
-//! A node overwrites its two heartbeats in turn: in each interval with a new end, and otherwise in every tenth. No restore
-//! needs a heartbeat.
-//!
-//! The heartbeats show the loss of a group's newest objects, except for the last interval. The leader replaces them at its
-//! daily listing, or at `backup now`. `verify --all` finds a lost oldest base by the slices that follow it.
-//!
-//! A confirmed time is at most that of the node's last contact with the directory's leader. It can be too late in two cases,
-//! which both need a successor whose uploads are all lost. A deposed leader may still reach the directory, and its last slice
-//! has the time of its upload.
+//! Each node overwrites two heartbeat objects in turn. No restore needs them. `docs/internals/backup.md#heartbeats` says when
+//! they are written, which losses they show, and when their time can be too late.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

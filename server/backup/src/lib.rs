@@ -22,7 +22,8 @@
 //!
 //! All calls outside `procedures` block, and belong on threads that may do so.
 //!
-//! `BACKUP_SEEDS=100` lengthens the random tests. A new format version needs a further sample from `server/backup/samples/write.sh`.
+//! The tests restore random histories, and `BACKUP_SEEDS=100` makes them run more. They also read the sample bucket in
+//! `server/backup/samples`. A new format version needs a further sample, which `write.sh` in that folder records.
 
 #![forbid(unsafe_code)]
 #![doc(hidden)]

@@ -1,15 +1,7 @@
 //! The deletion of objects that no kept point needs.
 //!
-//! The period is a day, or a quarter of `--backup-keep` if that is less. The margin for running restores is an hour, or
-//! `--backup-keep` if that is less.
-//!
-//! Once a period, a leader finds the newest base that is older than `--backup-keep` plus the margin. It reads that base
-//! through, and deletes what precedes it. An age counts only if the node's clock and the bucket's timestamps both show it. The
-//! heartbeats keep the latter current in an idle cluster.
-//!
-//! The directory's leader thins the records alike, and keeps both copies. It erases a group that the oldest kept records show
-//! as purged, unless a rollback has brought it back. A missing record deletes nothing: a group that a rollback has dropped
-//! keeps its objects, and the last records that have it.
+//! A group's leader deletes what precedes the newest base that is old enough and readable. The directory's leader deletes old
+//! records, and erases purged groups. A missing record never deletes anything. `docs/internals/backup.md#retention` has the rules.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

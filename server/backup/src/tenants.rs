@@ -1,6 +1,6 @@
 //! The tenants of a cluster, by the records in its bucket.
 //!
-//! Each state of the records is uploaded twice.
+//! The bucket holds two copies of each state of the directory's records, so one damaged object loses no tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -3,8 +3,8 @@
 //! Both are written to the founder's own catalog. The founder then starts the directory's group like any other group that is
 //! being created, alone, and fills it from that catalog. A directory can therefore not be founded twice under one identity.
 //!
-//! Both halves of a partition may be recovered. The higher generation then wins, and each half has 100,000 group ids of its
-//! own.
+//! An operator may recover the directory in both halves of a partition. The new generation and the next group ids therefore depend
+//! on the founder's id. Each half has 100,000 group ids of its own, and the higher generation wins when the halves meet.
 
 use std::num::NonZeroU64;
 

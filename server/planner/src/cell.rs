@@ -1,7 +1,8 @@
 //! Cells: which one a new node joins, and the guard against a mass failure.
 //!
-//! A mass failure stops all moves in its cell except the directory's. Nodes that are empty, in maintenance, retired, confirmed,
-//! or succeeded at their address do not count.
+//! A mass failure is the silence of many nodes of one cell at once. The guard then stops all moves in that cell except the
+//! directory's. It does not count a node that is empty, in maintenance or retired, whose failure an operator has confirmed, or
+//! whose address a successor has taken.
 
 use std::collections::BTreeMap;
 

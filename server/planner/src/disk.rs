@@ -2,9 +2,8 @@
 //!
 //! Several nodes may share one disk that other programs have filled. Moves cannot relieve such a disk, and it must not stop them.
 //!
-//! Equally full disks take balancing up to 90 %.
-//!
-//! A disk above 80 % gives its largest groups to emptier ones. A disk above 90 % takes new groups, healing and growth only if no other can.
+//! Balancing normally fills a disk to 75 %, and to 90 % if no disk of the cell is emptier. A disk above 80 % gives its largest
+//! groups to emptier ones. A disk above 90 % takes new groups, healing and growth only if no other disk can.
 
 use std::cmp::Reverse;
 

@@ -1,6 +1,7 @@
 //! Whether a group's need can be met now: the rules that bind every needed move, and the undoing of moves.
 //!
-//! A move other than healing needs all other voters up.
+//! A move starts only while a majority of the group's voters is live. A move other than healing also waits until all voters
+//! that stay are up.
 
 use crate::cell::Guard;
 use crate::choice::Choice;

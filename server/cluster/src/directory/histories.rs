@@ -4,7 +4,7 @@
 //! challenged to log a fence, and the rival is cast out if they can. Otherwise: 1. a node is cut off, and recovered by mistake;
 //! 2. the group replaces it, and runs for months; 3. the node returns with a higher epoch, and the others delete their replicas.
 //!
-//! A later history wins if the recorded voters log no fence within 30 s.
+//! A rival with a later history wins if the recorded voters do not log that fence within 30 s.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,17 +1,7 @@
 //! Enrolment, the operator's wishes for nodes, and their health.
 //!
-//! | Silence of a node | Effect |
-//! |---|---|
-//! | 3 s | It takes no replica. |
-//! | 10 s | It is shown as silent. |
-//! | 30 s | Moves to it are undone. |
-//! | `--dead-after` | Its replicas are replaced. |
-//!
-//! A node whose disk hangs or has failed counts as silent, and takes no replica from its first such report on. A full node
-//! takes none. A retired node that still reports counts as leaving, so its votes help to move its replicas away.
-//!
-//! A new leader counts every silence from zero. A node that returns during a mass failure restarts `--dead-after` for its cell,
-//! because the others may follow.
+//! A node's health follows from the time since its last report, and from the state of its disk. A new leader counts every
+//! silence from zero. `docs/internals/cluster.md#the-planner` lists the effect of each length of silence.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

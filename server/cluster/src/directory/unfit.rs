@@ -1,8 +1,10 @@
 //! Voters that do not work although their nodes are up: they have no usable state, or their leaders do not reach them.
 //!
-//! A voter that stays unfit for `--dead-after` is replaced, if another voter works. A leader whose unreached voter leads the
-//! directory cannot report it, and hands over to a voter that reaches both. A group prefers other nodes for ten minutes after
-//! such a replacement, as it does after a stalled move.
+//! A voter that stays unfit for `--dead-after` is replaced, if another voter works. The group then prefers other nodes for ten
+//! minutes, as it does after a stalled move.
+//!
+//! A group's leader reports the voters that it does not reach. That report cannot arrive if the unreached node leads the
+//! directory, so the group's leader then hands over to a voter that reaches both.
 
 use std::time::Duration;
 

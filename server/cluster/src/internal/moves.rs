@@ -6,9 +6,7 @@
 //! A fourth voter, even briefly, would not survive the loss of the zone that has two. The Raft core refuses the swap unless a
 //! majority of both configurations answers. Each step follows from the membership and the record, so a new leader goes on.
 //!
-//! - Healing waits while the group's leader still reaches the old node, unless that node is retired, its disk hangs, or the
-//!   voter is unfit.
-//! - A voter whose node has lacked its replica for 5 s is removed, and the group then grows again.
+//! `docs/internals/cluster.md#moves` says when a move waits or is undone, and what becomes of a voter that has lost its replica.
 
 use std::time::Duration;
 

@@ -1,15 +1,7 @@
 //! The rules of the two recoveries: of a group's quorum, and of the directory.
 //!
-//! | Rule | Reason |
-//! |---|---|
-//! | The members that a quorum recovery has left out are outcasts. They stop serving when they get the record. A report that lists one is ignored. | They may elect a leader among themselves, and can learn the higher term while they are being removed. |
-//! | A managed group removes its learners before it reports its recovery. | A learner may have joined both sides, and have the other side's state. |
-//! | An outcast stops, applies its whole log, and exports the result before it deletes its replica. The survivors' word stops it too, but a recorded voter keeps its replica until the record changes. A former directory is exported too. | The file keeps the writes for a day, and the node can join the group again at once. |
-//! | A quorum recovery is refused if the directory hears a majority of the voters, and the recovery leaves one of them out. A voter that reports no usable state does not count. | The survivor may only be cut off. |
-//! | A directory recovery is refused while any survivor hears a leader. | The founder may only be cut off. |
-//! | A directory recovery is refused if the survivors' copies have two histories. | One id may stand for two groups. |
-//! | A leader compares copies with silent nodes, and after a recovery with retired ones. | A former directory ends when it meets the newer one. |
-//! | A leader stops when a copy is ahead of its log. `group recover-quorum` refuses the directory. | It would give out ids a second time. |
+//! Both continue without members that may only be cut off. The rules refuse a recovery beside a working majority, and stop
+//! the members that it has left out. `docs/internals/cluster.md#recoveries` gives each rule with its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,10 +5,7 @@
 //! ```
 //! A group without a fit replica is thus served by the best one that it has.
 //!
-//! Voters are ranked by a working tunnel, by not leaving the group, by their recent calls' outcomes, by being the preferred
-//! leader, and by the node's zone.
-//!
-//! A member that declines a group's call, or takes 400 ms for it, is asked last for 8 s. So is a node that is drained or in maintenance.
+//! `docs/internals/cluster.md#routing` lists the criteria by which the members are ranked.
 
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::GroupRecord;

@@ -6,8 +6,9 @@
 //! - Only the purge of its tenant deletes a replica without an export.
 //! - Only a node with a current copy changes a group's members. An older record would undo a newer one.
 //!
-//! An initial member that has never had its replica bootstraps it, however late. As a joiner it could not vote for a candidate
-//! that has applied no membership change (scenario `limit_joining_founder`).
+//! The steward bootstraps the replica of an initial member that has never had one, however late that is. It does not join the
+//! group, because a joining replica cannot vote for a candidate that has applied no membership change (scenario
+//! `limit_joining_founder`).
 
 use std::sync::Arc;
 use std::time::Duration;

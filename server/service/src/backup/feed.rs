@@ -1,15 +1,10 @@
 //! The backup of one group during one term: its slices, its bases and its retention.
 //!
-//! | Case | Rule |
-//! |---|---|
-//! | A quorum recovery, or another history | The next timeline begins with a base. |
-//! | A compaction beyond the position | A base follows. Slices go on from its cut at once, with a mark in their header. Readers ignore marked slices whose base has not arrived. |
-//! | An idle group | Only a change of keys, leases or users causes an upload. No index is loaded, and no group is woken. |
-//! | A replica with the alarm CORRUPT | It ships nothing. |
-//! | A failure | The next interval lists and tries again. |
-//!
 //! A node ships a group once it leads it, has applied an entry of its term, and has decrypted the newest records. It first lists the
 //! bases, and the slices after the newest one. The end of their unbroken chain is its position, if the group has that chain's content.
+//!
+//! Each interval then adds a slice from that position. `docs/internals/backup.md#shipping` lists the cases in which the node
+//! uploads a base instead, or nothing.
 
 mod listing;
 

@@ -6,8 +6,8 @@
 //! ```
 //! That exchange is not authenticated. It guards against mistakes, and founds nothing without an order in the data directory.
 //!
-//! An enrolled node at an address of `--join-any` enrols the seat, because all seats of `--join` may have lost their disks. A
-//! name that does not resolve adds no address.
+//! The seat also asks the addresses of `--join-any`, and an enrolled node there enrols it. The cluster may exist although all
+//! seats of `--join` are blank, because they may all have lost their disks. A name in `--join-any` that does not resolve is skipped.
 
 use std::convert::Infallible;
 use std::io;

@@ -3,9 +3,8 @@
 //! A rolling update or a drain stops the next node as soon as this one is ready. If this one is still behind, its groups
 //! then take no writes until it has caught up.
 //!
-//! `/readyz` on the metrics port fails until a seat with `--join` is enrolled. After a lost disk, it fails until the managed
-//! groups and the directory have replaced the former id. It also fails on an earlier disk while groups count on a later id.
-//! Pinned groups and groups with one voter do not count.
+//! A seat that has lost its disk comes back under a new id, and its groups are a voter short until they have replaced the former
+//! one. It is not ready before that. `docs/internals/cluster.md#seats` lists all cases in which a seat waits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
