@@ -1,8 +1,10 @@
 //! Serves the inquiries of peers. A new request between enrolled nodes belongs in the gRPC service `Peer` instead.
 //!
-//! A node has no client certificate, so its console queries the peers on the Raft port. A group's member may ask for its
-//! watches and leases, a snapshot or a leadership transfer. A node that shares any group may ask for a drain, and an enrolled
-//! node for all of these. The messages are in `inquiry.proto`.
+//! An inquiry is a request on the Raft port, with the messages of `inquiry.proto`. A node has no client certificate for its peers'
+//! API ports, so its console queries them in this way.
+//!
+//! A member of a group may ask for that group's watches and leases, for a snapshot, or for a leadership transfer. A node that
+//! shares any group with this one may ask for a drain. An enrolled node may ask for all of these.
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,7 @@
 //! Client certificates that name a tenant and a generation of its credentials.
 //!
-//! A tenant's URI has the directory's random id, because every directory counts its groups from the same id.
+//! The URI that names the tenant also has the directory's random id. Every directory numbers its groups from the same first id,
+//! so a group id alone could name a tenant of another cluster.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};

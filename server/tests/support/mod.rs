@@ -1,5 +1,7 @@
 //! Real nodes in processes of their own, and clients that talk to them as anybody would.
 //!
+//! The helpers differ in what they wait for:
+//!
 //! | Function | Returns when |
 //! |---|---|
 //! | `Cluster::start`, `Cluster::ready` | Each node's `/readyz` gives 200. |

@@ -10,6 +10,8 @@
 //! come at any node and time, including restorations and both recoveries. Most seeds limit the directory's transactions to two
 //! or three records, and crash its leader between them. Most seeds keep a deleted group for seconds instead of a day.
 //!
+//! Each run makes these checks:
+//!
 //! | Check | Exception |
 //! |---|---|
 //! | `Directory::check_invariants` holds after each step of the leader. | |

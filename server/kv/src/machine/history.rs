@@ -18,7 +18,7 @@ const NOW_BYTES: usize = 4 << 20;
 /// Changes in their order, all of each revision.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Changes {
-    /// In memory once, whoever is told.
+    /// Each change is allocated once, and all watchers share it.
     pub changes: Vec<Arc<Change>>,
     /// All changes before this revision are told: ask for it next.
     pub next: i64,

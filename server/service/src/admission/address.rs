@@ -7,11 +7,7 @@
 //! not read until its address has paid, at the rate of a busy group, or until its own allowance has. So a neighbour behind the same
 //! address can hold up a sound connection only for a moment. A new connection is paid for before its handshake ([`ConnectionRate`]).
 //!
-//! A new connection costs 4 units, or 16 at the metrics port. It waits at most 10 s, in one queue for each address and port.
-//! Addresses beyond the first 16,384 share one rate limit.
-//!
-//! An HTTP page, a stream, a reflection request, a call to the node's own services and a failed call each cost one unit. The largest
-//! message of such a call is charged too, unless the call timed out or found no leader or disk space. A call that a group serves earns one unit.
+//! `docs/internals/admission.md#addresses` lists what each kind of work costs, and how long a new connection waits.
 
 use std::net::IpAddr;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! A budget of the node of which no single client or group gets all.
 //!
-//! One holder gets three quarters. From the last quarter, the next holder gets a sixteenth of the budget
-//! and each further holder less. Holding all 32,768 calls therefore takes more than 256 addresses.
+//! One holder can take three quarters of a budget. From the last quarter, the next holder gets a sixteenth of the budget, and each
+//! further holder less. A few holders therefore cannot use a budget up.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -4,8 +4,7 @@
 //! so it reaches the next largest user only if that is not enough. Otherwise it rises until it binds nobody, and ends.
 //! It never falls below the guaranteed rate.
 //!
-//! The processors and each shard count as saturated above 80 % busy, and the log's disk when batches from 256 KiB take 40 % of the time.
-//! Ten times per second, the ceiling falls to two thirds of the largest load, or rises by a sixteenth.
+//! `docs/internals/admission.md#saturation` says when a resource counts as saturated, and how fast the ceiling moves.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;

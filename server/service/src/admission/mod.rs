@@ -39,8 +39,8 @@
 //!
 //! `docs/limits.md` describes the same limits for operators.
 //!
-//! A new check needs a pool in `Admission::new`, and a row in both tables. It belongs at the first stage that knows its key: `net` knows
-//! the address and the connection, and `groups::gate` the group.
+//! To add a check, build its pool in `Admission::new`, and describe it in the table above and in `docs/limits.md`. Apply it at the
+//! first stage that knows its key: `net` knows the address and the connection, and `groups::gate` knows the group.
 
 pub(crate) mod address;
 pub(crate) mod budget;

@@ -2,8 +2,9 @@
 //!
 //! [`Given::load`] gathers the settings. Its `Config` has passed [`Config::validate`].
 //!
-//! The service reads one private `NodeSettings`. A new setting is a field there, a flag in `config/cluster_args.rs`, and a
-//! `#[doc(hidden)]` field of `Tuning`. A new field in `Config` or `ClientLimits` would break the released API.
+//! The service reads all its settings from one private `NodeSettings`. To add a setting, add a field there, a flag in
+//! `config/cluster_args.rs`, and a `#[doc(hidden)]` field of `Tuning`. Do not add a field to `Config` or `ClientLimits`: that
+//! would break the released API.
 
 pub mod args;
 mod backup_args;

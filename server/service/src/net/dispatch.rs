@@ -12,7 +12,8 @@
 //! [forwarded](crate::net::forward) then, and so are those for any group that the node cannot serve. Calls of gRPC's own libraries
 //! that are not forwarded, or that no member takes, end with `REFUSED_STREAM`: those libraries then repeat a call once, on another connection.
 //!
-//! A call's group, name and credentials are resolved once (`groups/gate/call.rs`). A call that has waited, or comes from a peer, is resolved again.
+//! The dispatcher resolves a call's group, name and credentials once, and the counters, the route and the handler share the result
+//! (`groups/gate/call.rs`). They are resolved again if the call has waited since, or comes from a peer.
 
 mod responses;
 
@@ -314,13 +315,13 @@ struct ResponseFuture {
     open: Option<Arc<OpenCall>>,
     /// Its caller waits no longer. A connection that is lost may not tell that.
     time: Option<Pin<Box<Sleep>>>,
-    /// No call of etcd's.
+    /// The call belongs to the node's own services, and not to etcd's.
     is_own: bool,
-    /// What it is unless it fails.
+    /// The outcome that the call is settled with, unless its response has an error code.
     outcome: Outcome,
-    /// Nothing is done for it here.
+    /// The node has failed, and refuses the call without running it.
     is_refused: bool,
-    /// If so, its client sends it to another node by itself.
+    /// The client repeats a refused call on another connection by itself.
     may_go_on: bool,
 }
 

@@ -3,8 +3,8 @@
 //! A request becomes its gRPC form before the dispatcher looks at it, and the response becomes JSON after all else. A call thus
 //! passes the same routing, authorization, limits, audit and metrics in both forms.
 //!
-//! As in etcd, an empty body means `{}`, the content type is ignored, and a watch continues after its body has ended. An error before
-//! the first message sets the HTTP status that corresponds to its gRPC code.
+//! The gateway follows etcd's in the details. An empty body means `{}`, the content type is ignored, and a watch continues after
+//! its request body has ended. An error before the first response message sets the HTTP status that corresponds to its gRPC code.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;

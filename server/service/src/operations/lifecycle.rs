@@ -6,7 +6,7 @@
 //! 3. A group that exists with other addresses is corrected through its log (`readdress.rs`).
 //! 4. An enrolled node registers a new group in the directory. It discards the replica if other nodes took the id first.
 //!
-//! `Admin.BootstrapGroups` returns after step 2. The steward registers those groups later.
+//! `Admin.BootstrapGroups`, which starts many groups in one call, returns after step 2. The node's steward registers them later.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,10 +4,7 @@
 //! it is applied, come thousands of puts that keep that value; 3. each was counted by the small value before. So a group has
 //! only a few such requests under way, and each is counted again when it is its turn.
 //!
-//! - A write is charged before it is proposed, from a state of its group that is at most one second older than the request.
-//! - A request of 64 units or more waits for the rate limit a second time.
-//! - A group has at most eight expensive writes in flight at one node, and can exceed its quota by these eight. An
-//!   expensive write costs 64 units or more, keeps a value, or changes users.
+//! `docs/internals/admission.md#charging` has the limits: the age of that state, and the number of expensive writes in flight.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

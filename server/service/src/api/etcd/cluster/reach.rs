@@ -4,6 +4,8 @@
 //! client's group on the node that it leads to. Otherwise: 1. a client asks `g7.localhost`; 2. it is given an IP address;
 //! 3. its next write goes into the default group.
 //!
+//! `MemberList` therefore builds each URL from the way in which the client selected its group:
+//!
 //! | The client selected its group by | URL of another member |
 //! |---|---|
 //! | The group's port | The member's advertised host, with that port plus the member's `--group-port-offset` |
