@@ -29,6 +29,7 @@ WIRE = [ENGINE, "transport/src/codec", "transport/src/frame"]
 SNAPSHOTS = ["logdb/src/snapshots", "logdb/src/sim"]
 # The directories and modules whose code a target runs.
 REACH = {
+    "raft_search": [ENGINE, "tests/judges/scenarios/src"],
     "raft_step": [*WIRE, LOG, "transport/src/queue", "transport/src/snapshot"],
     "raft_input": [*WIRE, LOG],
     "handshake": ["transport/src"],

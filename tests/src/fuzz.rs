@@ -20,7 +20,7 @@ mod kv;
 mod records;
 mod snapshots;
 
-pub use multiraft_judges::fuzz::{Target, raft_input, raft_step, random_input};
+pub use multiraft_judges::fuzz::{Target, raft_input, raft_search, raft_step, random_input};
 
 #[cfg(feature = "server")]
 pub use self::backup::{backup_bucket, backup_seeds};
@@ -37,7 +37,8 @@ pub use self::snapshots::{snapshot_chunks, transfer_bytes};
 
 /// All of them, by name.
 #[cfg(feature = "server")]
-pub const TARGETS: [(&str, Target); 12] = [
+pub const TARGETS: [(&str, Target); 13] = [
+    ("raft_search", raft_search),
     ("raft_step", raft_step),
     ("raft_input", raft_input),
     ("handshake", handshake),

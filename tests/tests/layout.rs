@@ -36,7 +36,9 @@ fn every_test_file_is_part_of_an_executable() {
 #[test]
 fn simulated_code_has_no_debug_assertions() {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let packages = "engine logdb server/cluster server/planner tests/judges transport".split(' ');
+    let packages =
+        "engine logdb server/cluster server/planner tests/judges tests/judges/scenarios transport"
+            .split(' ');
     let mut paths: Vec<_> = packages.map(|it| workspace.join(it).join("src")).collect();
     while let Some(path) = paths.pop() {
         if path.is_dir() {

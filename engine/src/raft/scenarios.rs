@@ -1,6 +1,8 @@
 //! Controls that only scenarios have over a replica. A node is built without them.
 
 use super::effects::ProposalOutcome;
+use super::membership::Membership;
+use super::quorum::joint_index;
 use super::read_index::ReadMode;
 use super::{Group, Role};
 use crate::types::{HardState, NodeId};
@@ -56,6 +58,46 @@ impl Group {
     /// Sets the election timeout in use, until it is drawn anew. For scenarios.
     pub fn set_election_timeout(&mut self, ticks: u32) {
         self.election_timeout = ticks;
+    }
+
+    /// The membership with the lineage, as a shard stores it.
+    #[doc(hidden)]
+    pub fn membership_to_store(&self) -> Membership {
+        self.stored_membership()
+    }
+
+    /// Whether the lineage has changed since the last call, and must be stored with this turn's write.
+    #[doc(hidden)]
+    pub fn take_changed_lineage(&mut self) -> bool {
+        self.take_unsaved()
+    }
+
+    /// The membership by which a shard deletes this uncounted replica now.
+    #[doc(hidden)]
+    pub fn uncounted_by(&self) -> Option<&Membership> {
+        self.place_to_rejoin().and(self.disowned_by())
+    }
+
+    /// Whether the replica takes a peer for one of another history.
+    #[doc(hidden)]
+    pub fn has_rivals(&self) -> bool {
+        !self.rivals().is_empty()
+    }
+
+    /// The mistake of the paper's Figure 8: a leader commits what a quorum holds, whatever the entry's term.
+    #[doc(hidden)]
+    pub fn commit_by_counting(&mut self) {
+        let Role::Leader(leader) = &self.role else {
+            return;
+        };
+        let own = |id| (id == self.node).then(|| self.log.durable());
+        let matched = |id| leader.peers.get(&id).map(|peer| peer.matched).or(own(id));
+        let held = joint_index(self.configuration.halves(), |id| {
+            matched(id).unwrap_or_default()
+        });
+        if let Some(index) = held.filter(|&index| self.log.term(index) != Some(self.term())) {
+            self.log.commit_to(index);
+        }
     }
 
     /// Makes this replica vote again, and propose to nobody, until it hears of a leader. Not with

@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
 pub use self::raft_input::raft_input;
-use crate::sim::{self, Enrolment, Fault, FaultSet, Plan};
+use crate::sim::{self, Enrolment, Fault, FaultSet, Options, Plan};
 
 /// A target's function.
 pub type Target = fn(&[u8]);
@@ -52,4 +52,30 @@ pub fn raft_step(data: &[u8]) {
         enrolment,
     };
     sim::run_on_bytes(&plan, bytes);
+}
+
+/// One group of bare cores, whose every step the bytes decide.
+pub fn raft_search(data: &[u8]) {
+    if let Err(finding) = multiraft_judges_scenarios::search::run_on_bytes(data) {
+        panic!("{}", finding.violation);
+    }
+}
+
+/// Ticks of a run that swaps volumes.
+const VOLUME_TICKS: u64 = 2_000;
+
+/// A simulated cluster whose nodes start on empty, former and earlier volumes. The first bytes are the seed of `simulate --volumes`.
+pub fn raft_volumes(data: &[u8]) {
+    let seed: u32 = Unstructured::new(data).arbitrary().unwrap_or(0);
+    let options = Options {
+        ticks: VOLUME_TICKS,
+        ..Options::default()
+    };
+    let plan = Plan::draw(seed.into(), &options.with_volumes());
+    if let Err(failure) = sim::run(&plan, false) {
+        panic!(
+            "simulate --volumes --ticks {VOLUME_TICKS} --seed {seed}: {}",
+            failure.what
+        );
+    }
 }

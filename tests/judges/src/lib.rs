@@ -2,12 +2,11 @@
 //! work on the core needs nothing else.
 #![forbid(unsafe_code)]
 
-pub mod caught;
 pub mod corruptions;
 pub mod crash_states;
 pub mod fuzz;
-mod handshake;
 pub mod linearize;
 pub mod log_model;
-pub mod scenario;
 pub mod sim;
+
+pub use multiraft_judges_scenarios::{caught, scenario};

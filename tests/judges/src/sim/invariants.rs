@@ -2,6 +2,7 @@
 //! from what goes over the wire, into the logs and to the machines.
 
 mod bearable;
+mod electable;
 mod quorum;
 mod shadow;
 
@@ -17,6 +18,7 @@ use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 pub use self::bearable::Loss;
 use self::quorum::InForce;
 use self::shadow::{Seen, Shadow, seen};
+use super::client::OpId;
 use super::machine::Command;
 
 /// A node's logs as they must be.
@@ -57,6 +59,7 @@ struct History {
     entries: BTreeMap<(Index, Term), u32>,
     /// The term of the entry before it.
     before: BTreeMap<(Index, Term), Term>,
+    was_recovered: bool,
 }
 
 impl History {
@@ -111,6 +114,8 @@ pub struct Invariants {
     wipes: BTreeMap<NodeId, u32>,
     /// How often a group was given up in a node's log.
     losses: BTreeMap<(NodeId, GroupId), u32>,
+    /// The entries that were committed when each open read began.
+    reads: BTreeMap<OpId, Index>,
     /// Whether the nodes are enrolled: more losses can be borne then.
     is_enrolled: bool,
     /// The faults exceed what Raft tolerates, so its invariants no longer hold.
@@ -132,6 +137,7 @@ impl Invariants {
             starts: BTreeMap::new(),
             wipes: BTreeMap::new(),
             losses: BTreeMap::new(),
+            reads: BTreeMap::new(),
             is_enrolled,
             has_ended: false,
             committed: 0,
@@ -182,6 +188,9 @@ impl Invariants {
                 });
             }
             durable.write(write);
+        }
+        for write in done.iter().flat_map(|batch| &batch.writes) {
+            self.check_electable(write.group);
         }
     }
 
@@ -243,6 +252,7 @@ impl Invariants {
 
     /// A group's quorum is gone for good: what `heir` has is committed, until only survivors are members.
     pub fn on_quorum_lost(&mut self, group: GroupId, heir: NodeId, survivors: &BTreeSet<NodeId>) {
+        self.groups.entry(group).or_default().was_recovered = true;
         if let Some(in_force) = self.in_force.get_mut(&group) {
             in_force.on_quorum_lost(heir, survivors);
         }
@@ -398,6 +408,10 @@ impl Invariants {
                     "node {from} acknowledged entry {last} of group {group}, its disk has {}",
                     durable.last()
                 );
+                let disk = self.disks.get_mut(from);
+                if let Some(log) = disk.and_then(|disk| disk.durable.get_mut(group)) {
+                    log.acknowledged = log.acknowledged.max((*term, *last));
+                }
             }
             Message::AppendEntries { .. } | Message::Heartbeat { .. } | Message::Rest { .. } => {
                 self.on_leader(*group, *from, *term);
@@ -492,6 +506,7 @@ impl Invariants {
             }
             in_force.on_committed(entry);
         }
+        self.check_electable(group);
     }
 
     /// Whether the life of a node's data that counts in this membership has, or had, an entry on its disk.
@@ -513,6 +528,21 @@ impl Invariants {
         log.into_iter()
             .chain(past)
             .any(|log| log.holds(index, term))
+    }
+
+    /// A client begins a read.
+    pub fn on_read(&mut self, group: GroupId, read: OpId) {
+        let committed = self.groups.get(&group).map_or(0, |it| it.committed.len());
+        self.reads.insert(read, Index(committed as u64));
+    }
+
+    /// A read's index covers all that was committed when the read began (Raft §8).
+    pub fn on_read_index(&mut self, group: GroupId, read: OpId, index: Index) {
+        let due = self.reads.remove(&read).unwrap_or_default();
+        assert!(
+            self.has_ended || due <= index,
+            "a read of group {group} gets the index {index}, but entry {due} was committed before it"
+        );
     }
 
     /// An acknowledged write is in the log where its client was told.

@@ -217,7 +217,7 @@ impl Node {
             let node = &nodes[id.get() as usize - 1];
             (id, node.incarnation, node.roster.as_ref())
         };
-        crate::handshake::connect(end(one), end(other))
+        multiraft_judges_scenarios::handshake::connect(end(one), end(other))
     }
 
     /// Deletes its replica of a group, as the host does it.

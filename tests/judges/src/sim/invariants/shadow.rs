@@ -25,7 +25,9 @@ pub(super) struct Shadow {
     /// What the log says of the replica.
     pub description: Option<Description>,
     /// The changes of the membership among the entries.
-    changes: Vec<(Index, ConfChange)>,
+    pub changes: Vec<(Index, ConfChange)>,
+    /// The newest term in which the replica has acknowledged entries, and the last of them.
+    pub acknowledged: (Term, Index),
     /// Nothing of the group is left, not even a vote.
     pub is_gone: bool,
 }
@@ -143,6 +145,13 @@ impl Shadow {
             assert!(!revoked, "a vote was changed in term {}", state.term);
             self.hard_state = state;
         }
+        // An acknowledged entry stays until a later leader replaces it.
+        let (term, acknowledged) = self.acknowledged;
+        let is_cut = write.truncate_from.is_some_and(|from| from <= acknowledged);
+        assert!(
+            self.hard_state.term > term || !(is_cut || self.last() < acknowledged),
+            "entry {acknowledged} was acknowledged in term {term}, and is dropped in that term"
+        );
     }
 
     /// Whether the real log, read back, says the same.

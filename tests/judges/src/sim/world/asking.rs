@@ -102,7 +102,10 @@ impl World {
         let operation = self.clients.begin(id, group, ask);
         let input = match ask {
             Ask::Write(command) => ShardInput::Propose(group, command.encode(), operation),
-            Ask::Read(_) => ShardInput::Read(group, operation),
+            Ask::Read(_) => {
+                self.invariants.on_read(group, operation);
+                ShardInput::Read(group, operation)
+            }
         };
         self.nodes[at].push(group, input);
         self.note(Some(id), Kind::Client, || format!("g{group} {ask:?}"));
@@ -113,6 +116,7 @@ impl World {
         let Some(open) = self.clients.get(operation) else {
             return;
         };
+        self.invariants.on_read_index(open.group, operation, index);
         let state = self.nodes[at].machine.state(open.group);
         assert!(state.applied >= index, "a read before its index is applied");
         if let Ask::Read(key) = open.ask {

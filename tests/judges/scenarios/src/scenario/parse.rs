@@ -70,15 +70,11 @@ pub fn parse(text: &str) -> Result<Vec<Command>, ParseError> {
             push_line(&mut input, line);
         }
         let expected = take_expected(&mut lines, first)?;
-        let mut arguments = split(&words, first)?;
-        let name = arguments.remove(0).key;
         commands.push(Command {
-            line: first,
-            name,
-            arguments,
             input,
             expected,
             before: std::mem::take(&mut before),
+            ..Command::of_line(&words, first)?
         });
     }
     Ok(commands)
@@ -157,6 +153,19 @@ fn argument(word: &str) -> Argument {
 }
 
 impl Command {
+    /// The name and the arguments in a line that is not blank.
+    pub(crate) fn of_line(words: &str, line: usize) -> Result<Self, ParseError> {
+        let mut arguments = split(words, line)?;
+        Ok(Self {
+            line,
+            name: arguments.remove(0).key,
+            arguments,
+            input: String::new(),
+            expected: String::new(),
+            before: String::new(),
+        })
+    }
+
     /// The plain values, in order.
     pub fn plain(&self) -> impl Iterator<Item = &str> {
         let plain = self.arguments.iter().filter(|a| a.values.is_empty());
@@ -168,6 +177,17 @@ impl Command {
         let with_key = move |a: &&Argument| a.key == key;
         let found = self.arguments.iter().filter(with_key);
         found.flat_map(|a| a.values.iter().map(String::as_str))
+    }
+
+    /// The value of `key=…`, if it is there.
+    pub(crate) fn number<T: std::str::FromStr>(&self, key: &str) -> Result<Option<T>, String> {
+        let Some(word) = self.values(key).next() else {
+            return Ok(None);
+        };
+        let number = word
+            .parse()
+            .map_err(|_| format!("{key}={word} is no number"));
+        number.map(Some)
     }
 
     /// Whether a word is there.

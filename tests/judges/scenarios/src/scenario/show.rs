@@ -25,8 +25,8 @@ pub fn state_line(node: &Node) -> String {
         id(raft.leader()),
         raft.log().commit(),
         raft.log().applied(),
-        node.disk.first(),
-        node.disk.last(),
+        node.disk.log.first(),
+        node.disk.log.last(),
         configuration(raft.membership()),
     );
     for (id, peer) in raft.progress() {
@@ -39,7 +39,7 @@ pub fn state_line(node: &Node) -> String {
 /// `log n1 11:1:cbf29ce4 …`: every entry on the disk.
 pub fn log_line(node: &Node) -> String {
     let mut line = format!("log n{}", node.id);
-    for (index, entry) in (node.disk.first().0..).zip(&node.disk.entries) {
+    for (index, entry) in (node.disk.log.first().0..).zip(&node.disk.log.entries) {
         let hash = fnv1a(&payload(entry.kind, &entry.payload)) >> 32;
         write!(line, " {index}:{}:{hash:08x}", entry.term).expect("into a string");
     }
@@ -75,16 +75,21 @@ fn change_text(change: &ConfChange) -> String {
     };
     let mut text = format!("conf-change {transition}");
     for change in &change.changes {
-        let letter = match change {
-            Change::Voter(_) => 'v',
-            Change::Learner(_) => 'l',
-            Change::Witness(_) => 'w',
-            Change::Remove(_) => 'r',
-            Change::Update(_) => 'u',
-        };
-        write!(text, " {letter}{}", change.node()).expect("into a string");
+        write!(text, " {}", change_word(*change)).expect("into a string");
     }
     text
+}
+
+/// `v2`.
+pub fn change_word(change: Change) -> String {
+    let letter = match change {
+        Change::Voter(_) => 'v',
+        Change::Learner(_) => 'l',
+        Change::Witness(_) => 'w',
+        Change::Remove(_) => 'r',
+        Change::Update(_) => 'u',
+    };
+    format!("{letter}{}", change.node())
 }
 
 /// FNV-1a with 64 bits.
@@ -148,6 +153,32 @@ pub fn message(envelope: &Envelope) -> String {
     }
     format!("{from}→{to} {} term={term}{}", name(message), body(message))
 }
+
+/// The results of [`name`].
+pub const MESSAGE_NAMES: [&str; 22] = [
+    "PreVote",
+    "PreVoteResponse",
+    "RequestVote",
+    "RequestVoteResponse",
+    "AppendEntries",
+    "AppendEntriesResponse",
+    "Heartbeat",
+    "HeartbeatResponse",
+    "Rest",
+    "InstallSnapshot",
+    "TimeoutNow",
+    "TransferLeadership",
+    "WantLeadership",
+    "ProposeConfChange",
+    "Propose",
+    "ProposeResponse",
+    "ReadIndex",
+    "ReadIndexResponse",
+    "AmIMember",
+    "Removed",
+    "Join",
+    "JoinRefused",
+];
 
 /// The name of a message.
 pub fn name(message: &Message) -> &'static str {

@@ -93,7 +93,7 @@ impl Cluster {
             "change-version" => self.change_version(command),
             "fail-state" => self.step_first(command, Input::StateLost(None)),
             "fail-read" => {
-                let index = number(command, "index")?.unwrap_or(0);
+                let index = command.number("index")?.unwrap_or(0);
                 self.step_first(command, Input::Unreadable(Index(index)))
             }
             "read-index" => self.read_index(command),
@@ -182,7 +182,7 @@ impl Cluster {
             Some(other) => return Err(format!("unknown transition {other}")),
         };
         let change = ConfChange {
-            expected: number(command, "expected")?.map(Index),
+            expected: command.number("expected")?.map(Index),
             ..ConfChange::new(transition, changes(&command.input)?)
         };
         let request = self.request();
@@ -282,7 +282,7 @@ impl Cluster {
 
     fn set_timeout(&mut self, command: &Command) -> Done {
         let id = first_id(command)?;
-        let ticks: u32 = number(command, "timeout")?.ok_or("timeout= is missing")?;
+        let ticks: u32 = command.number("timeout")?.ok_or("timeout= is missing")?;
         self.node(id)?.raft.set_election_timeout(ticks);
         Ok(())
     }
@@ -378,7 +378,7 @@ impl Cluster {
 
     fn change_version(&mut self, command: &Command) -> Done {
         let id = first_id(command)?;
-        let format = number(command, "format")?.unwrap_or(FIRST_FORMAT);
+        let format = command.number("format")?.unwrap_or(FIRST_FORMAT);
         self.node(id)?.change_version(format);
         self.drop_own_answers(id);
         Ok(())
@@ -487,16 +487,6 @@ fn first_number(command: &Command) -> Result<u32, String> {
     word.parse().map_err(|_| format!("{word} is no number"))
 }
 
-fn number<T: std::str::FromStr>(command: &Command, key: &str) -> Result<Option<T>, String> {
-    let Some(word) = command.values(key).next() else {
-        return Ok(None);
-    };
-    let number = word
-        .parse()
-        .map_err(|_| format!("{key}={word} is no number"));
-    number.map(Some)
-}
-
 fn flag(command: &Command, key: &str) -> Result<bool, String> {
     match command.values(key).next() {
         None | Some("false") => Ok(false),
@@ -555,7 +545,7 @@ fn message_name(word: &str) -> &str {
 
 fn setup(command: &Command) -> Result<Setup, String> {
     let is_async = flag(command, "async-storage-writes")?;
-    let inflight = number(command, "inflight")?.unwrap_or(usize::MAX);
+    let inflight = command.number("inflight")?.unwrap_or(usize::MAX);
     let reads = match command.values("read-only").next() {
         None | Some("safe") => ReadMode::Index,
         Some("lease-based") => ReadMode::Lease { drift_ticks: 0 },
@@ -574,18 +564,20 @@ fn setup(command: &Command) -> Result<Setup, String> {
     let limits = Limits {
         election_ticks: ELECTION_TICKS,
         heartbeat_ticks: 1,
-        rest_ticks: number(command, "rest-ticks")?.unwrap_or(0),
-        stuck_disk_ticks: number(command, "stuck-disk-ticks")?.unwrap_or(u32::MAX),
+        rest_ticks: command.number("rest-ticks")?.unwrap_or(0),
+        stuck_disk_ticks: command.number("stuck-disk-ticks")?.unwrap_or(u32::MAX),
         pre_vote: flag(command, "prevote")?,
         check_quorum: flag(command, "checkquorum")?,
         window: Window {
             messages: inflight,
             bytes: usize::MAX,
         },
-        append_bytes: number(command, "max-append-bytes")?.unwrap_or(usize::MAX),
+        append_bytes: command.number("max-append-bytes")?.unwrap_or(usize::MAX),
         uncommitted_bytes: usize::MAX / 2,
         cache_bytes: usize::MAX,
-        apply_bytes: number(command, "max-committed-size-per-ready")?.unwrap_or(usize::MAX),
+        apply_bytes: command
+            .number("max-committed-size-per-ready")?
+            .unwrap_or(usize::MAX),
         commit_notice: if flag(command, "commit-on-demand")? {
             CommitNotice::OnDemand
         } else {
@@ -606,7 +598,7 @@ fn setup(command: &Command) -> Result<Setup, String> {
 }
 
 fn boot_snapshot(command: &Command) -> Result<Snapshot, String> {
-    let index = Index(number(command, "index")?.unwrap_or(0));
+    let index = Index(command.number("index")?.unwrap_or(0));
     let mut membership = Membership::default();
     for (key, role) in [
         ("voters", MemberRole::Voter),

@@ -4,10 +4,10 @@ use multiraft_engine::enrolment::Roster;
 use multiraft_engine::types::NodeId;
 
 /// A node, its incarnation, and its roster if it is enrolled.
-pub(crate) type End<'a> = (NodeId, u64, Option<&'a Roster>);
+pub type End<'a> = (NodeId, u64, Option<&'a Roster>);
 
 /// Whether both ends of a connection admit the other.
-pub(crate) fn connect(one: End<'_>, other: End<'_>) -> bool {
+pub fn connect(one: End<'_>, other: End<'_>) -> bool {
     admits(one.2, other) && admits(other.2, one)
 }
 

@@ -14,6 +14,8 @@
 //! line. The text of a command is: what it delivered (`1→3 …`), answers to reads, the error's name if
 //! it was refused, and the state line of each node that it changed.
 //!
+//! The command `judge` is a whole schedule of the [search](crate::search), with one step in each input line.
+//!
 //! [`check`] compares, [`update`] writes the text anew, [`project`] prints every node after every
 //! command, whatever the file expects.
 
@@ -21,13 +23,14 @@ mod arithmetic;
 mod cluster;
 mod commands;
 mod node;
-mod parse;
-mod show;
+pub(crate) mod parse;
+pub(crate) mod show;
 
 use std::fmt::Write;
 
 use self::arithmetic::Arithmetic;
 use self::cluster::Cluster;
+pub(crate) use self::commands::changes;
 pub use self::parse::{Command, ParseError, parse};
 
 /// Why a scenario could not be run to its end.
@@ -65,13 +68,17 @@ struct Stage {
 }
 
 impl Stage {
-    /// Does one command; returns its text, and whether it was bare arithmetic.
+    /// Does one command; returns its text, and whether it works without the cluster.
     fn run(&mut self, command: &Command) -> Result<(String, bool), ScenarioError> {
         let failed = |what| ScenarioError::Command {
             line: command.line,
             what,
         };
         if let Some(text) = self.arithmetic.run(command).map_err(failed)? {
+            return Ok((text, true));
+        }
+        if command.name == crate::search::COMMAND {
+            let text = crate::search::run_command(command).map_err(failed)?;
             return Ok((text, true));
         }
         let text = self.cluster.run(command).map_err(failed)?;
@@ -102,6 +109,12 @@ pub fn update(text: &str) -> Result<String, ScenarioError> {
     let mut updated = String::new();
     for command in parse(text)? {
         let (found, _) = stage.run(&command)?;
+        if command.name == crate::search::COMMAND && found != crate::search::PASSED {
+            return Err(ScenarioError::Command {
+                line: command.line,
+                what: format!("a broken rule cannot be the expected text: {found}"),
+            });
+        }
         updated.push_str(&command.before);
         updated.push_str("----\n");
         updated.push_str(&found);
@@ -119,12 +132,12 @@ pub fn project(text: &str) -> Result<String, (String, ScenarioError)> {
     let mut printed = String::new();
     let commands = parse(text).map_err(|error| (String::new(), error.into()))?;
     for command in commands {
-        let (text, is_arithmetic) = match stage.run(&command) {
+        let (text, is_apart) = match stage.run(&command) {
             Ok(done) => done,
             Err(error) => return Err((printed, error)),
         };
         writeln!(printed, "# {} {}", command.line, command.name).expect("into a string");
-        if is_arithmetic {
+        if is_apart {
             printed.push_str(&text);
         } else {
             printed.push_str(&stage.cluster.projection());

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use multiraft_engine::block::{Block, Entry, EntryKind};
+use multiraft_engine::block::{Block, EntryKind};
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::conf_change::ConfChange;
@@ -15,88 +15,25 @@ use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::raft::scenarios::Control;
 use multiraft_engine::raft::{Group, Limits};
-use multiraft_engine::traits::{GroupWrite, LogError, StoredGroup};
-use multiraft_engine::types::{GroupId, HardState, Index, Moment, NodeId, Term};
+use multiraft_engine::traits::{GroupWrite, LogError};
+use multiraft_engine::types::{HardState, Index, Moment, NodeId, Term};
+
+use crate::stored::StoredLog;
 
 /// What a node finds again after a crash.
 #[derive(Debug, Clone)]
 pub struct Disk {
-    /// The entry before the first one kept.
-    pub compacted: (Index, Term),
-    /// From there on.
-    pub entries: Vec<Entry>,
-    /// Term, vote, commit index.
-    pub hard_state: HardState,
+    /// Its entries, term and vote.
+    pub log: StoredLog,
     /// The state machine's: the newest snapshot is always of what is applied.
     pub snapshot: Snapshot,
     /// What this node is to the group.
     pub standing: Standing,
 }
 
-impl Disk {
-    /// Index of the first entry.
-    pub fn first(&self) -> Index {
-        self.compacted.0.next()
-    }
-
-    /// Index of the last entry; before the first if there is none.
-    pub fn last(&self) -> Index {
-        self.entries.last().map_or(self.compacted.0, |e| e.index)
-    }
-
-    fn write(&mut self, write: &GroupWrite) {
-        if let Some(after) = write.restart_after {
-            self.entries.clear();
-            self.compacted = after;
-        }
-        if let Some(index) = write.compact_to {
-            self.compact(index);
-        }
-        if let Some(from) = write.truncate_from {
-            self.entries.retain(|entry| entry.index < from);
-        }
-        for block in &write.blocks {
-            assert_eq!(block.first(), self.last().next(), "writes are gapless");
-            self.entries.extend(block.entries());
-        }
-        if let Some(state) = write.hard_state {
-            self.hard_state = state;
-        }
-    }
-
-    fn compact(&mut self, index: Index) {
-        if let Some(entry) = self.entries.iter().find(|entry| entry.index == index) {
-            self.compacted = (index, entry.term);
-            self.entries.retain(|entry| entry.index > index);
-        }
-    }
-
-    fn stored(&self) -> StoredGroup {
-        let mut terms: Vec<(Index, Index, Term)> = Vec::new();
-        for entry in &self.entries {
-            match terms.last_mut().filter(|run| run.2 == entry.term) {
-                Some(run) => run.1 = entry.index,
-                None => terms.push((entry.index, entry.index, entry.term)),
-            }
-        }
-        StoredGroup {
-            group: GroupId(1),
-            meta: Bytes::new(),
-            hard_state: self.hard_state,
-            compacted: self.compacted,
-            terms,
-        }
-    }
-}
-
 impl Source for Disk {
     fn blocks(&mut self, first: Index, last: Index, _: usize) -> Result<Vec<Block>, LogError> {
-        let wanted = self
-            .entries
-            .iter()
-            .filter(|e| (first..=last).contains(&e.index));
-        let one = |e: &Entry| Block::encode(e.index, e.term, &[(e.kind, e.payload.clone())]);
-        Ok(wanted.map(one).collect())
+        Ok(self.log.blocks(first, last))
     }
 
     fn snapshot(&mut self, from: Index) -> Option<Snapshot> {
@@ -164,11 +101,13 @@ impl Node {
     pub fn new(id: NodeId, setup: Setup) -> Self {
         let snapshot = setup.snapshot.clone();
         let disk = Disk {
-            compacted: (snapshot.index, snapshot.term),
-            entries: Vec::new(),
-            hard_state: HardState {
-                commit: snapshot.index,
-                ..HardState::default()
+            log: StoredLog {
+                compacted: (snapshot.index, snapshot.term),
+                entries: Vec::new(),
+                hard_state: HardState {
+                    commit: snapshot.index,
+                    ..HardState::default()
+                },
             },
             snapshot,
             standing: Standing::Member,
@@ -186,7 +125,7 @@ impl Node {
             life,
             format: FIRST_FORMAT,
             raft,
-            handed: disk.hard_state,
+            handed: disk.log.hard_state,
             disk,
             append_work: VecDeque::new(),
             apply_work: VecDeque::new(),
@@ -212,7 +151,7 @@ impl Node {
         };
         Group::restore(
             own,
-            &disk.stored(),
+            &disk.log.stored(),
             description,
             applied,
             setup.limits,
@@ -226,7 +165,7 @@ impl Node {
         self.append_work.clear();
         self.apply_work.clear();
         self.raft = Self::boot(self.id, (self.life, self.format), &self.disk, &self.setup);
-        self.handed = self.disk.hard_state;
+        self.handed = self.disk.log.hard_state;
         self.is_down = true;
         self.fails_sync = false;
     }
@@ -262,14 +201,8 @@ impl Node {
             told.index = self.disk.snapshot.membership.index;
         }
         let member = told.members[&self.id].clone();
-        let hard_state = HardState {
-            commit: Index::ZERO,
-            ..self.disk.hard_state
-        };
         self.disk = Disk {
-            compacted: (Index::ZERO, Term::ZERO),
-            entries: Vec::new(),
-            hard_state,
+            log: StoredLog::with_vote_of(self.disk.log.hard_state),
             snapshot: Snapshot {
                 index: Index::ZERO,
                 term: Term::ZERO,
@@ -302,9 +235,7 @@ impl Node {
         let membership = self.disk.snapshot.membership.clone();
         let place = membership.members[&self.id].clone();
         self.disk = Disk {
-            compacted: (Index::ZERO, Term::ZERO),
-            entries: Vec::new(),
-            hard_state: HardState::default(),
+            log: StoredLog::default(),
             snapshot: Snapshot {
                 index: Index::ZERO,
                 term: Term::ZERO,
@@ -345,7 +276,7 @@ impl Node {
     /// Drops entries from disk and memory.
     pub fn compact(&mut self, index: Index) {
         self.step(Input::Compact(index));
-        self.disk.compact(index.min(self.raft.log().applied()));
+        self.disk.log.compact(index.min(self.raft.log().applied()));
     }
 
     /// Whether [`Node::take_batch`] would give something.
@@ -386,7 +317,7 @@ impl Node {
             self.crash(); // what was not durable is lost, and nothing of it was promised
             return false;
         }
-        self.disk.write(write);
+        self.disk.log.write(write);
         if let Some(snapshot) = &work.install {
             self.disk.snapshot = snapshot.clone();
             self.disk.standing = Standing::Member;

@@ -1,0 +1,281 @@
+//! The rules of Raft, checked from outside at the step that breaks them.
+//!
+//! The judge sees each replica's state after each input, its effects, its disk and its messages. It has its own record of
+//! leaders, votes and committed entries, and its own quorum arithmetic. It calls none of the rules that it judges.
+//!
+//! Log matching makes that record small: a log is a prefix of the log of the leader that wrote its last entry. The judge
+//! checks this at each change, and can then name any log by its [`End`].
+
+mod commits;
+mod configuration;
+mod electable;
+mod elections;
+mod encounters;
+mod incarnations;
+mod leadership;
+mod logs;
+mod messages;
+mod nodes;
+mod record;
+mod recovery;
+mod requests;
+mod rule;
+mod situation;
+
+use multiraft_engine::description::Standing;
+use multiraft_engine::raft::RoleName;
+use multiraft_engine::raft::effects::Effects;
+use multiraft_engine::types::{Index, Term};
+
+use self::commits::Committed;
+pub use self::configuration::Configuration;
+pub use self::electable::{Demand, Stance, electable};
+use self::elections::{Promise, Vote};
+use self::incarnations::Incarnations;
+use self::leadership::Leaderships;
+pub use self::nodes::{MAX_NODE, Node, Nodes, id_of, node_of};
+use self::record::{Record, View};
+pub(crate) use self::recovery::epoch;
+use self::requests::Request;
+pub use self::rule::{Rule, Verdict, Violation};
+pub use self::situation::{Situation, Tally};
+use crate::model::{Flag, Replica, Setup};
+
+/// The term and the index of a log's last entry, in the order in which votes compare them (Raft §5.4.1).
+pub type End = (Term, Index);
+
+/// A value for each node.
+type ByNode<T> = [T; MAX_NODE + 1];
+
+/// See the module's documentation.
+pub(crate) struct Judge {
+    pub records: ByNode<Record>,
+    pub tally: Tally,
+    /// The newest proposal that is committed.
+    pub last_committed: u64,
+    /// The newest read that is answered.
+    pub last_answered: u64,
+    /// Something has changed that decides an election.
+    has_changed: bool,
+    setup: Setup,
+    leaderships: Leaderships,
+    votes: Vec<Vote>,
+    /// From index 1 on.
+    committed: Vec<Committed>,
+    /// The first one, and one for each committed change that had an effect.
+    configurations: Vec<Configuration>,
+    /// What each of these configurations has recorded.
+    incarnations: Vec<Incarnations>,
+    /// The newest configuration with which each candidate has asked for votes in a term.
+    campaigns: Vec<(Node, Term, Index)>,
+    /// The reads of quarantined replicas, which draw their own numbers.
+    barriers: Vec<(u64, Request)>,
+    /// From number 1 on.
+    requests: Vec<Request>,
+    /// The node that an operator has asked to recover the group, the members that are left, and its term then.
+    recovery: Option<(Node, Nodes, Term)>,
+}
+
+impl Judge {
+    pub fn new(setup: Setup) -> Self {
+        Self {
+            records: [Record::NEW; MAX_NODE + 1],
+            tally: Tally::default(),
+            last_committed: 0,
+            last_answered: 0,
+            has_changed: false,
+            setup,
+            leaderships: Leaderships::default(),
+            votes: Vec::new(),
+            committed: Vec::new(),
+            configurations: vec![Configuration {
+                voters: setup.voters,
+                learners: setup.learners,
+                witnesses: setup.witnesses & setup.voters,
+                ..Configuration::default()
+            }],
+            incarnations: vec![Incarnations::default()],
+            campaigns: Vec::new(),
+            barriers: Vec::new(),
+            requests: Vec::new(),
+            recovery: None,
+        }
+    }
+
+    pub fn on_founded(&mut self, replica: &Replica) {
+        let (record, view) = (&mut self.records[replica.node], View::of_disk(replica));
+        (record.memory, record.disk) = (view, view);
+        record.incarnation = replica.incarnation(&self.setup);
+    }
+
+    /// A running replica has had an input, or has ended a turn.
+    pub fn observe(&mut self, replica: &Replica, now: u64) -> Verdict {
+        let Some(raft) = &replica.raft else {
+            return Ok(());
+        };
+        let (node, new) = (replica.node, View::of_core(raft));
+        let old = std::mem::replace(&mut self.records[node].memory, new);
+        if new != old {
+            self.has_changed = true;
+            self.check_role(node, old, new, now)?;
+            self.check_log(node, raft.log(), old, new)?;
+            if new.role == RoleName::Leader
+                && old.role != new.role
+                && self.setup.has(Flag::SlowReads)
+            {
+                let is_unread = raft.log().has_unknown_kinds()
+                    && self.leaderships.changes_after(new.end, new.commit) > 0;
+                self.tally.count_if(is_unread, Situation::UnreadChange);
+            }
+            self.check_commit(node, old, new)?;
+            self.check_membership(node, raft, old, new)?;
+        }
+        self.check_durable(node, raft.log().durable())?;
+        self.check_progress(node, raft)
+    }
+
+    /// A turn has ended with these effects. Its messages are judged when they leave.
+    pub fn on_effects(&mut self, replica: &Replica, effects: &Effects, now: u64) -> Verdict {
+        let node = replica.node;
+        if let Some((_, write)) = &effects.write {
+            self.check_written(node, &write.blocks)?;
+        }
+        if let Some(snapshot) = &effects.install {
+            self.check_snapshot(node, snapshot)?;
+            self.records[node].handed = snapshot.index;
+            self.tally.count(Situation::Snapshot);
+        }
+        if self.recovery.is_some() && !replica.has_batched {
+            let mut envelopes = effects.send.iter().chain(&effects.send_when_durable);
+            envelopes.try_for_each(|envelope| self.check_outcast(node, envelope))?;
+        }
+        self.check_applied(node, &effects.apply)?;
+        for outcome in &effects.proposals {
+            self.check_outcome(node, *outcome)?;
+        }
+        for read in &effects.reads {
+            if let Ok(index) = read.index {
+                self.check_read_served(replica, read.request, index, now)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A replica has nothing more to do in this step.
+    pub fn on_turns_ended(&self, replica: &Replica) -> Verdict {
+        let (node, Some(raft)) = (replica.node, &replica.raft) else {
+            return Ok(());
+        };
+        if self.has_changed
+            && let Err(invariant) = raft.check_invariants()
+        {
+            return Rule::Assertion.broken(format!("n{node} breaks its invariant \"{invariant}\""));
+        }
+        let Record { memory, disk, .. } = self.records[node];
+        let has_rivals = raft.has_rivals() && self.recovery.is_none();
+        if has_rivals || (raft.is_lost() && disk.standing != Standing::Lost) {
+            return Rule::OneHistory.broken(format!("n{node} reports a conflict or a rollback"));
+        }
+        if replica.writes.is_empty() {
+            Self::check_stored(node, memory, disk)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the step has changed a replica's term, role, log or configuration.
+    pub fn on_step_ended(&mut self) -> Verdict<bool> {
+        let has_changed = std::mem::take(&mut self.has_changed);
+        if has_changed {
+            self.check_electable()?;
+        }
+        Ok(has_changed)
+    }
+
+    /// A write has become durable.
+    pub fn on_disk(&mut self, replica: &Replica) -> Verdict {
+        let (node, view) = (replica.node, View::of_disk(replica));
+        let is_member = self.configuration_at(view.membership).all().contains(node);
+        let record = &mut self.records[node];
+        let old = std::mem::replace(&mut record.disk, view);
+        if view.standing == Standing::Member
+            && (old.standing, old.membership) != (view.standing, view.membership)
+        {
+            record.described = record.described.max(view.membership);
+            if is_member && !self.is_disowned(node, view.membership) {
+                let record = &mut self.records[node];
+                record.joined = record.joined.max(view.membership);
+                self.tally
+                    .count_if(std::mem::take(&mut record.was_deleted), Situation::Returned);
+            }
+            self.tally
+                .count_if(self.are_all_recorded(), Situation::Recorded);
+        }
+        self.has_changed = true;
+        self.check_pending_changes(replica.node, view)
+    }
+
+    pub fn on_crashed(&mut self, node: Node) {
+        let record = &mut self.records[node];
+        (record.memory, record.offered) = (record.disk, Index::ZERO);
+        self.undo_votes(node);
+        self.has_changed = true;
+    }
+
+    /// The disk of a stopped replica has changed.
+    pub fn on_stopped(&mut self, replica: &Replica) -> Verdict {
+        self.on_disk(replica)?;
+        self.on_crashed(replica.node);
+        let record = &mut self.records[replica.node];
+        record.is_wiped = replica.wipes > 0;
+        record.incarnation = replica.incarnation(&self.setup);
+        if !replica.exists() {
+            record.promise = Promise::NONE;
+        }
+        Ok(())
+    }
+
+    pub fn on_started(&mut self, replica: &Replica, now: u64) -> Verdict {
+        self.on_stopped(replica)?;
+        let commit = self.commit();
+        let record = &mut self.records[replica.node];
+        (record.started_at, record.has_barrier) = (commit, false);
+        let disk = record.disk;
+        record.handed = replica.disk.state.max(replica.disk.log.compacted.0);
+        // All that the core believes is checked as if it were new.
+        (record.memory.commit, record.memory.standing) = (Index::ZERO, Standing::Left);
+        if let Some(raft) = &replica.raft {
+            Self::check_stored(replica.node, View::of_core(raft), disk)?;
+        }
+        let is_in_change = self.leaderships.changes_after(disk.end, disk.membership) > 0;
+        self.tally
+            .count_if(is_in_change, Situation::RestartInChange);
+        let is_behind = self.configuration_at(disk.commit).index > disk.membership;
+        self.tally
+            .count_if(is_behind && is_in_change, Situation::RestartBehindChange);
+        self.observe(replica, now)
+    }
+
+    /// Whether the node's word counts. That of a node that has lost its log does not, until its removal is committed.
+    pub fn counts(&self, node: Node) -> bool {
+        self.records[node].counted_from < Index(u64::MAX)
+    }
+
+    /// The node is about to lose its log, its term and its vote.
+    pub fn on_amnesia(&mut self, node: Node, step: u64) {
+        let latest = self.configuration();
+        let record = &mut self.records[node];
+        record.promise = Promise::NONE;
+        record.forgot_in = step;
+        record.counted_from = if latest.all().contains(node) {
+            Index(u64::MAX)
+        } else {
+            latest.index
+        };
+        for vote in self.votes.iter_mut().filter(|vote| vote.voter == node) {
+            vote.is_forgotten = true;
+        }
+        for leadership in self.leaderships.iter_mut() {
+            leadership.forgotten[node] = leadership.acknowledged[node];
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! Committed entries, and the configurations and states that follow from them.
+
+use multiraft_engine::block::{Block, EntryKind};
+use multiraft_engine::description::Standing;
+use multiraft_engine::raft::conf_change::ConfChange;
+use multiraft_engine::raft::effects::Snapshot;
+use multiraft_engine::raft::{Group, RoleName};
+use multiraft_engine::types::{Index, Term};
+
+use super::leadership::place;
+use super::{Configuration, End, Judge, Node, Nodes, Rule, Situation, Verdict, View};
+use crate::model::Replica;
+
+/// An entry that some leader has committed.
+pub(super) struct Committed {
+    term: Term,
+    /// The term of that leader.
+    by: Term,
+}
+
+impl Judge {
+    /// The highest commit index of any replica.
+    pub fn commit(&self) -> Index {
+        Index(self.committed.len() as u64)
+    }
+
+    /// The newest committed configuration.
+    pub fn configuration(&self) -> Configuration {
+        self.configuration_at(self.commit())
+    }
+
+    pub fn configuration_at(&self, index: Index) -> Configuration {
+        let found = self.configurations.iter().rfind(|it| it.index <= index);
+        *found.expect("the first one has index zero")
+    }
+
+    fn record_of(&self, index: Index) -> Option<&Committed> {
+        self.committed.get(place(index.0.checked_sub(1)?))
+    }
+
+    pub(super) fn committed_at(&self, index: Index) -> End {
+        (
+            self.record_of(index).map_or(Term::ZERO, |it| it.term),
+            index,
+        )
+    }
+
+    pub(super) fn committed_in(&self, index: Index) -> Term {
+        self.record_of(index).map_or(Term::ZERO, |it| it.by)
+    }
+
+    pub(super) fn check_commit(&mut self, node: Node, old: View, new: View) -> Verdict {
+        if (new.commit, new.end) == (old.commit, old.end) {
+            return Ok(());
+        }
+        let (term, index) = self.committed_at(new.commit.min(self.commit()));
+        if !self.leaderships.holds(new.end, (term, index)) {
+            return Rule::StateMachineSafety.broken(format!(
+                "n{node} commits another entry in the place of {index}@{term}"
+            ));
+        }
+        self.check_unconfirmed(node, old, new)?;
+        if new.commit > self.commit() {
+            for index in (self.commit().0 + 1..=new.commit.0).map(Index) {
+                self.on_committed(node, new, index)?;
+            }
+            self.check_quorum(node, new)?;
+            self.check_later_leaders(new.term)?;
+        }
+        Ok(())
+    }
+
+    /// A replica's commit index is the first to cover an entry.
+    fn check_quorum(&mut self, node: Node, view: View) -> Verdict {
+        let (index, configuration) = (view.commit, self.configuration_at(view.membership));
+        let leadership = self.leaderships.get(view.term);
+        let Some(leadership) = leadership.filter(|_| view.role == RoleName::Leader) else {
+            return Rule::Commit.broken(format!(
+                "n{node} commits entry {index}, which no leader has committed"
+            ));
+        };
+        let holders = self.holders(leadership, index);
+        let is_alone = self.decides_alone(view.term, index.prev());
+        if !(configuration.is_quorum(holders) || (is_alone && holders.contains(node))) {
+            return Rule::Commit.broken(format!(
+                "n{node} commits entry {index} of {configuration}, which only {holders} have stored"
+            ));
+        }
+        let needs_witness =
+            !is_alone && !configuration.is_quorum(holders - configuration.witnesses);
+        self.tally
+            .count_if(needs_witness, Situation::WitnessDecides);
+        Ok(())
+    }
+
+    fn on_committed(&mut self, leader: Node, view: View, index: Index) -> Verdict {
+        let term = self
+            .leaderships
+            .term_at(view.end, index)
+            .unwrap_or_default();
+        self.committed.push(Committed {
+            term,
+            by: view.term,
+        });
+        match self.leaderships.content((term, index)).cloned() {
+            Some((EntryKind::Normal, payload)) => self.on_command_committed(&payload),
+            Some((EntryKind::ConfChange, payload)) => {
+                let change = ConfChange::decode(&payload).expect("a core has encoded it");
+                let before = self.configuration();
+                if let Some(next) = before.after(&change, index) {
+                    self.incarnations
+                        .push(self.incarnations_after(&change, next));
+                    self.tally
+                        .count_if(term < view.term, Situation::InheritedChange);
+                    let mut ends = self.records.iter().map(|it| it.disk.end);
+                    let has_branch =
+                        ends.any(|end| end.0 > term && !self.leaderships.holds(end, (term, index)));
+                    self.tally.count_if(has_branch, Situation::ChangeOverBranch);
+                    self.on_configuration(leader, before, next)?;
+                }
+            }
+            Some((EntryKind::Noop, _)) | None => {}
+        }
+        Ok(())
+    }
+
+    fn on_configuration(
+        &mut self,
+        leader: Node,
+        before: Configuration,
+        next: Configuration,
+    ) -> Verdict {
+        let members = next.voters | next.learners;
+        if (members & next.witnesses) != (members & self.setup.witnesses)
+            || !(next.learners & next.witnesses).is_empty()
+        {
+            return Rule::Configuration.broken(format!(
+                "entry {} turns a witness into a member with data, or the reverse",
+                next.index
+            ));
+        }
+        self.configurations.push(next);
+        let mut added = (next.all() - before.all()).iter();
+        let is_present = |node: Node| self.records[node].memory.standing == Standing::Member;
+        self.tally.count_if(
+            added.clone().any(is_present),
+            Situation::AddedBeforeDeletion,
+        );
+        self.tally.count_if(
+            added.any(|node| self.records[node].was_deleted),
+            Situation::Rejoining,
+        );
+        for node in (before.all() - next.all()).iter() {
+            if !self.counts(node) {
+                let record = &mut self.records[node];
+                record.counted_from = next.index;
+                self.tally.count(if record.is_wiped {
+                    Situation::WipedRemoved
+                } else {
+                    Situation::AmnesiacRemoved
+                });
+            }
+        }
+        self.tally
+            .count_if(!next.outgoing.is_empty(), Situation::Joint);
+        self.tally
+            .count_if(!next.voting().contains(leader), Situation::LeaderRemoved);
+        Ok(())
+    }
+
+    /// A leader can commit after its successor's election.
+    fn check_later_leaders(&self, term: Term) -> Verdict {
+        let (entry, index) = self.committed_at(self.commit());
+        let mut later = self.leaderships.iter().filter(|it| it.term > term);
+        match later.find(|it| it.term_at(index) != Some(entry)) {
+            Some(it) => Rule::LeaderCompleteness.broken(format!(
+                "n{} was elected in term {} without the committed entry {index}@{entry}",
+                it.node, it.term
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether a quorum has acknowledged an entry that its leader may not commit yet (Raft Figure 8).
+    pub(super) fn has_old_term_on_quorum(&self, term: Term, index: Index) -> bool {
+        self.leaderships.get(term).is_some_and(|it| {
+            (self.commit().next()..it.first()).contains(&index)
+                && self.configuration().is_quorum(self.holders(it, index))
+        })
+    }
+
+    pub(super) fn check_membership(
+        &self,
+        node: Node,
+        raft: &Group,
+        old: View,
+        new: View,
+    ) -> Verdict {
+        if new.standing != Standing::Member {
+            return Ok(());
+        }
+        let is_former = new.membership < old.membership && new.end.0 <= self.records[node].left_in;
+        if old.standing == Standing::Joining && is_former {
+            return Rule::Amnesia.broken(format!(
+                "n{node} is a member by entry {}, from before its removal",
+                new.membership
+            ));
+        }
+        let due = self.configuration_at(new.membership.max(new.applied));
+        let is_new = (new.standing, new.membership) != (old.standing, old.membership);
+        if due.index == new.membership && !is_new {
+            return Ok(());
+        }
+        let own = Configuration::of(raft.membership());
+        if own == due {
+            return self.check_incarnations(node, raft.membership());
+        }
+        Rule::Configuration.broken(format!(
+            "n{node} has {own} of entry {}, but entry {} gives {due}",
+            own.index, due.index
+        ))
+    }
+
+    /// A leader, whose first entry is `first`, logs a change.
+    pub(super) fn check_change(&self, node: Node, first: Index, (term, index): End) -> Verdict {
+        let commit = self.records[node].memory.commit;
+        if commit < first || self.leaderships.changes_after((term, index), commit) > 1 {
+            return Rule::OneChange.broken(format!(
+                "n{node} logs a change as entry {index}@{term}, with commit index {commit}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// A replica that holds a change has stored that the one before it is committed. It could otherwise campaign two
+    /// configurations behind.
+    pub(super) fn check_pending_changes(&self, node: Node, disk: View) -> Verdict {
+        if self.leaderships.changes_after(disk.end, disk.commit) > 1 {
+            return Rule::OneChange.broken(format!(
+                "the disk of n{node} has two changes behind its commit index {}",
+                disk.commit
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_snapshot(&self, node: Node, snapshot: &Snapshot) -> Verdict {
+        let Snapshot { index, term, .. } = *snapshot;
+        let is_committed = index <= self.commit() && self.committed_at(index) == (term, index);
+        if is_committed && Configuration::of(&snapshot.membership) == self.configuration_at(index) {
+            return Ok(());
+        }
+        Rule::StateMachineSafety.broken(format!(
+            "n{node} has a snapshot {index}@{term} that is not of the committed entries"
+        ))
+    }
+
+    /// A core hands entries to its apply stage.
+    pub(super) fn check_applied(&mut self, node: Node, blocks: &[Block]) -> Verdict {
+        for block in blocks {
+            let (record, entry) = (self.records[node], (block.term(), block.last()));
+            let (term, last) = entry;
+            if block.first() != record.handed.next()
+                || last > self.commit()
+                || self.committed_at(last) != entry
+            {
+                let handed = record.handed;
+                return Rule::StateMachineSafety.broken(format!(
+                    "n{node} applies the entries {} to {last} of term {term} after entry {handed}",
+                    block.first()
+                ));
+            }
+            if !self.leaderships.holds(record.disk.end, entry) {
+                return Rule::Durability.broken(format!(
+                    "n{node} applies entry {last} before its disk has it"
+                ));
+            }
+            self.records[node].handed = last;
+        }
+        self.check_contents(node, blocks)
+    }
+
+    /// A replica is deleted, by the configuration with this index.
+    pub fn on_deleted(&mut self, replica: &Replica, index: Index) -> Verdict {
+        let (node, told) = (replica.node, self.configuration_at(index));
+        let record = self.records[node];
+        (self.records[node].was_deleted, self.records[node].left_in) = (true, record.memory.term);
+        self.tally.count(Situation::Deleted);
+        if record.memory.role == RoleName::Leader && told.all() == Nodes::of(node) {
+            return Ok(()); // the last member ends its group
+        }
+        let is_uncounted = self.is_disowned(node, index);
+        let informed = (1..=self.setup.nodes).filter(|&it| self.records[it].described >= index);
+        let is_removed = told.index == index
+            && !told.all().contains(node)
+            && (index == Index::ZERO || told.is_quorum(informed.collect()));
+        if !(is_removed || is_uncounted) {
+            return Rule::Removal.broken(format!("n{node} is deleted by {told} of entry {index}"));
+        }
+        if record.disk.standing == Standing::Lost && !record.has_barrier {
+            return Rule::Removal.broken(format!(
+                "n{node} is deleted before a leader has told it how far the group was at its start"
+            ));
+        }
+        let is_asked = !record.is_wiped && !replica.has_batched;
+        if is_asked
+            && self
+                .leaderships
+                .changes_after(record.memory.end, self.commit())
+                > 0
+        {
+            return Rule::Removal.broken(format!("n{node} is deleted by entry {index}, but holds a later change that may add it again"));
+        }
+        let is_return = |it: &&Configuration| {
+            it.index > index.max(record.counted_from)
+                && it.all().contains(node)
+                && (it.index <= record.joined
+                    || self
+                        .leaderships
+                        .holds(record.memory.end, self.committed_at(it.index)))
+        };
+        match self.configurations.iter().find(is_return) {
+            Some(it) => Rule::Removal.broken(format!(
+                "n{node} is deleted by entry {index}, but has had its return in entry {}",
+                it.index
+            )),
+            None => Ok(()),
+        }
+    }
+}

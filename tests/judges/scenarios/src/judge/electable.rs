@@ -1,0 +1,150 @@
+//! Leader completeness, before any election: no replica that could still win lacks a committed entry (Raft §5.4).
+//!
+//! Terms play no part, because any replica can reach any term. A crash can come at any time, so a replica counts both with
+//! its memory and with its disk. It also counts as it will be when it has applied the committed changes in its log.
+
+use multiraft_engine::description::Standing;
+use multiraft_engine::types::Index;
+
+use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
+
+/// What a replica may demand of a candidate for its vote.
+#[derive(Debug, Clone, Copy)]
+pub struct Demand {
+    /// A log as complete as this one (Raft §5.4.1).
+    pub end: End,
+    /// Or a log with this entry. A replica that has applied the loss of its vote names that change.
+    pub change: Option<End>,
+    /// The oldest configuration. A replica without its log may have acknowledged entries under each earlier one.
+    pub configuration: Index,
+}
+
+impl Demand {
+    /// Whether a candidate with this log meets it. `holds` says whether that log has an entry.
+    pub fn is_met(&self, end: End, configuration: Index, holds: impl Fn(End) -> bool) -> bool {
+        self.configuration <= configuration && (self.end <= end || self.change.is_some_and(holds))
+    }
+}
+
+/// How a replica would act in an election.
+#[derive(Debug, Clone, Copy)]
+pub struct Stance {
+    /// The replica.
+    pub node: Node,
+    /// Its log.
+    pub end: End,
+    /// The configuration in which it would campaign, if it lacks a committed entry.
+    pub unfit_in: Option<Configuration>,
+    /// The condition for its vote.
+    pub demand: Demand,
+}
+
+/// A replica that lacks a committed entry and could be elected, with its voters. `holds` says whether a replica has an entry.
+pub fn electable(
+    stances: &[Stance],
+    holds: impl Fn(&Stance, End) -> bool,
+) -> Option<(Node, Nodes)> {
+    stances.iter().find_map(|candidate| {
+        let configuration = candidate
+            .unfit_in
+            .filter(|it| it.may_lead(candidate.node))?;
+        let grants = |voter: &&Stance| {
+            (voter.demand).is_met(candidate.end, configuration.index, |entry| {
+                holds(candidate, entry)
+            })
+        };
+        let voters: Nodes = stances.iter().filter(grants).map(|it| it.node).collect();
+        let wins = voters.contains(candidate.node) && configuration.is_quorum(voters);
+        wins.then_some((candidate.node, voters & configuration.voting()))
+    })
+}
+
+impl Judge {
+    pub(super) fn demand(&self, node: Node, view: View) -> Demand {
+        let mut demand = Demand {
+            end: view.end,
+            change: None,
+            configuration: Index::ZERO,
+        };
+        match view.standing {
+            Standing::Lost => demand.configuration = Index(u64::MAX),
+            Standing::Joining | Standing::Left => demand.configuration = view.membership.next(),
+            Standing::Member if self.is_disowned(node, view.membership) => {
+                demand.configuration = view.membership.next();
+            }
+            Standing::Member => {
+                // A later change in its log may give the vote back.
+                let has_vote = self
+                    .configuration_at(view.membership)
+                    .voting()
+                    .contains(node)
+                    || self
+                        .leaderships
+                        .changes_after(view.end, view.membership.max(view.applied))
+                        > 0;
+                demand.change = (!has_vote).then(|| self.committed_at(view.membership));
+            }
+        }
+        demand
+    }
+
+    /// The replica when it has applied all committed changes in its log, unless it has done so.
+    fn with_changes_applied(&self, view: View) -> Option<View> {
+        let mut later = self
+            .configurations
+            .iter()
+            .rev()
+            .take_while(|it| it.index > view.membership);
+        let last = later.find(|it| {
+            self.leaderships
+                .holds(view.end, self.committed_at(it.index))
+        })?;
+        (view.standing == Standing::Member).then_some(View {
+            membership: last.index,
+            ..view
+        })
+    }
+
+    pub(super) fn check_electable(&self) -> Verdict {
+        let (term, index) = self.committed_at(self.commit());
+        let records = self
+            .records
+            .iter()
+            .enumerate()
+            .take(self.setup.nodes + 1)
+            .skip(1);
+        let records = records.filter(|(_, record)| !record.is_dead);
+        let views = records.flat_map(|(node, it)| [(node, it.memory), (node, it.disk)]);
+        let is_unfit = |view: View| {
+            view.standing == Standing::Member && !self.leaderships.holds(view.end, (term, index))
+        };
+        if !views.clone().any(|(_, view)| is_unfit(view)) {
+            return Ok(());
+        }
+        let stance = |(node, view): (Node, View)| {
+            let (record, mut demand) = (&self.records[node], self.demand(node, view));
+            if record.is_wiped {
+                // Each older configuration has recorded its former incarnation.
+                demand.configuration = demand.configuration.max(record.counted_from);
+            }
+            Stance {
+                node,
+                end: view.end,
+                unfit_in: is_unfit(view)
+                    .then(|| self.configuration_at(view.membership.max(view.commit))),
+                demand,
+            }
+        };
+        let ahead = views
+            .clone()
+            .filter_map(|(node, view)| Some((node, self.with_changes_applied(view)?)));
+        let stances: Vec<Stance> = views.chain(ahead).map(stance).collect();
+        let holds = |it: &Stance, entry| self.leaderships.holds(it.end, entry);
+        let Some((node, voters)) = electable(&stances, holds) else {
+            return Ok(());
+        };
+        Rule::LeaderCompleteness.broken(format!(
+            "n{node} lacks the committed entry {index}@{term}, and could be elected by {voters}"
+        ))
+    }
+}

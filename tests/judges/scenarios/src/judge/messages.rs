@@ -1,0 +1,93 @@
+//! Messages, as they leave and arrive.
+
+use multiraft_engine::block::Block;
+use multiraft_engine::raft::message::{AppendResponse, Message};
+use multiraft_engine::types::Term;
+
+use super::{Judge, Record, Situation, Verdict};
+use crate::model::{Flag, Letter, Replica};
+
+impl Judge {
+    /// A message leaves a node.
+    pub fn on_sent(&mut self, sender: &Replica, letter: &Letter, now: u64) -> Verdict {
+        let Letter { from, to, .. } = *letter;
+        let term = letter.envelope.term;
+        match &letter.envelope.message {
+            Message::RequestVote(request) if term > Term::ZERO => {
+                self.campaigns.push((from, term, request.configuration));
+                Ok(())
+            }
+            Message::ProposeConfChange { request, change } => {
+                self.check_barrier(from, *request, change.expected)
+            }
+            Message::ReadIndex { request } => {
+                self.on_read_forwarded(*request, letter.composed);
+                Ok(())
+            }
+            Message::RequestVoteResponse {
+                granted: true,
+                last_index,
+                last_term,
+            } => self.check_vote(from, to, term, (*last_term, *last_index)),
+            Message::AppendEntriesResponse(
+                AppendResponse::Accepted { last } | AppendResponse::NoRoom { last },
+            ) => self.check_acknowledgement(from, term, *last),
+            Message::AppendEntries { blocks, .. } => self.check_append(from, to, term, blocks),
+            Message::InstallSnapshot { snapshot } => self.check_snapshot(from, snapshot),
+            Message::Heartbeat { read_round, .. } => {
+                if self.setup.has(Flag::Leases) {
+                    self.leaderships
+                        .sent_by(from, term)?
+                        .rounds
+                        .push((*read_round, now));
+                }
+                Ok(())
+            }
+            Message::HeartbeatResponse { read_round } => self.check_echo(from, term, *read_round),
+            Message::TimeoutNow => {
+                self.leaderships.sent_by(from, term)?.has_handed_over = true;
+                self.tally.count(Situation::Transfer);
+                Ok(())
+            }
+            Message::Rest { .. } => {
+                self.tally.count(Situation::Quiesced);
+                Ok(())
+            }
+            Message::ReadIndexResponse {
+                request,
+                index: Some(index),
+            } => self.check_read_index(sender, *request, *index, now),
+            _ => Ok(()),
+        }
+    }
+
+    /// A message is about to be an input.
+    pub fn on_received(&mut self, receiver: &Replica, letter: &Letter, now: u64) {
+        self.count_encounter(receiver.node, &letter.envelope, now);
+        let (from, term) = (letter.from, letter.envelope.term);
+        let Record {
+            offered,
+            has_barrier,
+            started_at,
+            ..
+        } = &mut self.records[receiver.node];
+        match &letter.envelope.message {
+            Message::RequestVote(_) => self.on_vote_requested(receiver.node, from, term),
+            Message::ReadIndexResponse { index, .. } => *has_barrier |= *index >= Some(*started_at),
+            Message::InstallSnapshot { snapshot } => *offered = snapshot.index.max(*offered),
+            Message::AppendEntries {
+                prev_index, blocks, ..
+            } => *offered = blocks.last().map_or(*prev_index, Block::last).max(*offered),
+            _ => {}
+        }
+        let is_counted = self.counts(from) || letter.composed < self.records[from].forgot_in;
+        let leadership = self.leaderships.get_mut(term);
+        if let Some(leadership) = leadership.filter(|it| it.node == receiver.node && is_counted) {
+            leadership.heard[from] = leadership.heard[from].max(Some(letter.composed));
+            if let Message::HeartbeatResponse { read_round } = letter.envelope.message {
+                leadership.leases[from] =
+                    leadership.leases[from].max(leadership.lease_of(read_round));
+            }
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! What the judge knows of each node.
+
+use multiraft_engine::description::Standing;
+use multiraft_engine::raft::{Group, RoleName};
+use multiraft_engine::types::{Index, NodeId, Term};
+
+use super::End;
+use super::elections::Promise;
+use crate::model::Replica;
+
+/// A replica in memory, or on its disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct View {
+    pub role: RoleName,
+    pub standing: Standing,
+    pub term: Term,
+    pub vote: Option<NodeId>,
+    pub end: End,
+    pub commit: Index,
+    pub applied: Index,
+    /// The index of its configuration.
+    pub membership: Index,
+}
+
+impl View {
+    pub(super) const ABSENT: Self = Self {
+        role: RoleName::Follower,
+        standing: Standing::Left,
+        term: Term::ZERO,
+        vote: None,
+        end: (Term::ZERO, Index::ZERO),
+        commit: Index::ZERO,
+        applied: Index::ZERO,
+        membership: Index::ZERO,
+    };
+
+    pub(super) fn of_disk(replica: &Replica) -> Self {
+        let (disk, log) = (&replica.disk, &replica.disk.log);
+        let known = log.hard_state.commit.max(disk.membership.index);
+        Self {
+            role: RoleName::Follower,
+            standing: disk.standing,
+            term: log.hard_state.term,
+            vote: log.hard_state.vote,
+            end: (log.last_term(), log.last()),
+            commit: known.min(log.last()).max(log.compacted.0),
+            applied: disk.state,
+            membership: disk.membership.index,
+        }
+    }
+
+    pub(super) fn of_core(raft: &Group) -> Self {
+        let log = raft.log();
+        Self {
+            role: raft.role(),
+            standing: raft.standing(),
+            term: raft.term(),
+            vote: raft.vote(),
+            end: (log.last_term(), log.last()),
+            commit: log.commit(),
+            applied: log.applied(),
+            membership: raft.membership().index,
+        }
+    }
+}
+
+/// What the judge knows of one node.
+#[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(crate) struct Record {
+    /// That of its disk while it is down.
+    pub memory: View,
+    pub disk: View,
+    /// The last entry that its apply stage was given.
+    pub(super) handed: Index,
+    /// The last entry that an append or a snapshot has named to this process.
+    pub(super) offered: Index,
+    /// The group's commit index at its start.
+    pub(super) started_at: Index,
+    /// A read index that covers that one has reached it.
+    pub(super) has_barrier: bool,
+    /// The newest configuration that any of its disks has stored.
+    pub(super) described: Index,
+    /// The newest configuration that has this node, and that any of its disks has stored.
+    pub(super) joined: Index,
+    pub(super) was_deleted: bool,
+    /// Its term when it was last deleted.
+    pub(super) left_in: Term,
+    /// The first configuration without the life of this node that has lost its log. The largest index: none is committed yet.
+    pub(super) counted_from: Index,
+    /// The step in which it last lost its log.
+    pub(super) forgot_in: u64,
+    pub(super) incarnation: u64,
+    pub(super) is_wiped: bool,
+    pub(super) is_dead: bool,
+    pub(super) promise: Promise,
+}
+
+impl Record {
+    pub(super) const NEW: Self = Self {
+        memory: View::ABSENT,
+        disk: View::ABSENT,
+        handed: Index::ZERO,
+        offered: Index::ZERO,
+        started_at: Index::ZERO,
+        has_barrier: false,
+        described: Index::ZERO,
+        counted_from: Index::ZERO,
+        joined: Index::ZERO,
+        was_deleted: false,
+        left_in: Term::ZERO,
+        forgot_in: 0,
+        incarnation: 0,
+        is_wiped: false,
+        is_dead: false,
+        promise: Promise::NONE,
+    };
+}

@@ -1,0 +1,94 @@
+//! A quorum recovery, which sets some of Raft's rules aside.
+
+use multiraft_engine::description::Standing;
+use multiraft_engine::raft::message::{Envelope, Scope};
+use multiraft_engine::raft::recovery::TERM_LEAP;
+use multiraft_engine::types::{Index, Term};
+
+use super::elections::Promise;
+use super::{Configuration, Judge, Node, Nodes, Rule, Verdict, View};
+
+/// The number of recoveries before a term.
+pub fn epoch(term: Term) -> u64 {
+    term.0 / TERM_LEAP
+}
+
+impl Judge {
+    /// All nodes but these are gone for good, and with them what the heir's log lacks.
+    pub fn on_survivors(&mut self, heir: Node, survivors: Nodes) {
+        let View { end, term, .. } = self.records[heir].disk;
+        let is_held = |at: &u64| self.leaderships.holds(end, self.committed_at(Index(*at)));
+        let kept = (1..=self.commit().0).take_while(is_held).count();
+        self.committed.truncate(kept);
+        self.configurations.retain(|it| it.index.0 <= kept as u64);
+        self.incarnations.truncate(self.configurations.len());
+        self.leaderships.forget_after(term);
+        self.votes.clear();
+        self.forgive_reads();
+        for (node, record) in self.records.iter_mut().enumerate() {
+            record.started_at = Index::ZERO;
+            record.is_dead = !survivors.contains(node);
+            record.promise = Promise::NONE;
+        }
+        self.recovery = Some((heir, survivors, term));
+    }
+
+    /// The survivors, if this node has taken this term to recover the group.
+    pub(super) fn survivors_of(&self, node: Node, term: Term) -> Option<Nodes> {
+        let (heir, survivors, before) = self.recovery?;
+        (heir == node && term.0 == before.0 + TERM_LEAP).then_some(survivors)
+    }
+
+    /// A survivor is about to lead without an election.
+    pub(super) fn check_heir(&self, node: Node, survivors: Nodes, own: Configuration) -> Verdict {
+        let others = survivors - Nodes::of(node);
+        if self.setup.witnesses.contains(node) {
+            return Rule::Recovery.broken(format!(
+                "n{node} recovers the group although it is a witness"
+            ));
+        }
+        if own.is_quorum(others) && others.iter().any(|other| own.may_lead(other)) {
+            return Rule::Recovery.broken(format!(
+                "n{node} recovers {own} although {others} can elect a leader"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether the leader of this term decides the entries after this one alone, because the survivors are no quorum yet.
+    pub(super) fn decides_alone(&self, term: Term, after: Index) -> bool {
+        let Some((first, survivors)) = self
+            .leaderships
+            .get(term)
+            .and_then(|it| Some((it.first(), it.survivors?)))
+        else {
+            return false;
+        };
+        let is_done = |it: &Configuration| (it.all() - survivors).is_empty();
+        let mut since = self
+            .configurations
+            .iter()
+            .filter(|it| (first..=after).contains(&it.index));
+        let has_ended = is_done(&self.configuration_at(first.min(after))) || since.any(is_done);
+        !has_ended && !self.configuration_at(after).is_quorum(survivors)
+    }
+
+    /// A node that a recovery has removed must not learn the new term. It could win a higher one with others like it.
+    pub(super) fn check_outcast(&self, from: Node, envelope: &Envelope) -> Verdict {
+        let to = super::node_of(envelope.to);
+        let (own, outcast) = (self.records[from].memory, &self.records[to]);
+        let tells_term = outcast.is_dead
+            && own.standing == Standing::Member
+            && envelope.message.is_response()
+            && envelope.message.scope() != Scope::AnyTerm
+            && epoch(envelope.term) > epoch(outcast.disk.term)
+            && !self.configuration_at(own.membership).all().contains(to);
+        if tells_term {
+            return Rule::Recovery.broken(format!(
+                "n{from} tells its term {} to n{to}, which the recovery has removed",
+                envelope.term
+            ));
+        }
+        Ok(())
+    }
+}

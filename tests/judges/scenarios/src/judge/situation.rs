@@ -1,0 +1,201 @@
+//! Rare situations, which a search must reach to prove anything.
+
+use std::ops::AddAssign;
+
+/// Something that happens in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "`NAMES` says what each one means")]
+pub enum Situation {
+    Election,
+    TwoLeaders,
+    Transfer,
+    Truncation,
+    OldTermOnQuorum,
+    LostWrite,
+    Snapshot,
+    Joint,
+    LeaderRemoved,
+    ElectionInChange,
+    WitnessDecides,
+    Deleted,
+    Read,
+    FollowerRead,
+    LeaseRead,
+    Quiesced,
+    Returned,
+    Quarantined,
+    AmnesiacRemoved,
+    Recorded,
+    Wiped,
+    WipedRemoved,
+    StateLost,
+    UnwrittenTail,
+    RestartInChange,
+    BoundVoterAsked,
+    NonVoterAsked,
+    AmnesiacAsked,
+    SnapshotOverTail,
+    SnapshotDuringWrite,
+    StaleRemoval,
+    Rejoining,
+    InheritedChange,
+    ChangeOverBranch,
+    UnreadChange,
+    RestartBehindChange,
+    AddedBeforeDeletion,
+    Recovery,
+    Healed,
+    QuorumLost,
+}
+
+impl Situation {
+    /// All of them, with their descriptions.
+    pub const NAMES: [(Self, &str); 40] = [
+        (Self::Election, "a leader is elected"),
+        (
+            Self::TwoLeaders,
+            "a leader is elected while another one still leads",
+        ),
+        (
+            Self::ElectionInChange,
+            "a leader is elected with an uncommitted change",
+        ),
+        (
+            Self::UnreadChange,
+            "it has not read that change since its start",
+        ),
+        (Self::Transfer, "a leader hands over"),
+        (Self::Truncation, "a replica drops conflicting entries"),
+        (
+            Self::OldTermOnQuorum,
+            "a quorum has an uncommitted entry of an earlier term",
+        ),
+        (Self::LostWrite, "a crash loses a write"),
+        (
+            Self::UnwrittenTail,
+            "a replica campaigns with unwritten entries",
+        ),
+        (
+            Self::RestartInChange,
+            "a replica starts with an unapplied change",
+        ),
+        (
+            Self::RestartBehindChange,
+            "it knows that this change is committed",
+        ),
+        (Self::Snapshot, "a snapshot is installed"),
+        (
+            Self::SnapshotOverTail,
+            "a snapshot reaches a replica with a longer, uncommitted log",
+        ),
+        (
+            Self::SnapshotDuringWrite,
+            "a snapshot reaches a replica with unwritten entries",
+        ),
+        (
+            Self::NonVoterAsked,
+            "a member without a vote is asked for it",
+        ),
+        (
+            Self::BoundVoterAsked,
+            "a replica that backs a lease is asked for its vote",
+        ),
+        (Self::AmnesiacAsked, "a wiped node is asked for its vote"),
+        (
+            Self::StaleRemoval,
+            "a member is told of a removal that is undone",
+        ),
+        (
+            Self::InheritedChange,
+            "a leader commits the change of an earlier one",
+        ),
+        (
+            Self::ChangeOverBranch,
+            "it does so while a replica has a later entry in that place",
+        ),
+        (Self::Joint, "a joint configuration is committed"),
+        (
+            Self::LeaderRemoved,
+            "a leader commits the loss of its own vote",
+        ),
+        (Self::WitnessDecides, "a commit needs a witness"),
+        (Self::Deleted, "a removed replica is deleted"),
+        (Self::Read, "a read gets its index"),
+        (Self::FollowerRead, "a follower serves a read"),
+        (Self::LeaseRead, "a lease serves a read"),
+        (Self::Quiesced, "a follower is told to quiesce"),
+        (
+            Self::AddedBeforeDeletion,
+            "a removed replica is added again before its deletion",
+        ),
+        (Self::Rejoining, "a deleted replica is added again"),
+        (Self::Returned, "a deleted replica is a member again"),
+        (Self::StateLost, "a replica loses its state"),
+        (Self::Quarantined, "a replica loses its log"),
+        (Self::AmnesiacRemoved, "a quarantined replica is removed"),
+        (
+            Self::Recorded,
+            "all members have stored each other's incarnations",
+        ),
+        (Self::Wiped, "a node is wiped"),
+        (
+            Self::WipedRemoved,
+            "a wiped node's former incarnation is removed",
+        ),
+        (Self::Recovery, "a survivor leads without a quorum"),
+        (Self::Healed, "a group serves after its faults"),
+        (
+            Self::QuorumLost,
+            "a group stays down after losses that Raft does not tolerate",
+        ),
+    ];
+}
+
+/// How often each situation was reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tally {
+    counts: [u64; Situation::NAMES.len()],
+    /// One bit for each situation since the last [`Self::take_recent`].
+    recent: u64,
+}
+
+impl Default for Tally {
+    fn default() -> Self {
+        Self {
+            counts: [0; Situation::NAMES.len()],
+            recent: 0,
+        }
+    }
+}
+
+impl Tally {
+    pub(crate) fn count(&mut self, situation: Situation) {
+        self.count_if(true, situation);
+    }
+
+    pub(crate) fn count_if(&mut self, holds: bool, situation: Situation) {
+        self.counts[situation as usize] += u64::from(holds);
+        self.recent |= u64::from(holds) << situation as u32;
+    }
+
+    /// The situations since the last call, as places in a table of all.
+    pub(crate) fn take_recent(&mut self) -> impl Iterator<Item = usize> + use<> {
+        let recent = std::mem::take(&mut self.recent);
+        (0..u64::BITS - recent.leading_zeros())
+            .filter(move |at| recent >> at & 1 == 1)
+            .map(|at| at as usize)
+    }
+
+    /// The count of one situation.
+    pub fn of(&self, situation: Situation) -> u64 {
+        self.counts[situation as usize]
+    }
+}
+
+impl AddAssign for Tally {
+    fn add_assign(&mut self, other: Self) {
+        for (sum, count) in self.counts.iter_mut().zip(other.counts) {
+            *sum += count;
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! The choice of a run's next step.
+//!
+//! Steps that are drawn evenly never get past an election. Most steps therefore do work that is due: they deliver a message,
+//! finish a write or apply entries. Some links, disks and state machines are held up for a while, and their work comes
+//! late. Faults are more likely just after a replica has changed, where a bug has its window.
+
+use multiraft_engine::raft::conf_change::{Change, Transition};
+use multiraft_engine::raft::membership::MemberRole;
+use rand::RngCore;
+
+use super::dice::{below, one_in, pick};
+use super::swarm::{COMMON_NAMES, Kind, Profile};
+use crate::judge::{Configuration, MAX_NODE, Node, Nodes, id_of};
+use crate::model::{Act, Changes, ELECTION_TICKS, Fate, Remains, Replica, Step, World};
+use crate::scenario::show::MESSAGE_NAMES;
+
+/// Messages in flight beyond which one is dropped.
+const MOST_IN_FLIGHT: usize = 48;
+
+/// What is held up.
+#[derive(Default)]
+struct Weather {
+    /// The receivers that each node does not reach.
+    links: [Nodes; MAX_NODE + 1],
+    disks: Nodes,
+    reads: Nodes,
+    machines: Nodes,
+    /// The messages with this name.
+    name: Option<&'static str>,
+    /// Held messages are lost.
+    drops: bool,
+}
+
+/// See the module's documentation.
+pub struct Chooser {
+    /// The steps that it has chosen.
+    pub drawn: usize,
+    profile: Profile,
+    weather: Weather,
+    /// The node of the last step.
+    last: Node,
+    due: Vec<Due>,
+}
+
+/// Work that is not held up.
+#[derive(Clone, Copy)]
+enum Due {
+    Message(usize),
+    At(Node, Act),
+}
+
+impl Chooser {
+    pub fn new(rng: &mut impl RngCore, world: &World) -> Self {
+        let mut chooser = Self {
+            drawn: 0,
+            profile: Profile::draw(rng, world.setup),
+            weather: Weather::default(),
+            last: 1,
+            due: Vec::new(),
+        };
+        if one_in(rng, 2) {
+            chooser.change_weather(rng, world);
+        }
+        chooser
+    }
+
+    pub fn next(&mut self, rng: &mut impl RngCore, world: &World) -> Step {
+        self.drawn += 1;
+        let reacts = world.has_changed && one_in(rng, self.profile.reaction);
+        let disturbs = reacts && one_in(rng, 2);
+        if (reacts && !disturbs) || one_in(rng, self.profile.weather) {
+            self.change_weather(rng, world);
+        }
+        let step = if disturbs || one_in(rng, self.profile.disturbance) {
+            None
+        } else {
+            self.work(rng, world)
+        };
+        let step = step.unwrap_or_else(|| self.disturb(rng, world));
+        self.last = match step {
+            Step::Message(_, address) => address.to,
+            Step::At(node, _) => node,
+            Step::Tick(..) => self.last,
+        };
+        step
+    }
+
+    /// The node of the last step, a leader, or any node.
+    fn target(&self, rng: &mut impl RngCore, world: &World) -> Node {
+        match below(rng, 3) {
+            0 => self.last,
+            1 => leader(rng, world),
+            _ => any(rng, world),
+        }
+    }
+
+    fn change_weather(&mut self, rng: &mut impl RngCore, world: &World) {
+        let all = world.setup.all();
+        let mut weather = Weather {
+            drops: one_in(rng, 3),
+            name: one_in(rng, 4).then(|| {
+                let names = pick(rng, &[&COMMON_NAMES[..], &MESSAGE_NAMES]);
+                pick(rng, names)
+            }),
+            ..Weather::default()
+        };
+        let mut side = Nodes::of(self.target(rng, world));
+        if one_in(rng, 3) {
+            side = side | Nodes::of(any(rng, world));
+        }
+        let shape = below(rng, 8);
+        for node in all.iter() {
+            let (is_inside, others) = (side.contains(node), all - side);
+            weather.links[node] = match shape {
+                0..=3 if is_inside => others,
+                0..=2 | 4 if !is_inside => side,
+                5 => subset(rng, all, 3),
+                _ => Nodes::default(),
+            };
+        }
+        for held in [
+            &mut weather.disks,
+            &mut weather.reads,
+            &mut weather.machines,
+        ] {
+            if one_in(rng, 3) {
+                *held = Nodes::of(self.target(rng, world)) | subset(rng, all, 5);
+            }
+        }
+        self.weather = weather;
+    }
+
+    fn work(&mut self, rng: &mut impl RngCore, world: &World) -> Option<Step> {
+        if world.network.len() > MOST_IN_FLIGHT {
+            return Some(Step::Message(
+                Fate::Drop,
+                world.address(below(rng, MOST_IN_FLIGHT)),
+            ));
+        }
+        self.due.clear();
+        for replica in &world.replicas {
+            let is_free = |act: &Act| match act {
+                Act::Apply => !self.weather.machines.contains(replica.node),
+                Act::Fetch => !self.weather.reads.contains(replica.node),
+                _ => !self.weather.disks.contains(replica.node),
+            };
+            let resumes = (replica.is_stalled && one_in(rng, 3)).then_some(Act::Resume);
+            let work = replica.work().filter(is_free).chain(resumes);
+            self.due.extend(work.map(|act| Due::At(replica.node, act)));
+        }
+        let own = self.due.len();
+        for (at, letter) in world.network.iter().enumerate() {
+            if letter.is_late {
+                continue;
+            }
+            if !self.weather.links[letter.from].contains(letter.to)
+                && self.weather.name != Some(letter.name)
+            {
+                self.due.push(Due::Message(at));
+            } else if self.weather.drops {
+                return Some(Step::Message(Fate::Drop, world.address(at)));
+            }
+        }
+        // A message keeps its place behind the older ones, unless it overtakes them.
+        let overtakes = one_in(rng, self.profile.reordering);
+        let choices = if overtakes {
+            self.due.len()
+        } else {
+            self.due.len().min(own + 1)
+        };
+        Some(match *self.due.get(below(rng, choices))? {
+            Due::Message(at) => {
+                let address = world.address(at);
+                let is_repeated = self.profile.repeated.contains(&address.name);
+                Step::Message(
+                    if is_repeated {
+                        Fate::Repeat
+                    } else {
+                        Fate::Deliver
+                    },
+                    address,
+                )
+            }
+            Due::At(node, act) => Step::At(node, act),
+        })
+    }
+
+    fn disturb(&self, rng: &mut impl RngCore, world: &World) -> Step {
+        if let Some(node) =
+            one_of(rng, world.nodes_where(Replica::is_down)).filter(|_| one_in(rng, 6))
+        {
+            return Step::At(node, Act::Start);
+        }
+        let (all, leaders) = (world.setup.all(), world.nodes_where(Replica::leads));
+        let is_idle = leaders.is_empty() && self.due.is_empty() && !one_in(rng, 3);
+        let kind = if is_idle {
+            Kind::Timeout
+        } else {
+            pick(rng, &self.profile.kinds)
+        };
+        let (node, other) = (self.target(rng, world), any(rng, world));
+        let client = if one_in(rng, 4) {
+            other
+        } else {
+            leader(rng, world)
+        };
+        let message = |rng: &mut _, fate| match world.network.len() {
+            0 => Step::Tick(leaders, 1),
+            count => Step::Message(fate, world.address(below(rng, count))),
+        };
+        match kind {
+            Kind::Timeout if one_in(rng, 4) => Step::Tick(all - leaders, ELECTION_TICKS),
+            Kind::Timeout => Step::At(other, Act::Timeout),
+            Kind::Heartbeat => Step::Tick(Nodes::of(leader(rng, world)), 1),
+            Kind::Ticks => Step::Tick(
+                all - subset(rng, all, 4),
+                pick(rng, &[1, 1, 1, 2, ELECTION_TICKS - 1]),
+            ),
+            Kind::Propose => Step::At(client, Act::Propose),
+            Kind::Read => Step::At(client, Act::Read),
+            Kind::Drop => message(rng, Fate::Drop),
+            Kind::Repeat => message(rng, Fate::Repeat),
+            Kind::Late => late(rng, world, node).unwrap_or(Step::Tick(leaders, 1)),
+            Kind::Crash => Step::At(node, Act::Crash),
+            Kind::Restart => Step::At(node, Act::Restart),
+            Kind::Stall => Step::At(node, Act::Stall),
+            Kind::Change => Step::At(client, Act::Change(changes(rng, world, client))),
+            Kind::Join => join(rng, world),
+            Kind::Leave => Step::At(node, Act::Leave),
+            Kind::Transfer if one_in(rng, 8) => Step::At(other, Act::WantLeadership),
+            Kind::Transfer => Step::At(client, Act::Transfer(any(rng, world))),
+            Kind::Compact => Step::At(node, Act::Compact(pick(rng, &[0, 0, 1, 3]))),
+            Kind::PeerDown => Step::At(other, Act::PeerDown(node)),
+            Kind::FillDisk => Step::At(node, pick(rng, &[Act::FillDisk, Act::FreeDisk])),
+            Kind::LoseState => Step::At(node, Act::LoseState),
+            Kind::LoseLog => Step::At(
+                node,
+                Act::LoseLog(pick(rng, &[Remains::First, Remains::Last])),
+            ),
+            Kind::Wipe => Step::At(node, Act::Wipe),
+            Kind::Recover if world.nodes_where(Replica::is_down).is_empty() => {
+                Step::At(node, Act::Crash)
+            }
+            Kind::Recover => Step::At(other, Act::Recover),
+        }
+    }
+}
+
+fn any(rng: &mut impl RngCore, world: &World) -> Node {
+    1 + below(rng, world.setup.nodes)
+}
+
+fn one_of(rng: &mut impl RngCore, nodes: Nodes) -> Option<Node> {
+    nodes.iter().nth(below(rng, nodes.len()))
+}
+
+/// Each of these nodes is in it once in so many draws.
+fn subset(rng: &mut impl RngCore, nodes: Nodes, draws: usize) -> Nodes {
+    nodes.iter().filter(|_| one_in(rng, draws)).collect()
+}
+
+/// A replica that believes that it leads, if there is one.
+fn leader(rng: &mut impl RngCore, world: &World) -> Node {
+    one_of(rng, world.nodes_where(Replica::leads)).unwrap_or_else(|| any(rng, world))
+}
+
+/// A late message arrives at this node, or at any if there is none for it.
+fn late(rng: &mut impl RngCore, world: &World, node: Node) -> Option<Step> {
+    let late = world
+        .network
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| it.is_late);
+    let is_awaited = late.clone().any(|(_, it)| it.to == node);
+    let mut late = late.filter(|(_, it)| it.to == node || !is_awaited);
+    let (at, _) = late.nth(below(rng, late.clone().count()))?;
+    Some(Step::Message(
+        pick(rng, &[Fate::Deliver, Fate::Repeat]),
+        world.address(at),
+    ))
+}
+
+/// A node without a replica joins, or any other one asks for a role.
+fn join(rng: &mut impl RngCore, world: &World) -> Step {
+    let absent = one_of(rng, world.nodes_where(|it| !it.exists()));
+    let role = pick(
+        rng,
+        &[MemberRole::Voter, MemberRole::Voter, MemberRole::Learner],
+    );
+    Step::At(absent.unwrap_or_else(|| any(rng, world)), Act::Join(role))
+}
+
+/// Mostly a change that fits the proposer's configuration.
+fn changes(rng: &mut impl RngCore, world: &World, proposer: Node) -> Changes {
+    let raft = world.replicas[proposer].raft.as_ref();
+    let present = raft
+        .map(|raft| Configuration::of(raft.membership()))
+        .unwrap_or_default();
+    let mut changes = Changes::default();
+    if !present.outgoing.is_empty() && !one_in(rng, 4) {
+        return changes;
+    }
+    let mut unchanged = world.setup.all();
+    for place in &mut changes.members[..pick(rng, &[1, 1, 1, 2, 2, 3])] {
+        let Some(node) = one_of(rng, unchanged) else {
+            break;
+        };
+        unchanged = unchanged - Nodes::of(node);
+        let (is_witness, id) = (world.setup.witnesses.contains(node), id_of(node));
+        *place = Some(
+            match (present.voters.contains(node), is_witness, below(rng, 4)) {
+                _ if one_in(rng, 8) => Change::Update(id),
+                (true, false, 0) | (false, false, 1) => Change::Learner(id),
+                (true, ..) | (false, _, 0) => Change::Remove(id),
+                (false, true, _) => Change::Witness(id),
+                (false, false, _) => Change::Voter(id),
+            },
+        );
+    }
+    if let [Some(Change::Remove(id)), place @ None, _] = &mut changes.members
+        && one_in(rng, 8)
+    {
+        // The member would come back with data it never had, or the reverse.
+        let is_witness = world.setup.witnesses.contains(crate::judge::node_of(*id));
+        let turn = Some(if is_witness {
+            Change::Voter(*id)
+        } else {
+            Change::Witness(*id)
+        });
+        *place = turn;
+        if one_in(rng, 2) {
+            changes.members = [turn, None, None];
+        }
+    }
+    changes.transition = match below(rng, 8) {
+        0 => Transition::Implicit,
+        1 => Transition::Explicit,
+        _ => Transition::Auto,
+    };
+    changes
+}

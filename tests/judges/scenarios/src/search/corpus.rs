@@ -1,0 +1,85 @@
+//! The prefixes of earlier runs from which a search goes on.
+//!
+//! The corpus has a shelf for each rare situation, and one for new abstract states. A run draws a shelf first, so a
+//! situation gets its share of the runs however seldom chance reaches it.
+
+use std::rc::Rc;
+
+use rand::Rng;
+
+use super::mutate::mutate;
+use super::schedule::Schedule;
+use crate::judge::Situation;
+
+/// The shelf of new abstract states.
+const NEW_STATES: usize = Situation::NAMES.len();
+/// The share of the draws that go to that shelf.
+const NEW_STATES_ONE_IN: u32 = 4;
+/// Prefixes on a shelf. A further one replaces a random one, more readily if it is shorter.
+const SHELF_SIZE: usize = 256;
+/// Steps of a prefix at most.
+const LONGEST_PREFIX: usize = 500;
+
+/// A schedule, and the length of its prefix.
+type Prefix = (Rc<Schedule>, usize);
+
+/// See the module's documentation.
+pub struct Corpus([Vec<Prefix>; NEW_STATES + 1]);
+
+impl Default for Corpus {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| Vec::new()))
+    }
+}
+
+impl Corpus {
+    /// The shelves for a prefix that ends in these situations.
+    pub fn marks(
+        situations: impl Iterator<Item = usize>,
+        is_new_state: bool,
+    ) -> impl Iterator<Item = usize> {
+        situations.chain(is_new_state.then_some(NEW_STATES))
+    }
+
+    /// Keeps one of a run's prefixes for each shelf. A mark is a shelf and a length.
+    pub fn keep(&mut self, schedule: Schedule, marks: &[(usize, usize)], rng: &mut impl Rng) {
+        let schedule = Rc::new(schedule);
+        for (number, shelf) in self.0.iter_mut().enumerate() {
+            let mut lengths = marks
+                .iter()
+                .filter(|it| it.0 == number && it.1 <= LONGEST_PREFIX);
+            let count = lengths.clone().count();
+            let Some(&(_, length)) = lengths.nth(rng.random_range(0..count.max(1))) else {
+                continue;
+            };
+            let prefix = (Rc::clone(&schedule), length);
+            if shelf.len() < SHELF_SIZE {
+                shelf.push(prefix);
+            } else {
+                let at = rng.random_range(0..SHELF_SIZE);
+                if length <= shelf[at].1 || rng.random_ratio(1, 3) {
+                    shelf[at] = prefix;
+                }
+            }
+        }
+    }
+
+    /// A mutated prefix.
+    pub fn draw(&self, rng: &mut impl Rng) -> Option<Schedule> {
+        let is_new = rng.random_ratio(1, NEW_STATES_ONE_IN);
+        let prefixes = &self.0[if is_new {
+            NEW_STATES
+        } else {
+            rng.random_range(0..NEW_STATES)
+        }];
+        let (schedule, length) = prefixes.get(rng.random_range(0..prefixes.len().max(1)))?;
+        let mut prefix = Schedule {
+            setup: schedule.setup,
+            steps: schedule.steps[..*length].to_vec(),
+        };
+        while rng.random() {
+            mutate(&mut prefix, rng);
+        }
+        Some(prefix)
+    }
+}

@@ -1,0 +1,99 @@
+//! Small changes to a prefix, mostly near its end, where it has reached something new.
+
+use rand::Rng;
+
+use super::dice::{below, pick};
+use super::schedule::Schedule;
+use crate::judge::Nodes;
+use crate::model::{Act, Address, Fate, Remains, Step};
+
+/// Cuts the prefix short, or removes, moves, repeats or inserts one step.
+pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
+    let steps = &mut prefix.steps;
+    let Some(&last) = steps.last() else {
+        return;
+    };
+    let reach = pick(rng, &[1, 2, 6, 20, steps.len()]).min(steps.len());
+    let at = steps.len() - 1 - below(rng, reach);
+    match (below(rng, 12), steps[at]) {
+        (0, _) => steps.truncate(at),
+        (1, _) => drop(steps.remove(at)),
+        (2, _) => steps[at..].rotate_left(1),
+        (3, _) => steps[at..].rotate_right(1),
+        (4 | 5, Step::Message(..)) => deliver_again(steps, rng),
+        _ => {
+            let other = 1 + below(rng, prefix.setup.nodes);
+            let node = match last {
+                Step::Message(_, address) => {
+                    pick(rng, &[address.to, address.to, address.from, other])
+                }
+                Step::At(node, _) => pick(rng, &[node, other]),
+                Step::Tick(..) => other,
+            };
+            let acts = [
+                Act::Restart,
+                Act::Restart,
+                Act::Crash,
+                Act::Timeout,
+                Act::Stall,
+                Act::Propose,
+                Act::Read,
+                Act::Compact(0),
+                Act::PeerDown(other),
+                Act::Transfer(other),
+                Act::LoseState,
+                Act::LoseLog(Remains::First),
+                Act::Wipe,
+                Act::Recover,
+            ];
+            let step = acts.get(below(rng, acts.len() + 1));
+            steps.insert(
+                at,
+                step.map_or(Step::Tick(Nodes::of(node), 1), |act| Step::At(node, *act)),
+            );
+            if step == Some(&Act::Recover) {
+                steps.insert(at, Step::At(other, Act::Crash));
+            }
+        }
+    }
+}
+
+/// Earlier messages arrive again at the end. They have one name and receiver, and a rare name is as likely as a common one.
+fn deliver_again(steps: &mut Vec<Step>, rng: &mut impl Rng) {
+    let address = |step: &Step| match *step {
+        Step::Message(Fate::Deliver | Fate::Repeat, address) if !address.is_late => Some(address),
+        Step::Message(..) | Step::Tick(..) | Step::At(..) => None,
+    };
+    let mut kinds: Vec<_> = steps
+        .iter()
+        .filter_map(address)
+        .map(|it| (it.name, it.to))
+        .collect();
+    kinds.sort_unstable();
+    kinds.dedup();
+    let Some(&kind) = kinds.get(below(rng, kinds.len())) else {
+        return;
+    };
+    let places = (0..steps.len()).filter_map(|at| {
+        Some((
+            at,
+            address(&steps[at]).filter(|it| (it.name, it.to) == kind)?,
+        ))
+    });
+    let places: Vec<_> = places.collect();
+    for &(at, address) in places
+        .iter()
+        .skip(below(rng, places.len()))
+        .take(1 + below(rng, 3))
+    {
+        steps[at] = Step::Message(Fate::Repeat, address);
+        steps.push(Step::Message(
+            Fate::Deliver,
+            Address {
+                is_late: true,
+                skip: 0,
+                ..address
+            },
+        ));
+    }
+}

@@ -1,0 +1,98 @@
+//! A replica's log on a model disk.
+
+use bytes::Bytes;
+use multiraft_engine::block::{Block, Entry};
+use multiraft_engine::traits::{GroupWrite, StoredGroup};
+use multiraft_engine::types::{GroupId, HardState, Index, Term};
+
+/// The part of a replica that a log keeps across a crash.
+#[derive(Debug, Clone, Default)]
+pub struct StoredLog {
+    /// The entry before the first one kept.
+    pub compacted: (Index, Term),
+    /// From there on.
+    pub entries: Vec<Entry>,
+    /// Term, vote, commit index.
+    pub hard_state: HardState,
+}
+
+impl StoredLog {
+    /// The log of a deleted replica, which keeps only its term and vote.
+    pub fn with_vote_of(state: HardState) -> Self {
+        Self {
+            hard_state: HardState {
+                commit: Index::ZERO,
+                ..state
+            },
+            ..Self::default()
+        }
+    }
+
+    /// Index of the first entry.
+    pub fn first(&self) -> Index {
+        self.compacted.0.next()
+    }
+
+    /// Index of the last entry; before the first if there is none.
+    pub fn last(&self) -> Index {
+        self.entries.last().map_or(self.compacted.0, |e| e.index)
+    }
+
+    /// The term of the last entry.
+    pub fn last_term(&self) -> Term {
+        self.entries.last().map_or(self.compacted.1, |e| e.term)
+    }
+
+    pub fn write(&mut self, write: &GroupWrite) {
+        if let Some(after) = write.restart_after {
+            self.entries.clear();
+            self.compacted = after;
+        }
+        if let Some(index) = write.compact_to {
+            self.compact(index);
+        }
+        if let Some(from) = write.truncate_from {
+            self.entries.retain(|entry| entry.index < from);
+        }
+        for block in &write.blocks {
+            assert_eq!(block.first(), self.last().next(), "writes are gapless");
+            self.entries.extend(block.entries());
+        }
+        if let Some(state) = write.hard_state {
+            self.hard_state = state;
+        }
+    }
+
+    pub fn compact(&mut self, index: Index) {
+        if let Some(entry) = self.entries.iter().find(|entry| entry.index == index) {
+            self.compacted = (index, entry.term);
+            self.entries.retain(|entry| entry.index > index);
+        }
+    }
+
+    /// The entries from `first` to `last`, each in a block of its own.
+    pub fn blocks(&self, first: Index, last: Index) -> Vec<Block> {
+        let entries = self.entries.iter();
+        let wanted = entries.filter(|e| (first..=last).contains(&e.index));
+        let one = |e: &Entry| Block::encode(e.index, e.term, &[(e.kind, e.payload.clone())]);
+        wanted.map(one).collect()
+    }
+
+    /// What a real log reports at a start.
+    pub fn stored(&self) -> StoredGroup {
+        let mut terms: Vec<(Index, Index, Term)> = Vec::new();
+        for entry in &self.entries {
+            match terms.last_mut().filter(|run| run.2 == entry.term) {
+                Some(run) => run.1 = entry.index,
+                None => terms.push((entry.index, entry.index, entry.term)),
+            }
+        }
+        StoredGroup {
+            group: GroupId(1),
+            meta: Bytes::new(),
+            hard_state: self.hard_state,
+            compacted: self.compacted,
+            terms,
+        }
+    }
+}
