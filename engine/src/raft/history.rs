@@ -48,7 +48,7 @@ pub(super) struct History {
 #[derive(Debug, Default)]
 struct Pending {
     held: Vec<Envelope>,
-    /// The peers that were asked in this tick.
+    /// The peers that were asked in this tick, and have not responded.
     asked: Vec<NodeId>,
     /// A leader that has passed its check, and is not followed yet. One of an earlier release has no lineage.
     passed: Option<(Sender, Option<Lineage>)>,
@@ -378,11 +378,17 @@ impl Group {
         self.release(held);
     }
 
+    /// A peer has responded, so its next message may cause another question at once. Otherwise: 1. a candidate's pre-vote
+    /// causes this tick's question; 2. its vote request comes in the same tick, and waits for an account that nobody asks for;
+    /// 3. each later campaign ends the same way, and the group has no leader.
     fn take_held(&mut self, sender: Sender) -> Vec<Envelope> {
         let is_from =
             |it: &mut Envelope| (it.from, it.incarnation) == (sender.node, sender.incarnation);
         match &mut self.history.pending {
-            Some(pending) => pending.held.extract_if(.., is_from).collect(),
+            Some(pending) => {
+                pending.asked.retain(|&node| node != sender.node);
+                pending.held.extract_if(.., is_from).collect()
+            }
             None => Vec::new(),
         }
     }
