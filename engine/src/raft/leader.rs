@@ -242,7 +242,7 @@ impl Group {
         self.election_elapsed += 1;
         if self.election_elapsed >= self.limits.election_ticks {
             self.election_elapsed = 0;
-            if self.limits.check_quorum && !self.has_live_quorum() && !self.is_recovering() {
+            if self.checks_quorum() && !self.has_live_quorum() && !self.is_recovering() {
                 self.become_follower(self.hard_state.term, None); // thesis §6.2
                 return;
             }
@@ -294,6 +294,12 @@ impl Group {
         };
         let survivors = leader.survivors.as_ref();
         survivors.is_some_and(|survivors| self.last_decided_alone(survivors).is_some())
+    }
+
+    /// A leader with a pending change always checks its quorum. Otherwise: 1. an earlier leader has committed that change;
+    /// 2. the voters that it removes are deleted; 3. this leader needs them for ever, and its heartbeats prevent an election.
+    fn checks_quorum(&self) -> bool {
+        self.limits.check_quorum || self.pending_configuration().is_some()
     }
 
     /// Whether a quorum spoke since the last time we asked.

@@ -21,7 +21,7 @@ pub struct Limits {
     /// Ask before campaigning (thesis §9.6).
     pub pre_vote: bool,
     /// A leader without a live quorum steps down; a follower with a live leader votes for nobody
-    /// (thesis §6.2, §4.2.3).
+    /// (thesis §6.2, §4.2.3). A leader with a pending configuration change steps down so in any case.
     pub check_quorum: bool,
     /// How much may be in flight to one peer.
     pub window: Window,
