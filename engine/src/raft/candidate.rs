@@ -153,6 +153,7 @@ impl Group {
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
         let granted =
             self.may_vote_for(from) && self.has_vote_for(request) && self.knows_enough(request);
+        let granted = granted && (request.transfer || !self.may_back_lease());
         if granted {
             self.hard_state.vote = Some(from);
             self.reset_election_timer();
@@ -176,15 +177,28 @@ impl Group {
     /// overlaps that one. Whoever still asks us does not know that the change is committed; if we
     /// held a longer log against it, and its leader is gone, the group would be stuck. This ends
     /// when the log holds a later change, which may give the vote back.
+    ///
+    /// The candidate must hold the change, as it does if its last term is one that this log has from that change on.
+    /// Otherwise: 1. a leader logs the change, and a second one gets another entry in its place; 2. a third one commits the
+    /// change under an entry of its own; 3. the second one's last term is later than the change's, and it is elected without
+    /// both entries (Raft Figure 8).
     fn knows_enough(&self, request: VoteRequest) -> bool {
         let theirs = (request.last_term, request.last_index);
-        let lost_at = self.membership.index;
+        let lost_at = self.membership.index.max(self.log.first().prev());
         let has_vote = self.configuration.votes(self.node) || self.log.may_hold_conf_change();
         let ours = match self.log.term(lost_at) {
-            Some(term) if !has_vote => (term, lost_at),
+            Some(term) if !has_vote && self.has_term_from(lost_at, request.last_term) => {
+                (term, lost_at)
+            }
             _ => (self.log.last_term(), self.log.last()),
         };
         theirs >= ours
+    }
+
+    /// Whether the log has an entry of this term at or behind an index.
+    fn has_term_from(&self, index: Index, term: Term) -> bool {
+        let last = self.log.find_conflict_by_term(self.log.last(), term);
+        last >= index && self.log.term(last) == Some(term)
     }
 
     fn may_vote_for(&self, candidate: NodeId) -> bool {

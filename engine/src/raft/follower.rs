@@ -2,6 +2,7 @@
 
 use super::effects::Snapshot;
 use super::message::{AppendResponse, Message};
+use super::read_index::ReadMode;
 use super::{Group, Role};
 use crate::block::{Block, EntryKind};
 use crate::traits::Room;
@@ -134,10 +135,23 @@ impl Group {
         // An echo says only that we knew no newer term just now: no disk is needed for that. Who
         // commits in a newer term has durable acknowledgements of a quorum, and one of that quorum
         // is asked in every round.
-        self.send(from, Message::HeartbeatResponse { read_round });
+        self.echo(from, read_round);
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.ask_for_state(from);
         }
+    }
+
+    /// With leases an echo is also a promise not to vote. A restarted replica keeps it only if its disk has a term, so the echo
+    /// of a replica without durable entries waits for its writes.
+    fn echo(&mut self, leader: NodeId, read_round: u64) {
+        let echo = Message::HeartbeatResponse { read_round };
+        if self.limits.reads != ReadMode::Index {
+            self.age = 0;
+            if self.log.durable() == Index::ZERO {
+                return self.promise(leader, echo);
+            }
+        }
+        self.send(leader, echo);
     }
 
     /// Without state nothing can be applied. From zero on would mean that nothing of the log is here either.
@@ -180,6 +194,10 @@ impl Group {
             return;
         }
         self.install(snapshot);
+        if self.is_joining() {
+            // The snapshot is from before its return. After an acknowledgement the leader would send the same one again.
+            return self.ask_for_state(from);
+        }
         let last = self.log.commit();
         self.accept_up_to(from, last);
     }

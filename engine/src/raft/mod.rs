@@ -150,7 +150,7 @@ pub struct Group {
     agreed: (Term, Index),
     write_number: u64,
     pending: SmallQueue<PendingWrite>,
-    /// Ticks since the start, up to an election timeout.
+    /// Ticks since the start or, with leases, since the last echo of a heartbeat; up to an election timeout.
     age: u32,
     /// Ticks since a leader was heard.
     silence: u32,

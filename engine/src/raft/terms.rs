@@ -191,14 +191,19 @@ impl Group {
         }
     }
 
-    /// Whether a leader may live that counts on our patience (thesis §6.2, §4.2.3). After a start we
-    /// do not know whom we heard: with leases there may be one.
+    /// Whether a leader's lease may rest on this replica, which has lately echoed a heartbeat or started.
+    ///
+    /// That promise outlasts its term. Otherwise: 1. a follower echoes a heartbeat; 2. a late response tells it a candidate's
+    /// term, in which it knows no leader; 3. it votes, and the former leader serves stale reads by its lease.
+    pub(super) fn may_back_lease(&self) -> bool {
+        self.limits.reads != ReadMode::Index && self.age < self.limits.election_ticks
+    }
+
+    /// Whether a leader may live that counts on our patience (thesis §6.2, §4.2.3).
     fn leader_is_alive(&self) -> bool {
-        let may_have_forgotten =
-            self.limits.reads != ReadMode::Index && self.age < self.limits.election_ticks;
         let is_heard = self.leader.is_some()
             && !self.leader_lost
             && self.election_elapsed < self.limits.election_ticks;
-        self.limits.check_quorum && (is_heard || may_have_forgotten)
+        self.limits.check_quorum && (is_heard || self.may_back_lease())
     }
 }
