@@ -332,6 +332,7 @@ impl Group {
             }
             Relation::Unproven => self.on_unproven(sender),
             Relation::Branch if self.is_recovery_between(sender, &told) => {
+                self.forget_rival(sender.node);
                 self.on_removed(sender.node, sender.term, &told, applied, Coverage::Unknown);
             }
             Relation::Branch | Relation::Foreign => self.on_rival(sender, told),

@@ -130,6 +130,15 @@ fn the_control_plane_survives_faults_and_operators() {
     }
 }
 
+/// An outcast meets the recovering leader before its own removal, and its export then fails for some time.
+#[test]
+fn an_outcast_that_waits_for_its_export_reports_no_conflict() {
+    let counts = run(798);
+    for event in ["quorum recovery", "failed export"] {
+        assert!(counts.contains_key(event), "{event}");
+    }
+}
+
 #[test]
 fn a_rolled_back_directory_leaves_a_forgotten_group_alone() {
     for (creations, event) in [
