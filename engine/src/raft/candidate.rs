@@ -63,6 +63,11 @@ impl Group {
             && self.hard_state.term < Term(u64::MAX)
     }
 
+    /// Whether this replica will lead its survivors as soon as its new term is durable.
+    pub(super) fn begins_recovery(&self) -> bool {
+        matches!(&self.role, Role::Candidate(candidate) if candidate.survivors.is_some())
+    }
+
     /// Whether this replica could be a leader by its role and data.
     pub(super) fn may_lead(&self) -> bool {
         let has_state = !self.is_joining() && !self.is_stateless();
@@ -144,6 +149,9 @@ impl Group {
             envelope.term = term; // so that the asker knows which campaign is meant
         }
         self.effects().send.push(envelope);
+        if !granted {
+            self.tell_commit(from, request.configuration);
+        }
         if self.leader_lost && self.configuration.voters.len() <= 3 && !self.knows_enough(request) {
             self.campaign(); // the only other candidate lacks entries
         }
@@ -169,6 +177,9 @@ impl Group {
             last_term,
         };
         self.promise(from, response);
+        if !granted {
+            self.tell_commit(from, request.configuration);
+        }
     }
 
     /// Whether a candidate's log is at least as complete as ours (Raft §5.4.1), as far as our vote
@@ -184,7 +195,7 @@ impl Group {
     /// both entries (Raft Figure 8).
     fn knows_enough(&self, request: VoteRequest) -> bool {
         let theirs = (request.last_term, request.last_index);
-        let lost_at = self.membership.index.max(self.log.first().prev());
+        let lost_at = self.membership.index;
         let has_vote = self.configuration.votes(self.node) || self.log.may_hold_conf_change();
         let ours = match self.log.term(lost_at) {
             Some(term) if !has_vote && self.has_term_from(lost_at, request.last_term) => {

@@ -136,6 +136,7 @@ impl Group {
         // commits in a newer term has durable acknowledgements of a quorum, and one of that quorum
         // is asked in every round.
         self.echo(from, read_round);
+        self.tell_commit(from, commit);
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.ask_for_state(from);
         }
@@ -194,10 +195,6 @@ impl Group {
             return;
         }
         self.install(snapshot);
-        if self.is_joining() {
-            // The snapshot is from before its return. After an acknowledgement the leader would send the same one again.
-            return self.ask_for_state(from);
-        }
         let last = self.log.commit();
         self.accept_up_to(from, last);
     }

@@ -324,6 +324,7 @@ impl Group {
                 } else {
                     Coverage::Unknown
                 };
+                self.learn_commit(sender.node, &theirs);
                 self.on_removed(sender.node, sender.term, &told, applied, coverage);
                 if theirs.leads {
                     self.history.pending().passed = Some((sender, Some(theirs.lineage)));
@@ -348,10 +349,10 @@ impl Group {
     }
 
     /// Whether an operator has chosen between two branches: a quorum recovery has left one of the two replicas out.
+    /// A survivor never has a rival from before the recovery, even while it still counts that node.
     fn is_recovery_between(&self, sender: Sender, told: &Membership) -> bool {
         let (own, theirs) = (epoch(self.log.last_term()), epoch(sender.term));
-        (theirs > own && !told.counts(self.node, self.incarnation))
-            || (own > theirs && !self.membership.counts(sender.node, sender.incarnation))
+        own > theirs || (theirs > own && !told.counts(self.node, self.incarnation))
     }
 
     /// Whether the leader of `term` has proved that this replica's disk went back. Only a response to this life's question

@@ -157,9 +157,14 @@ impl Leader {
 }
 
 impl Group {
+    pub(super) fn become_leader(&mut self) {
+        self.take_office();
+        self.mark_term();
+    }
+
     /// Won: assume nothing of the peers, and append an empty entry, since entries of earlier terms
     /// commit only under one of ours (Raft §5.4.2).
-    pub(super) fn become_leader(&mut self) {
+    pub(super) fn take_office(&mut self) {
         let last = self.log.last();
         let peers = self.configuration.all().into_iter();
         let peers = peers.filter(|&id| id != self.node);
@@ -204,7 +209,6 @@ impl Group {
         self.forget_hand_over();
         self.reset_election_timer();
         self.set_leader(Some(self.node));
-        self.mark_term();
     }
 
     fn note_own_leave(&mut self) {

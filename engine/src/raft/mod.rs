@@ -45,6 +45,7 @@ mod spare;
 pub mod stateless;
 mod strangers;
 mod terms;
+mod unaware;
 mod uncounted;
 mod unhurried;
 

@@ -230,12 +230,6 @@ impl Group {
         if !is_member {
             return Err(Refusal::NoLeader); // removed while leading: nothing new from us
         }
-        // Otherwise: 1. a demoted leader that leads on logs a change, and is deposed; 2. the voters have not applied its
-        // demotion, and need its vote; 3. it refuses them, because that change may give it a vote again.
-        let has_vote = self.configuration.votes(self.node) || leader.survivors.is_some();
-        if kind == EntryKind::ConfChange && !has_vote {
-            return Err(Refusal::NoLeader);
-        }
         if kind == EntryKind::Normal && leader.survivors.is_some() {
             return Err(Refusal::NoLeader); // not before a quorum of the survivors counts
         }

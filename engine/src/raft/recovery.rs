@@ -163,11 +163,13 @@ impl Group {
 
     /// The term and our vote in it are durable: leads without the votes of others.
     pub(super) fn lead_survivors(&mut self, survivors: BTreeSet<NodeId>) {
-        self.become_leader();
+        self.take_office();
         if let Role::Leader(leader) = &mut self.role {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
+        // Only the survivors get its account. The others are still members in it, and would take it for a conflict.
+        self.mark_term();
     }
 
     /// The entry up to which a leader of survivors decides alone: that of the change after which they are a quorum. `None`: that

@@ -146,7 +146,7 @@ impl Group {
         if !is_known && !self.was_founded_before(membership) {
             return; // it was not asked: a stranger could name a membership in which it alone is the quorum
         }
-        if epoch(term) < epoch(self.log.last_term()) {
+        if epoch(term) < epoch(self.term()) {
             return; // a recovery has left the sender out, and may have undone its changes
         }
         let is_old = if self.is_stranger() || self.is_amnesiac() {

@@ -32,6 +32,8 @@ impl Group {
                     tracing::error!(group = %self.id, %from, %last, "accepted what was never sent");
                 } else if last < peer.matched {
                     peer.want(Wanted::Append); // it does not know how much we know it to hold
+                } else if last == Index::ZERO && peer.next > Index(1) {
+                    // It only tells its term. A probe from the start would need a snapshot, which a stand-in lacks.
                 } else if peer.on_accepted(last, first) {
                     self.on_progress(from);
                 }

@@ -101,7 +101,12 @@ impl Group {
             Message::Removed {
                 membership,
                 applied,
-            } => self.on_removed(from, term, &membership, applied, Coverage::Unknown),
+            } => {
+                if let Some(account) = membership.account() {
+                    self.learn_commit(from, account);
+                }
+                self.on_removed(from, term, &membership, applied, Coverage::Unknown);
+            }
             Message::Join(request) => self.on_join(from, *request),
             Message::JoinRefused(reason) => self.on_join_refused(reason),
             Message::PreVote(request) => self.on_pre_vote(from, term, request),

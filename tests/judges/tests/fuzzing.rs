@@ -121,6 +121,13 @@ fn a_scenario_of_the_search_can_be_replayed() {
     let scenarios = concat!(env!("CARGO_MANIFEST_DIR"), "/../scenarios");
     let replay = |name| format!("{CARGO} --target raft_search --replay '{scenarios}/{name}.txt'");
     assert_holds(&replay("lease_of_first_term"));
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("edited");
+    let edited = format!("{CARGO} --target raft_step --replay '{}'", file.display());
+    std::fs::write(&file, "judge nodes=1 voters=(1)\ntimeout 2\n----\n").unwrap();
+    assert!(assert_holds(&edited).contains("not possible: timeout 2"));
+    std::fs::write(&file, "judge nodes=1 voters=(1)\ntimeout 1\n").unwrap();
+    assert!(String::from_utf8_lossy(&run(&edited).stderr).contains("no ---- behind it"));
     let output = run(&replay("campaign"));
     assert!(String::from_utf8_lossy(&output.stderr).contains("has no command `judge`"));
     assert_eq!(output.status.code(), Some(1));

@@ -130,13 +130,18 @@ fn the_control_plane_survives_faults_and_operators() {
     }
 }
 
-/// An outcast meets the recovering leader before its own removal, and its export then fails for some time.
+/// The outcasts of these recoveries are alive, and meet the new leader before their removal.
 #[test]
-fn an_outcast_that_waits_for_its_export_reports_no_conflict() {
-    let counts = run(798);
-    for event in ["quorum recovery", "failed export"] {
-        assert!(counts.contains_key(event), "{event}");
+fn a_recovery_beside_its_outcasts_is_no_conflict() {
+    for seed in [537, 798, 813, 1026] {
+        assert!(run(seed).contains_key("quorum recovery"), "seed {seed}");
     }
+}
+
+/// Only a removed voter knows that its removal is committed, and the group has lost another voter since.
+#[test]
+fn a_group_without_a_quorum_keeps_no_leader_by_a_removed_voter() {
+    assert!(run(1256).contains_key("group given up"));
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub struct World {
     /// The messages in flight, in the order of sending.
     pub network: Vec<Letter>,
     pub judge: Judge,
+    /// The steps that were tried, if they are wanted.
+    pub trail: Option<Vec<Step>>,
     /// The steps that had an effect.
     pub steps: u64,
     /// The last step has changed a replica's term, role, log or configuration.
@@ -62,6 +64,7 @@ impl World {
             replicas: (0..=setup.nodes).map(Replica::new).collect(),
             network: Vec::new(),
             judge: Judge::new(setup),
+            trail: None,
             steps: 0,
             has_changed: false,
             now: 1,
@@ -81,6 +84,9 @@ impl World {
 
     /// Takes a step, and returns whether it was possible.
     pub fn take(&mut self, step: Step) -> Verdict<bool> {
+        if let Some(trail) = &mut self.trail {
+            trail.push(step);
+        }
         let is_taken = match step {
             Step::Message(fate, address) => match self.find(address) {
                 Some(at) => self.transmit(at, fate).map(|()| true)?,
@@ -132,6 +138,10 @@ impl World {
             Act::Stall => (replica.is_stalled, replica.has_batched) = (true, true),
             Act::Resume => replica.is_stalled = false,
             Act::Crash => self.crash(node),
+            Act::Destroy => {
+                replica.is_dead = true;
+                self.crash(node);
+            }
             Act::Restart => {
                 self.crash(node);
                 return self.start(node);

@@ -39,7 +39,7 @@ const TARGETS: [Share; 4] = [
     },
 ];
 
-/// Fuzzes the Raft core. The exit code is 1 if an input breaks a rule.
+/// Fuzzes the Raft core. The exit code is 1 if an input breaks a rule, or cannot be read.
 #[derive(Parser)]
 struct Arguments {
     /// The duration of the search.
@@ -103,21 +103,25 @@ fn replay(inputs: Inputs, file: &Path) -> Result<String, String> {
     let name = file.display();
     let input = std::fs::read(file).map_err(|error| format!("{name}: {error}"))?;
     let broken = format!("{name} breaks a rule");
-    match (
-        inputs,
-        std::str::from_utf8(&input)
-            .ok()
-            .filter(|it| it.contains("\n----")),
-    ) {
-        (Inputs::Bytes(target), _) => caught(|| target(&input)).map_err(|_| broken)?,
-        (Inputs::Schedules(_), Some(scenario)) => {
-            let found = schedules::replay(scenario).map_err(|error| format!("{name}: {error}"))?;
-            if let Some(finding) = found {
+    let text = std::str::from_utf8(&input).ok();
+    match (inputs, text) {
+        (_, Some(text)) if schedules::is_scenario(text) => {
+            let outcome = schedules::replay(text).map_err(|error| format!("{name}: {error}"))?;
+            let skipped = outcome.map_err(|finding| {
                 silence_panics();
-                return Err(format!("{}\n{broken}", finding.explanation()));
+                format!("{}\n{broken}", finding.explanation())
+            })?;
+            for step in skipped {
+                println!("skipped, because it is not possible: {step}");
             }
         }
-        (Inputs::Schedules(_), None) => schedules::run_on_bytes(&input).map_err(|finding| {
+        (_, Some(text)) if text.contains("\n----\n") => {
+            return Err(format!(
+                "{name} has no command `judge`: raftscript runs other scenarios"
+            ));
+        }
+        (Inputs::Bytes(target), _) => caught(|| target(&input)).map_err(|_| broken)?,
+        (Inputs::Schedules(_), _) => schedules::run_on_bytes(&input).map_err(|finding| {
             silence_panics();
             let finding = finding.shrunk();
             print!("{}", finding.scenario());

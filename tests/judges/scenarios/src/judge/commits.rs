@@ -223,10 +223,12 @@ impl Judge {
 
     /// A leader, whose first entry is `first`, logs a change.
     pub(super) fn check_change(&self, node: Node, first: Index, (term, index): End) -> Verdict {
-        let commit = self.records[node].memory.commit;
-        if commit < first || self.leaderships.changes_after((term, index), commit) > 1 {
+        let View {
+            commit, applied, ..
+        } = self.records[node].memory;
+        if commit < first || self.leaderships.changes_after((term, index), applied) > 1 {
             return Rule::OneChange.broken(format!(
-                "n{node} logs a change as entry {index}@{term}, with commit index {commit}"
+                "n{node} logs a change as entry {index}@{term}, with commit index {commit} and applied index {applied}"
             ));
         }
         Ok(())

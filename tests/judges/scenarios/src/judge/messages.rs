@@ -64,7 +64,7 @@ impl Judge {
     /// A message is about to be an input.
     pub fn on_received(&mut self, receiver: &Replica, letter: &Letter, now: u64) {
         self.count_encounter(receiver.node, &letter.envelope, now);
-        let (from, term) = (letter.from, letter.envelope.term);
+        let (from, term, commit) = (letter.from, letter.envelope.term, self.commit());
         let Record {
             offered,
             has_barrier,
@@ -78,6 +78,7 @@ impl Judge {
             Message::AppendEntries {
                 prev_index, blocks, ..
             } => *offered = blocks.last().map_or(*prev_index, Block::last).max(*offered),
+            Message::Removed { .. } => *offered = commit.max(*offered),
             _ => {}
         }
         let is_counted = self.counts(from) || letter.composed < self.records[from].forgot_in;

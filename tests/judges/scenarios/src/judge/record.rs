@@ -73,7 +73,7 @@ pub(crate) struct Record {
     pub disk: View,
     /// The last entry that its apply stage was given.
     pub(super) handed: Index,
-    /// The last entry that an append or a snapshot has named to this process.
+    /// The last entry that an append, a snapshot or an account may have named to this process.
     pub(super) offered: Index,
     /// The group's commit index at its start.
     pub(super) started_at: Index,

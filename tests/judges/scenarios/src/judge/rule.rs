@@ -162,7 +162,7 @@ const TEXTS: [(Rule, [&str; 3]); 22] = [
         Rule::OneChange,
         [
             "One change at a time",
-            "A leader logs a change after it has committed all earlier ones, and an entry of its term.",
+            "A leader logs a change after it has applied all earlier ones, and has committed an entry of its term.",
             "thesis §4.1",
         ],
     ),

@@ -70,7 +70,7 @@ impl World {
         self.losses == 0 || (self.losses == 1 && has_spare && !self.has_changed_members)
     }
 
-    /// An operator starts the members that have no replica, and restarts a leader that leads on without a vote.
+    /// An operator starts the members that have no replica, and restarts a leader that leads on after its removal.
     fn operate(&mut self) -> Verdict {
         let members = self.judge.configuration();
         for node in self.setup.all().iter() {
@@ -83,7 +83,8 @@ impl World {
                     MemberRole::Voter
                 };
                 self.take(Step::At(node, Act::Join(role)))?;
-            } else if replica.leads() && raft.is_some_and(|it| !it.configuration().votes(it.node()))
+            } else if replica.leads()
+                && raft.is_some_and(|it| !it.configuration().contains(it.node()))
             {
                 self.take(Step::At(node, Act::Restart))?;
             }
@@ -112,10 +113,10 @@ impl World {
         newest.map(|it| it.node)
     }
 
-    /// A member that has not applied this entry.
+    /// A living member that has not applied this entry.
     fn laggard(&self, index: Index) -> Option<Node> {
         let mut members = self.judge.configuration().all().iter();
-        members.find(|&node| self.replicas[node].disk.state < index)
+        members.find(|&node| self.replicas[node].disk.state < index && !self.replicas[node].is_dead)
     }
 
     /// The next step of a group without faults, if no clock has to tick for it.

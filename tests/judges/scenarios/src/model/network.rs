@@ -92,10 +92,10 @@ impl World {
         Ok(())
     }
 
-    /// A node that a recovery has left out is cut off from each survivor until that one has an entry of the new term.
+    /// A node that a recovery has left out is cut off from each survivor until that one has the new term.
     fn reaches(&self, letter: &Letter) -> bool {
         let receiver = &self.replicas[letter.to];
-        let has_leaped = epoch(receiver.disk.log.last_term())
+        let has_leaped = epoch(receiver.disk.log.hard_state.term)
             > epoch(
                 letter
                     .envelope

@@ -57,6 +57,8 @@ pub enum Act {
     Resume,
     /// It loses its memory and its unfinished writes.
     Crash,
+    /// It crashes for good, and the group must serve without it. No search draws this step.
+    Destroy,
     Start,
     Restart,
     Propose,
@@ -103,7 +105,7 @@ const FATES: [(Fate, &str); 3] = [
 ];
 
 /// The acts whose only argument is their node.
-const ACTS: [(Act, &str); 22] = [
+const ACTS: [(Act, &str); 23] = [
     (Act::Timeout, "timeout"),
     (Act::Write, "write"),
     (Act::Apply, "apply"),
@@ -111,6 +113,7 @@ const ACTS: [(Act, &str); 22] = [
     (Act::Stall, "stall"),
     (Act::Resume, "resume"),
     (Act::Crash, "crash"),
+    (Act::Destroy, "destroy"),
     (Act::Start, "start"),
     (Act::Restart, "restart"),
     (Act::Propose, "propose"),

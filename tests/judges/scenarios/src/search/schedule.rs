@@ -35,13 +35,38 @@ impl Schedule {
 
     /// Takes the steps, and heals the group.
     pub fn run(&self) -> Verdict {
+        judged(|| self.play()?.heal())
+    }
+
+    /// Takes the steps.
+    pub fn play(&self) -> Verdict<World> {
         let mut world = World::new(self.setup);
         judged(|| {
             self.steps
                 .iter()
-                .try_for_each(|step| world.take(*step).map(drop))?;
-            world.heal()
-        })
+                .try_for_each(|step| world.take(*step).map(drop))
+        })?;
+        Ok(world)
+    }
+
+    /// The same run, with the steps of its healing as its own.
+    pub fn with_healing(mut self) -> Self {
+        if let Ok(mut world) = self.play() {
+            world.trail = Some(Vec::new());
+            drop(judged(|| world.heal()));
+            self.steps.extend(world.trail.into_iter().flatten());
+        }
+        self
+    }
+
+    /// The steps that are not possible when their turn comes.
+    fn skipped(&self) -> Vec<String> {
+        let mut world = World::new(self.setup);
+        let skipped = self
+            .steps
+            .iter()
+            .filter(|step| world.take(**step) == Ok(false));
+        skipped.map(ToString::to_string).collect()
     }
 
     fn parse(command: &Command) -> Result<Self, String> {
@@ -72,20 +97,23 @@ pub fn run_command(command: &Command) -> Result<String, String> {
     })
 }
 
-/// Runs the schedules in a scenario's text, and returns the first one that breaks a rule. An error: the text has none.
-pub fn replay(text: &str) -> Result<Option<Finding>, String> {
-    let mut commands = parse(text).map_err(|error| error.to_string())?;
-    commands.retain(|command| command.name == COMMAND);
-    if commands.is_empty() {
-        return Err(format!(
-            "the scenario has no command `{COMMAND}`; raftscript runs the others"
-        ));
-    }
-    for command in &commands {
+/// Whether a text has a schedule.
+pub fn is_scenario(text: &str) -> bool {
+    text.lines()
+        .any(|line| line.split(' ').next() == Some(COMMAND))
+}
+
+/// Runs the schedules in a scenario's text. Returns the first finding, or else the steps that were not possible. The outer
+/// error: the text does not parse.
+pub fn replay(text: &str) -> Result<Result<Vec<String>, Finding>, String> {
+    let commands = parse(text).map_err(|error| error.to_string())?;
+    let mut skipped = Vec::new();
+    for command in commands.iter().filter(|command| command.name == COMMAND) {
         let schedule = Schedule::parse(command)?;
         if let Err(violation) = schedule.run() {
-            return Ok(Some(Finding::new(schedule, violation)));
+            return Ok(Err(Finding::new(schedule, violation)));
         }
+        skipped.extend(schedule.skipped());
     }
-    Ok(None)
+    Ok(Ok(skipped))
 }

@@ -1,7 +1,7 @@
 //! A shorter and plainer schedule that breaks the same rule.
 
 use super::schedule::Schedule;
-use crate::judge::{Nodes, Violation};
+use crate::judge::{Nodes, Rule, Violation};
 use crate::model::{Act, Address, Fate, Flag, Setup, Step};
 
 /// Schedules that are tried for one finding.
@@ -16,7 +16,12 @@ struct Shrinker {
 /// Each change that is kept makes the schedule smaller, so the search ends.
 pub fn shrink(schedule: Schedule, violation: Violation) -> (Schedule, Violation) {
     let mut shrinker = Shrinker {
-        best: schedule,
+        // Only a lack of progress needs the healing. Any other story should show its last steps.
+        best: if violation.rule == Rule::Progress {
+            schedule
+        } else {
+            schedule.with_healing()
+        },
         violation,
         tries: 0,
     };
@@ -44,7 +49,12 @@ impl Shrinker {
         if self.tries > MOST_TRIES || schedule == self.best || !schedule.setup.is_valid() {
             return false;
         }
-        match schedule.run() {
+        let verdict = if self.violation.rule == Rule::Progress {
+            schedule.run()
+        } else {
+            schedule.play().map(drop)
+        };
+        match verdict {
             Err(violation) if violation.rule == self.violation.rule => {
                 (self.best, self.violation) = (schedule, violation);
                 true

@@ -1,0 +1,38 @@
+//! Voters that hold a committed change, and do not know that it is committed.
+//!
+//! The leader that has committed a change may fail before a voter hears of it. Only a replica whose vote the change has taken
+//! may then know. The voters go on counting with that replica, which cannot always help them:
+//!
+//! - It refuses a candidate of which it cannot see that it holds the change (`Group::knows_enough`).
+//! - Its acknowledgements keep a leader in office, but commit nothing behind the change (`Group::last_agreed`). If the new
+//!   configuration has lost its quorum, that leader would prevent a recovery for ever.
+//!
+//! Such a replica therefore sends its account, which names its last committed entry. A voter whose log has that entry commits
+//! it too (Raft §5.3), and applies the change.
+
+use super::lineage::Account;
+use super::{Group, Role};
+use crate::types::{Index, NodeId};
+
+impl Group {
+    /// A candidate or a leader has shown that it knows the log only up to `known`.
+    pub(super) fn tell_commit(&mut self, to: NodeId, known: Index) {
+        if known < self.membership.index && !self.configuration.votes(self.node) {
+            self.tell_membership(to);
+        }
+    }
+
+    pub(super) fn learn_commit(&mut self, from: NodeId, account: &Account) {
+        let (index, term) = account.commit;
+        let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
+        let is_open = !self.is_joining() && !self.begins_recovery();
+        let is_trusted = self.configuration.votes(from) && !account.leads;
+        if !(is_needed && is_open && is_trusted && self.log.term(index) == Some(term)) {
+            return;
+        }
+        if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
+            self.become_follower(self.term(), None); // no candidate has an unapplied change
+        }
+        self.log.commit_to(index);
+    }
+}
