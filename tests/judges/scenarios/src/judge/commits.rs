@@ -304,11 +304,11 @@ impl Judge {
                 "n{node} is deleted before a leader has told it how far the group was at its start"
             ));
         }
-        let is_asked = !record.is_wiped && !replica.has_batched;
-        if is_asked
+        // Entries that are not on its disk are not acknowledged, and count as lost messages.
+        if !record.is_wiped
             && self
                 .leaderships
-                .changes_after(record.memory.end, self.commit())
+                .changes_after(record.disk.end, self.commit())
                 > 0
         {
             return Rule::Removal.broken(format!("n{node} is deleted by entry {index}, but holds a later change that may add it again"));
@@ -319,7 +319,7 @@ impl Judge {
                 && (it.index <= record.joined
                     || self
                         .leaderships
-                        .holds(record.memory.end, self.committed_at(it.index)))
+                        .holds(record.disk.end, self.committed_at(it.index)))
         };
         match self.configurations.iter().find(is_return) {
             Some(it) => Rule::Removal.broken(format!(
