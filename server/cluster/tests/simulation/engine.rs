@@ -11,6 +11,7 @@ use multiraft_engine::events::GroupEvent;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::shard::{Answer, ApplyTask, GroupStatus, ShardInput, Supervision};
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_kv::fence;
 use multiraft_logdb::sim::SimDisk;
@@ -139,6 +140,8 @@ pub struct Engine {
     pub is_hung: bool,
     /// The groups whose replicas a fault has halted.
     pub halted: BTreeSet<GroupId>,
+    /// The groups that have two foundings. Only their replicas may report a conflict.
+    pub refounded: BTreeSet<GroupId>,
     /// The deleted replicas that the judge has not seen yet, with their values.
     pub removed: Vec<(GroupId, Vec<u64>)>,
     supervision: Arc<Supervision>,
@@ -174,6 +177,7 @@ impl Engine {
             process,
             supervision,
             halted: BTreeSet::new(),
+            refounded: BTreeSet::new(),
             removed: Vec::new(),
             outbox: Vec::new(),
             outcomes: Vec::new(),
@@ -257,7 +261,14 @@ impl Engine {
                 self.left.insert(group);
             }
             GroupEvent::Halted { group, error } => {
-                assert!(self.halted.contains(&group), "group {group} halts: {error}");
+                // A replica without client data reports a conflict as `Uncounted`, and gives way.
+                let is_conflict = matches!(
+                    Withdrawal::of(&error),
+                    Some(Withdrawal::Conflict | Withdrawal::Uncounted)
+                );
+                let is_due = self.halted.contains(&group)
+                    || (is_conflict && self.refounded.contains(&group));
+                assert!(is_due, "group {group} halts: {error}");
                 self.replicas.entry(group).or_default().is_ready = false;
             }
             GroupEvent::Snapshot { .. } => {}

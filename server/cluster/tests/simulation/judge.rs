@@ -42,6 +42,8 @@ pub struct Judge {
     pub destroyed: BTreeSet<(GroupId, NodeId)>,
     /// The groups of which a destroyed replica was half of the voters, or more.
     pub crippled: BTreeSet<GroupId>,
+    /// The groups that a replica with an empty log has recovered, which founds them a second time.
+    pub refounded: BTreeSet<GroupId>,
     /// The groups that any directory has purged.
     pub purged: BTreeSet<GroupId>,
     /// The last tick at which a machine had the records of a former directory.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::shard::ShardInput;
-use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
     Changed, CreateGroupsRequest, DeleteGroupRequest, Description, GroupRecord,
@@ -245,6 +245,9 @@ impl World {
                 "quorum recovery",
                 format_args!("node {id}, group {group}, {survivors:?}"),
             );
+            if status.seen.last.0 == Index::ZERO {
+                self.judge.refounded.insert(group);
+            }
             // The writes may now be in an export instead, which `judge_copies` checks.
             self.judge.kept.remove(&group);
             let all = self

@@ -320,6 +320,7 @@ impl World {
         else {
             return;
         };
+        node.engine.refounded.clone_from(&self.judge.refounded);
         node.engine.run(self.tick);
         let (envelopes, outcomes) = (
             std::mem::take(&mut node.engine.outbox),
