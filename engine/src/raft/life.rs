@@ -113,6 +113,10 @@ impl Life {
         transit.farewell.get_or_insert_default()
     }
 
+    pub(super) fn forget_farewell(&mut self) {
+        self.change(|transit| transit.farewell = None);
+    }
+
     pub(super) fn is_member(&self) -> bool {
         matches!(self.stage(), Stage::Member)
     }

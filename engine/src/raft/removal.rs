@@ -228,6 +228,11 @@ impl Group {
         self.history.conflict = None;
     }
 
+    /// Lets a stopped outcast take messages again. Only a recovery may follow, because its whole log counts as committed.
+    pub(crate) fn forget_farewell(&mut self) {
+        self.life.forget_farewell();
+    }
+
     fn maybe_go(&mut self) {
         if self.disowned_by().is_some() {
             return self.on_disowned();

@@ -64,6 +64,13 @@ impl<P, R> Replica<P, R> {
         self.touch(turn);
     }
 
+    /// An operator has chosen this replica as the survivor, so it is no outcast of an earlier recovery any more.
+    pub(super) fn readmit(&mut self, turn: &mut Turn<P, R>) {
+        if turn.supervision.outcasts.lock().remove(&self.group) {
+            self.raft.forget_farewell();
+        }
+    }
+
     fn tell_removal(&self, turn: &mut Turn<P, R>, membership: &Membership) {
         let (group, old) = (self.group, self.raft.membership());
         if !self.raft.is_joining() && old != membership {

@@ -199,7 +199,10 @@ impl<P, R> Shard<P, R> {
             }
         };
         if checked.is_ok() {
-            self.with(group, |r, turn| r.step(turn, Input::Recover(survivors)));
+            self.with(group, |replica, turn| {
+                replica.readmit(turn);
+                replica.step(turn, Input::Recover(survivors));
+            });
         }
         self.turn.answer(Answer::Recover(reply, checked));
     }

@@ -139,6 +139,12 @@ fn a_recovery_beside_its_outcasts_is_no_conflict() {
     }
 }
 
+/// The survivor is an outcast of a recovery that the directory has never recorded.
+#[test]
+fn an_outcast_that_the_record_counts_can_recover_its_group() {
+    assert!(run(145)["quorum recovery"] >= 2);
+}
+
 /// The survivor has never heard of its group's first leader, so its recovery is a second founding.
 #[test]
 fn a_recovery_from_an_empty_log_comes_to_rest() {
