@@ -194,7 +194,9 @@ impl Judge {
                 first.node
             ));
         }
-        self.check_candidate(node, new)?;
+        // What it commits on taking office was not known to the candidate.
+        let commit = old.commit;
+        self.check_candidate(node, View { commit, ..new })?;
         let disk = self.records[node].disk;
         if (disk.term, disk.vote) != (term, Some(id_of(node))) {
             return Rule::Durability.broken(format!(
