@@ -448,10 +448,9 @@ impl Group {
         }
         if !self.configuration.votes(self.node) {
             match self.limits.on_removal {
-                OnRemoval::StepDown => self.become_follower(self.hard_state.term, None),
+                OnRemoval::StepDown => return self.become_follower(self.hard_state.term, None),
                 OnRemoval::LeadOn => {}
             }
-            return;
         }
         leader.want_all(Wanted::Entries);
         let preferred = self.membership.first_candidate(self.id.0);
