@@ -303,7 +303,7 @@ def main() -> None:
     parser.add_argument("--jobs", type=positive, help="the fuzzer's threads (default: the number of cores)")
     parser.add_argument("--target", help="one target of the fuzzer instead of its default")
     parser.add_argument("--profile", default="release", help="Cargo's profile (default: release)")
-    parser.add_argument("--only", metavar="ID,...", help="these mutants of an earlier run instead of a sample")
+    parser.add_argument("--only", metavar="ID,...", help="these mutants instead of a sample")
     parser.add_argument("--check", action="store_true", help="list the viable sample, and do not build the fuzzer")
     arguments = parser.parse_args()
 
