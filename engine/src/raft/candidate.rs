@@ -15,7 +15,7 @@ pub struct Candidate {
     /// when everything before it is.
     pub(super) is_own_vote_queued: bool,
     /// An operator says that these are all who are left: no other vote is asked for or counted.
-    survivors: Option<BTreeSet<NodeId>>,
+    pub(super) survivors: Option<BTreeSet<NodeId>>,
 }
 
 impl Candidate {

@@ -136,9 +136,6 @@ impl Group {
         // commits in a newer term has durable acknowledgements of a quorum, and one of that quorum
         // is asked in every round.
         self.echo(from, read_round);
-        if commit > Index::ZERO {
-            self.tell_commit(from, commit); // zero only says that the leader has not matched this log yet
-        }
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.ask_for_state(from);
         }

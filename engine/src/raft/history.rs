@@ -33,7 +33,7 @@ const MOST_HELD_BYTES: usize = 1 << 10;
 /// What a replica knows of its own history, and of those of its peers.
 #[derive(Debug)]
 pub(super) struct History {
-    lineage: Lineage,
+    pub(super) lineage: Lineage,
     /// The log's description of the replica is out of date.
     is_unsaved: bool,
     /// Differs in each life of the replica. It numbers the questions, and seeds the marks.
@@ -311,6 +311,9 @@ impl Group {
             volume: (sender.node, sender.incarnation),
         });
         let held = self.take_held(sender);
+        // The survivors of a recovery count an outcast until they have removed it, but their leader sends it nothing.
+        let is_led = self.is_rival(sender) || held.iter().any(|it| is_from_leader(&it.message));
+        let is_member = is_led && told.counts(self.node, self.incarnation);
         match relation {
             Relation::Same if self.has_contradicted(sender) => self.on_rival(sender, told),
             Relation::Same => {
@@ -332,7 +335,7 @@ impl Group {
                 self.release(held);
             }
             Relation::Unproven => self.on_unproven(sender),
-            Relation::Branch if self.is_recovery_between(sender, &told) => {
+            Relation::Branch if self.is_recovery_between(&theirs, is_member) => {
                 self.forget_rival(sender.node);
                 self.on_removed(sender.node, sender.term, &told, applied, Coverage::Unknown);
             }
@@ -349,10 +352,10 @@ impl Group {
     }
 
     /// Whether an operator has chosen between two branches: a quorum recovery has left one of the two replicas out.
-    /// A survivor never has a rival from before the recovery, even while it still counts that node.
-    fn is_recovery_between(&self, sender: Sender, told: &Membership) -> bool {
-        let (own, theirs) = (epoch(self.log.last_term()), epoch(sender.term));
-        own > theirs || (theirs > own && !told.counts(self.node, self.incarnation))
+    /// The logs decide, because an outcast can learn the survivors' term. `is_member`: the peer's history replicates to this node.
+    fn is_recovery_between(&self, peer: &Account, is_member: bool) -> bool {
+        let (own, theirs) = (epoch(self.log.last_term()), epoch(peer.last_term()));
+        own > theirs || (theirs > own && !is_member)
     }
 
     /// Whether the leader of `term` has proved that this replica's disk went back. Only a response to this life's question

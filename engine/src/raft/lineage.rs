@@ -112,6 +112,12 @@ pub(super) struct Account {
 }
 
 impl Account {
+    /// The newest term that its log is known to have.
+    pub(super) fn last_term(&self) -> Term {
+        let marked = self.lineage.marks.last().map(|mark| mark.term);
+        marked.unwrap_or_default().max(self.commit.1)
+    }
+
     /// Whether this replica provably has all that the other one knows to be committed.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let (index, term) = other.commit;

@@ -480,9 +480,13 @@ impl Group {
     }
 
     fn on_applied(&mut self, index: Index) {
+        let had_unknown_kinds = self.log.has_unknown_kinds();
         self.log.on_applied(index);
         if let Role::Leader(leader) = &mut self.role {
             leader.give_back_room(index);
+        }
+        if had_unknown_kinds {
+            self.maybe_commit(); // applied entries hide no pending change
         }
         self.maybe_leave_joint();
         self.readmit();

@@ -161,6 +161,17 @@ impl Group {
         self.reset_election_timer();
     }
 
+    /// Whether this replica recovers the group without that node, and takes no message from it. Otherwise: 1. a refusal tells
+    /// the new term to members that were taken for lost; 2. they elect a leader in a higher one; 3. it deposes the survivors'.
+    pub(super) fn leaves_out(&self, node: NodeId) -> bool {
+        let survivors = match &self.role {
+            Role::Candidate(candidate) => candidate.survivors.as_ref(),
+            Role::Leader(leader) => leader.survivors.as_ref(),
+            Role::Follower | Role::PreCandidate(_) => None,
+        };
+        survivors.is_some_and(|survivors| !survivors.contains(&node))
+    }
+
     /// The term and our vote in it are durable: leads without the votes of others.
     pub(super) fn lead_survivors(&mut self, survivors: BTreeSet<NodeId>) {
         self.take_office();

@@ -40,7 +40,7 @@ pub(super) enum Coverage {
 #[derive(Debug, Default)]
 pub(super) struct Farewell {
     newest: Membership,
-    told: BTreeMap<NodeId, Coverage>,
+    pub(super) told: BTreeMap<NodeId, Coverage>,
     /// The highest term of the members in `told`.
     term: Term,
     /// The replica takes no message any more.

@@ -108,16 +108,17 @@ impl Group {
         };
         let survivors = leader.survivors.as_ref();
         let alone = survivors.and_then(|survivors| self.last_decided_alone(survivors));
-        let index = if let Some(last) = alone {
-            last.min(durable) // nobody else is asked: see `recovery`
+        let (held, agreed) = if let Some(last) = alone {
+            (last.min(durable), last) // nobody else is asked: see `recovery`
         } else if let Some(index) = joint_index(self.configuration.halves(), matched) {
-            index.min(self.last_agreed(&matched))
+            (index, self.last_agreed(&matched))
         } else {
             return false;
         };
-        let is_own = self.log.term(index) == Some(self.hard_state.term);
-        let is_decided = alone == Some(index); // of whatever term: nobody else can decide otherwise
-        if !(is_own || is_decided) || !self.log.commit_to(index) {
+        // An own entry on a quorum decides all earlier ones, even while a pending change keeps that entry from committing.
+        let is_own = self.log.term(held) == Some(self.hard_state.term);
+        let is_decided = alone == Some(held); // of whatever term: nobody else can decide otherwise
+        if !(is_own || is_decided) || !self.log.commit_to(held.min(agreed)) {
             return false;
         }
         let urgent = self.urgent_commit();
@@ -256,8 +257,10 @@ impl Group {
     /// yet; 3. the witness has the longer log, without data, and votes for nobody: the group waits for the dead one.
     ///
     /// So they get what is durable here, and what all voters with data have that can be reached and keep up. One that
-    /// does not is waited for only a moment, or its failure would stop the group. When we leave, one who stays has to
-    /// have the entry, whatever it takes.
+    /// does not is waited for only a moment, or its failure would stop the group.
+    ///
+    /// The leader's own copy counts only in a configuration in which it could be elected again. If the present or the pending
+    /// one gives it no vote, a voter with data of that configuration must have the entry, however long that takes.
     fn end_for_witnesses(&self) -> Index {
         let Role::Leader(leader) = &self.role else {
             return Index::ZERO;
@@ -265,21 +268,26 @@ impl Group {
         if self.configuration.witnesses.is_empty() {
             return Index::ZERO; // nobody asks
         }
-        let next = self.pending_configuration().filter(|_| leader.is_leaving);
-        let peers = leader.peers.iter();
-        let end = if let Some((_, next)) = next {
-            let heirs = peers.filter(|(id, _)| next.may_lead(**id));
-            heirs
-                .map(|(_, peer)| peer.matched)
-                .max()
-                .unwrap_or_default()
-        } else {
-            let heirs = peers.filter(|(id, peer)| {
+        if self.log.has_unknown_kinds() {
+            return self.log.commit(); // a change may be pending
+        }
+        let held_by_heir = |configuration: &Configuration| {
+            let peers = leader.peers.iter();
+            let heirs = peers.filter(|(id, _)| configuration.may_lead(**id));
+            let best = heirs.map(|(_, peer)| peer.matched).max();
+            best.unwrap_or_default()
+        };
+        let next = self.pending_configuration();
+        let configurations = next.iter().map(|(_, next)| next);
+        let configurations = configurations.chain([&*self.configuration]);
+        let without_us = configurations.filter(|it| !it.votes(self.node));
+        let end = without_us.map(held_by_heir).min().unwrap_or_else(|| {
+            let heirs = leader.peers.iter().filter(|(id, peer)| {
                 self.configuration.may_lead(**id) && peer.keeps_up(leader.past_ends[0])
             });
             let least = heirs.map(|(_, peer)| peer.matched).min();
             least.unwrap_or(self.log.last())
-        };
+        });
         end.min(self.log.durable())
     }
 

@@ -5,7 +5,7 @@ use super::membership::Membership;
 use super::quorum::joint_index;
 use super::read_index::ReadMode;
 use super::{Group, Role};
-use crate::types::{HardState, NodeId};
+use crate::types::{HardState, Index, NodeId};
 
 /// What a scenario makes a replica do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,6 +82,25 @@ impl Group {
     #[doc(hidden)]
     pub fn has_rivals(&self) -> bool {
         !self.rivals().is_empty()
+    }
+
+    /// The random number by which the replica names the beginning of its history.
+    #[doc(hidden)]
+    pub fn founding(&self) -> Option<u32> {
+        self.history.lineage.founding
+    }
+
+    /// The configuration by which the replica believes itself removed, and the number of members that it has believed.
+    #[doc(hidden)]
+    pub fn believed_removal(&self) -> Option<(Index, usize)> {
+        let farewell = self.life.farewell().filter(|it| it.has_begun())?;
+        Some((farewell.newest().index, farewell.told.len()))
+    }
+
+    /// Stops the replica as a shard stops an outcast before its export.
+    #[doc(hidden)]
+    pub fn stop_as_outcast(&mut self) {
+        self.stop_for_good();
     }
 
     /// The mistake of the paper's Figure 8: a leader commits what a quorum holds, whatever the entry's term.

@@ -1,21 +1,18 @@
 //! Voters that hold a committed change, and do not know that it is committed.
 //!
 //! The leader that has committed a change may fail before a voter hears of it. Only a replica whose vote the change has taken
-//! may then know. The voters go on counting with that replica, which cannot always help them:
+//! may then know. The voters go on counting with that replica, but it refuses a candidate of which it cannot see that it holds
+//! the change (`Group::knows_enough`).
 //!
-//! - It refuses a candidate of which it cannot see that it holds the change (`Group::knows_enough`).
-//! - Its acknowledgements keep a leader in office, but commit nothing behind the change (`Group::last_agreed`). If the new
-//!   configuration has lost its quorum, that leader would prevent a recovery for ever.
-//!
-//! Such a replica therefore sends its account, which names its last committed entry. A voter whose log has that entry commits
-//! it too (Raft §5.3), and applies the change.
+//! Such a replica therefore sends its account with the refusal. The account names its last committed entry. A voter whose log
+//! has that entry commits it too (Raft §5.3), and applies the change.
 
 use super::lineage::Account;
 use super::{Group, Role};
 use crate::types::{Index, NodeId};
 
 impl Group {
-    /// A candidate or a leader has shown that it knows the log only up to `known`.
+    /// A refused candidate has applied the changes up to `known`.
     pub(super) fn tell_commit(&mut self, to: NodeId, known: Index) {
         if known < self.membership.index && !self.configuration.votes(self.node) {
             self.tell_membership(to);
