@@ -140,8 +140,8 @@ pub struct Engine {
     pub is_hung: bool,
     /// The groups whose replicas a fault has halted.
     pub halted: BTreeSet<GroupId>,
-    /// The groups that have two foundings. Only their replicas may report a conflict.
-    pub refounded: BTreeSet<GroupId>,
+    /// The groups whose replicas may report a conflict.
+    pub may_conflict: BTreeSet<GroupId>,
     /// The deleted replicas that the judge has not seen yet, with their values.
     pub removed: Vec<(GroupId, Vec<u64>)>,
     supervision: Arc<Supervision>,
@@ -177,7 +177,7 @@ impl Engine {
             process,
             supervision,
             halted: BTreeSet::new(),
-            refounded: BTreeSet::new(),
+            may_conflict: BTreeSet::new(),
             removed: Vec::new(),
             outbox: Vec::new(),
             outcomes: Vec::new(),
@@ -267,7 +267,7 @@ impl Engine {
                     Some(Withdrawal::Conflict | Withdrawal::Uncounted)
                 );
                 let is_due = self.halted.contains(&group)
-                    || (is_conflict && self.refounded.contains(&group));
+                    || (is_conflict && self.may_conflict.contains(&group));
                 assert!(is_due, "group {group} halts: {error}");
                 self.replicas.entry(group).or_default().is_ready = false;
             }

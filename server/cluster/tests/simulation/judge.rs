@@ -26,6 +26,13 @@ pub struct Recovered {
     pub recorded: Option<(u32, u64)>,
 }
 
+impl Recovered {
+    fn is_in(&self, record: &GroupRecord) -> bool {
+        let mut lost = self.lost.iter();
+        lost.all(|node| !record.nodes.contains(&node.get()))
+    }
+}
+
 #[derive(Default, Clone)]
 pub struct Judge {
     /// The newest copy that any node has had.
@@ -44,6 +51,10 @@ pub struct Judge {
     pub crippled: BTreeSet<GroupId>,
     /// The groups that a replica with an empty log has recovered, which founds them a second time.
     pub refounded: BTreeSet<GroupId>,
+    /// The outcasts that have applied their whole logs.
+    stopped: BTreeSet<(GroupId, NodeId)>,
+    /// The groups of which such an outcast has restarted before its export.
+    resumed: BTreeSet<GroupId>,
     /// The groups that any directory has purged.
     pub purged: BTreeSet<GroupId>,
     /// The last tick at which a machine had the records of a former directory.
@@ -70,6 +81,25 @@ pub struct Judge {
 }
 
 impl Judge {
+    pub fn on_stop(&mut self, id: NodeId, group: GroupId) {
+        self.stopped.insert((group, id));
+    }
+
+    pub fn on_start<'a>(&mut self, id: NodeId, stored: impl Iterator<Item = &'a GroupId>) {
+        let resumed = stored.filter(|group| self.stopped.contains(&(**group, id)));
+        self.resumed.extend(resumed);
+    }
+
+    /// The groups whose replicas on this node can meet applied entries that contradict their own.
+    pub fn conflicts_at(&self, id: NodeId) -> BTreeSet<GroupId> {
+        let is_outcast = |group: &&GroupId| {
+            let recovery = self.recovered.get(group);
+            recovery.is_some_and(|it| it.lost.contains(&id))
+        };
+        let outcasts = self.resumed.iter().filter(is_outcast);
+        outcasts.chain(&self.refounded).copied().collect()
+    }
+
     pub fn on_order(&mut self, order: &Order, groups: &[GroupRecord]) {
         let is_forced = match order {
             Order::UpdateGroup(request) => request.is_forced,
@@ -163,12 +193,15 @@ impl World {
             .for_each(|group| self.trace(format_args!("{copy:?} {group:?}")));
         let judge = &mut self.judge;
         if news.since == 0 {
-            // A recovered directory may lack the record of a quorum recovery.
-            for recovery in judge.recovered.values_mut() {
+            // A recovered directory may lack the record of a quorum recovery. The group's former members then go on, and the
+            // survivors' writes move to an export, which `judge_copies` checks.
+            for (group, recovery) in &mut judge.recovered {
                 recovery.recorded = None;
+                let record = news.groups.iter().find(|it| it.group_id == group.0);
+                if record.is_some_and(|record| !recovery.is_in(record)) {
+                    judge.kept.remove(group);
+                }
             }
-        }
-        if news.since == 0 {
             judge.archived.clear();
         }
         let served = news.groups.iter().filter(|group| is_backed_up(group));
@@ -205,10 +238,7 @@ impl World {
                 }
             }
             if let Some(recovery) = judge.recovered.get_mut(&group)
-                && recovery
-                    .lost
-                    .iter()
-                    .all(|node| !record.nodes.contains(&node.get()))
+                && recovery.is_in(record)
             {
                 recovery.recorded.get_or_insert(copy);
             }

@@ -19,7 +19,7 @@
 //! | A name or a tenant has one writable group at a time, and a deleted group takes no write. | A forced command, a recovered quorum, or two directories that have not met yet |
 //! | No needed replica is deleted, and no acknowledged write is lost. | After a quorum recovery, a write may be in an outcast's export instead, until its day ends or a fault destroys it. |
 //! | No node removes the last copy of an acknowledged write of a tenant or of the directory. | A purged tenant, and an export after its day |
-//! | No replica reports a conflict. | A recovery from an empty log has founded its group a second time. |
+//! | No replica reports a conflict. | A recovery from an empty log has founded its group a second time. Or an outcast has applied its whole log, has restarted before its export, and meets another outcast. |
 //! | A deletion has an order. No purge and no end of a maintenance is early. | |
 //! | A copy of the records never goes back, and equals every other copy of its revision. | |
 //! | A group that a rolled-back directory has forgotten keeps its data, and gets no other tenant's. | |
@@ -134,7 +134,7 @@ fn the_control_plane_survives_faults_and_operators() {
 /// The outcasts of these recoveries are alive, and meet the new leader before their removal.
 #[test]
 fn a_recovery_beside_its_outcasts_is_no_conflict() {
-    for seed in [537, 798, 813] {
+    for seed in [537, 798, 813, 1692] {
         assert!(run(seed).contains_key("quorum recovery"), "seed {seed}");
     }
 }
@@ -155,6 +155,12 @@ fn a_recovery_from_an_empty_log_comes_to_rest() {
 #[test]
 fn a_group_without_a_quorum_keeps_no_leader_by_a_removed_voter() {
     assert!(run(1256).contains_key("group given up"));
+}
+
+/// The leader of an earlier term has logged the removal of the present one, and another voter is wiped.
+#[test]
+fn a_leader_commits_its_own_removal_from_an_earlier_term() {
+    assert!(run(2077).contains_key("group given up"));
 }
 
 #[test]

@@ -339,7 +339,10 @@ impl World {
             }
             Action::HandOver(heir) => ShardInput::TransferLeadership(group, heir),
             Action::Publish(news) => return node.news.extend([(group, news)]),
-            Action::Stop => return node.engine.shard.cast_out(group),
+            Action::Stop => {
+                node.engine.shard.cast_out(group);
+                return self.judge.on_stop(id, group);
+            }
             Action::SetAside => {
                 if self.export(id, group) {
                     self.act(id, group, Action::Discard);

@@ -204,6 +204,7 @@ impl World {
         {
             self.nodes
                 .insert(id, Node::start(id, machine, life, self.rng.random()));
+            self.judge.on_start(id, machine.stored.keys());
             self.note("start", format_args!("node {id}"));
         }
     }
@@ -320,7 +321,7 @@ impl World {
         else {
             return;
         };
-        node.engine.refounded.clone_from(&self.judge.refounded);
+        node.engine.may_conflict = self.judge.conflicts_at(id);
         node.engine.run(self.tick);
         let (envelopes, outcomes) = (
             std::mem::take(&mut node.engine.outbox),
