@@ -21,6 +21,7 @@ mod recovery;
 mod requests;
 mod rule;
 mod situation;
+mod trust;
 
 use multiraft_engine::description::Standing;
 use multiraft_engine::raft::RoleName;
@@ -39,6 +40,7 @@ pub(crate) use self::recovery::epoch;
 use self::requests::Request;
 pub use self::rule::{Rule, Verdict, Violation};
 pub use self::situation::{Situation, Tally};
+use self::trust::Trust;
 use crate::model::{Flag, Replica, Setup};
 
 /// The term and the index of a log's last entry, in the order in which votes compare them (Raft §5.4.1).
@@ -60,6 +62,7 @@ pub(crate) struct Judge {
     setup: Setup,
     leaderships: Leaderships,
     votes: Vec<Vote>,
+    trust: ByNode<Trust>,
     /// From index 1 on.
     committed: Vec<Committed>,
     /// The first one, and one for each committed change that had an effect.
@@ -87,6 +90,7 @@ impl Judge {
             setup,
             leaderships: Leaderships::default(),
             votes: Vec::new(),
+            trust: Default::default(),
             committed: Vec::new(),
             configurations: vec![Configuration {
                 voters: setup.voters,
@@ -129,7 +133,9 @@ impl Judge {
             }
             self.check_commit(node, old, new)?;
             self.check_membership(node, raft, old, new)?;
+            self.check_history(node, raft, old, new)?;
         }
+        self.check_belief(node, raft)?;
         self.check_durable(node, raft.log().durable())?;
         self.check_progress(node, raft)
     }
@@ -210,6 +216,7 @@ impl Judge {
             self.tally
                 .count_if(self.are_all_recorded(), Situation::Recorded);
         }
+        self.count_undone_removal(node);
         self.has_changed = true;
         self.check_pending_changes(replica.node, view)
     }
@@ -217,6 +224,7 @@ impl Judge {
     pub fn on_crashed(&mut self, node: Node) {
         let record = &mut self.records[node];
         (record.memory, record.offered) = (record.disk, Index::ZERO);
+        self.trust[node] = Trust::default();
         self.undo_votes(node);
         self.has_changed = true;
     }

@@ -149,7 +149,10 @@ impl World {
             Act::Propose => self.propose(node)?,
             Act::Read => self.read(node)?,
             Act::Transfer(to) => self.input(node, Input::TransferLeadership(id_of(to)))?,
-            Act::PeerDown(peer) => self.input(node, Input::PeerDown(id_of(peer)))?,
+            Act::PeerDown(peer) => {
+                self.judge.on_peer_down(node, peer);
+                self.input(node, Input::PeerDown(id_of(peer)))?;
+            }
             Act::WantLeadership => self.input(node, Input::WantLeadership)?,
             Act::Leave => self.leave(node)?,
             Act::FillDisk => replica.set_room(Room::Full),

@@ -287,6 +287,7 @@ impl Judge {
         let (node, told) = (replica.node, self.configuration_at(index));
         let record = self.records[node];
         (self.records[node].was_deleted, self.records[node].left_in) = (true, record.memory.term);
+        self.records[node].told_removal = None;
         self.tally.count(Situation::Deleted);
         if record.memory.role == RoleName::Leader && told.all() == Nodes::of(node) {
             return Ok(()); // the last member ends its group

@@ -1,12 +1,45 @@
-//! The rare situations in which a message can reach a replica. No rule is checked here.
+//! The rare situations in which a message can reach a replica, early or late. No rule is checked here.
 
 use multiraft_engine::description::Standing;
 use multiraft_engine::raft::message::{Envelope, Message};
-use multiraft_engine::types::Term;
+use multiraft_engine::types::{Index, Term};
 
-use super::{Judge, Node, Situation};
+use super::{Judge, Node, Situation, View, epoch};
 
 impl Judge {
+    /// A membership leaves for this node.
+    pub(super) fn count_telling(&mut self, node: Node, configuration: Index) {
+        if self.configuration_at(configuration).all().contains(node) {
+            return;
+        }
+        let record = &mut self.records[node];
+        record.told_removal = Some(configuration);
+        self.tally.count_if(
+            record.memory.membership < configuration,
+            Situation::RemovalTold,
+        );
+    }
+
+    /// A survivor has stored the term of a recovery, and may still hear from an outcast.
+    pub(super) fn count_undone_removal(&mut self, node: Node) {
+        let record = &self.records[node];
+        if record.told_removal > Some(record.disk.membership) && epoch(record.disk.term) > 0 {
+            let mut members = self.configuration_at(record.disk.membership).all().iter();
+            let has_outcast = members.any(|it| self.records[it].is_dead);
+            self.tally
+                .count_if(has_outcast, Situation::RemovalRecovered);
+        }
+    }
+
+    pub(super) fn count_logged_return(&mut self, node: Node, old: View, new: View) {
+        let latest = self.configuration();
+        let is_logged = (old.end.1.next()..=new.end.1).contains(&latest.index);
+        self.tally.count_if(
+            self.records[node].told_removal.is_some() && is_logged && latest.all().contains(node),
+            Situation::ReturnLogged,
+        );
+    }
+
     pub(super) fn count_encounter(&mut self, node: Node, envelope: &Envelope, now: u64) {
         let record = self.records[node];
         let (own, is_current) = (record.memory, envelope.term >= record.memory.term);

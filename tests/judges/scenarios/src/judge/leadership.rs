@@ -32,6 +32,8 @@ pub(super) struct Leadership {
     /// The end of each peer's promise that has arrived.
     pub leases: ByNode<u64>,
     pub has_handed_over: bool,
+    /// The name of the history that begins with its first entry.
+    pub founding: Option<u32>,
     /// The members that an operator has named, if it leads without an election.
     pub survivors: Option<Nodes>,
 }

@@ -24,6 +24,7 @@ impl Judge {
                 return Rule::LogMatching.broken(format!("n{node} has the entries {index}@{entry} and {last}@{term}, which no leader has had together"));
             }
         }
+        self.count_logged_return(node, old, new);
         if self.leaderships.holds(new.end, old.end) {
             return Ok(());
         }
@@ -148,9 +149,22 @@ impl Judge {
         if disk.term < term || (disk.term == term && !is_stored) {
             return Rule::Acknowledgement.broken(format!("n{node} acknowledges entry {last} of the leader of term {term}, but its disk lacks that entry or term"));
         }
+        // An entry of an earlier term may differ from the leader's, unless it is committed or an append has matched it.
+        let record = &self.records[node];
+        if entry < Some(term) && last > record.offered.max(record.memory.commit) {
+            return Rule::Acknowledgement.broken(format!("n{node} acknowledges entry {last} to the leader of term {term}, although no append has matched that entry"));
+        }
         if let Some(leadership) = self.leaderships.get_mut(term) {
             leadership.acknowledged[node] = leadership.acknowledged[node].max(last);
         }
+        let due = self
+            .leaderships
+            .get(term)
+            .and_then(|it| it.term_at(disk.end.1));
+        self.tally.count_if(
+            disk.term == term && due != Some(disk.end.0),
+            Situation::AcknowledgedBeforeTail,
+        );
         self.tally.count_if(
             self.has_old_term_on_quorum(term, last),
             Situation::OldTermOnQuorum,

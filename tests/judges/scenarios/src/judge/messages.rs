@@ -44,6 +44,10 @@ impl Judge {
                 Ok(())
             }
             Message::HeartbeatResponse { read_round } => self.check_echo(from, term, *read_round),
+            Message::Removed { membership, .. } => {
+                self.count_telling(to, membership.index);
+                Ok(())
+            }
             Message::TimeoutNow => {
                 self.leaderships.sent_by(from, term)?.has_handed_over = true;
                 self.tally.count(Situation::Transfer);
@@ -78,7 +82,10 @@ impl Judge {
             Message::AppendEntries {
                 prev_index, blocks, ..
             } => *offered = blocks.last().map_or(*prev_index, Block::last).max(*offered),
-            Message::Removed { .. } => *offered = commit.max(*offered),
+            Message::Removed { applied, .. } => {
+                *offered = commit.max(*offered);
+                self.on_account(receiver.node, from, term, *applied);
+            }
             _ => {}
         }
         let is_counted = self.counts(from) || letter.composed < self.records[from].forgot_in;

@@ -83,6 +83,8 @@ pub(crate) struct Record {
     pub(super) described: Index,
     /// The newest configuration that has this node, and that any of its disks has stored.
     pub(super) joined: Index,
+    /// The last configuration without it that was sent to it since its last deletion.
+    pub(super) told_removal: Option<Index>,
     pub(super) was_deleted: bool,
     /// Its term when it was last deleted.
     pub(super) left_in: Term,
@@ -107,6 +109,7 @@ impl Record {
         described: Index::ZERO,
         counted_from: Index::ZERO,
         joined: Index::ZERO,
+        told_removal: None,
         was_deleted: false,
         left_in: Term::ZERO,
         forgot_in: 0,

@@ -1,12 +1,13 @@
 //! A quorum recovery, which sets some of Raft's rules aside.
 
 use multiraft_engine::description::Standing;
+use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::message::{Envelope, Scope};
 use multiraft_engine::raft::recovery::TERM_LEAP;
 use multiraft_engine::types::{Index, Term};
 
 use super::elections::Promise;
-use super::{Configuration, Judge, Node, Nodes, Rule, Verdict, View};
+use super::{Configuration, End, Judge, Node, Nodes, Rule, Verdict, View};
 
 /// The number of recoveries before a term.
 pub fn epoch(term: Term) -> u64 {
@@ -17,8 +18,7 @@ impl Judge {
     /// All nodes but these are gone for good, and with them what the heir's log lacks.
     pub fn on_survivors(&mut self, heir: Node, survivors: Nodes) {
         let View { end, term, .. } = self.records[heir].disk;
-        let is_held = |at: &u64| self.leaderships.holds(end, self.committed_at(Index(*at)));
-        let kept = (1..=self.commit().0).take_while(is_held).count();
+        let kept = self.committed_entries_in(end);
         self.committed.truncate(kept);
         self.configurations.retain(|it| it.index.0 <= kept as u64);
         self.incarnations.truncate(self.configurations.len());
@@ -31,6 +31,22 @@ impl Judge {
             record.promise = Promise::NONE;
         }
         self.recovery = Some((heir, survivors, term));
+    }
+
+    fn committed_entries_in(&self, log: End) -> usize {
+        let is_held = |at: &u64| self.leaderships.holds(log, self.committed_at(Index(*at)));
+        (1..=self.commit().0).take_while(is_held).count()
+    }
+
+    /// An outcast applies its log up to this entry, and is exported. It may have the last copy of any committed entry.
+    pub fn check_export(&self, node: Node, last: Index) -> Verdict {
+        let due = self.committed_entries_in(self.records[node].disk.end);
+        if last.0 < due as u64 {
+            return Rule::Export.broken(format!(
+                "n{node} exports the entries up to {last}, but has committed ones up to {due}"
+            ));
+        }
+        Ok(())
     }
 
     /// The survivors, if this node has taken this term to recover the group.
@@ -73,19 +89,25 @@ impl Judge {
         !has_ended && !self.configuration_at(after).is_quorum(survivors)
     }
 
-    /// A node that a recovery has removed must not learn the new term. It could win a higher one with others like it.
+    /// A node that a recovery has left out must not learn the new term. It could win a higher one with others like it.
+    /// Until its removal, only the recovering replica knows that it is left out.
     pub(super) fn check_outcast(&self, from: Node, envelope: &Envelope) -> Verdict {
         let to = super::node_of(envelope.to);
         let (own, outcast) = (self.records[from].memory, &self.records[to]);
+        let recovers = match own.role {
+            RoleName::Candidate => self.survivors_of(from, own.term).is_some(),
+            RoleName::Leader => self.decides_alone(own.term, self.commit()),
+            RoleName::Follower | RoleName::PreCandidate => false,
+        };
         let tells_term = outcast.is_dead
             && own.standing == Standing::Member
             && envelope.message.is_response()
             && envelope.message.scope() != Scope::AnyTerm
             && epoch(envelope.term) > epoch(outcast.disk.term)
-            && !self.configuration_at(own.membership).all().contains(to);
+            && (recovers || !self.configuration_at(own.membership).all().contains(to));
         if tells_term {
             return Rule::Recovery.broken(format!(
-                "n{from} tells its term {} to n{to}, which the recovery has removed",
+                "n{from} tells its term {} to n{to}, which the recovery has left out",
                 envelope.term
             ));
         }

@@ -27,6 +27,8 @@ pub(super) struct Read {
     newest_leader: Term,
     /// A leader has given it an index.
     is_confirmed: bool,
+    /// It got that index before a recovery, which may have lost the entry.
+    spans_recovery: bool,
 }
 
 fn number_in(payload: &[u8]) -> Option<u64> {
@@ -83,6 +85,7 @@ impl Judge {
             commit: self.commit(),
             newest_leader: self.leaderships.newest(),
             is_confirmed: false,
+            spans_recovery: false,
         })
     }
 
@@ -92,6 +95,7 @@ impl Judge {
         for request in self.requests.iter_mut().chain(barriers) {
             if let Request::Read(read) = request {
                 (read.commit, read.newest_leader) = Default::default();
+                read.spans_recovery = read.is_confirmed;
             }
         }
     }
@@ -196,7 +200,7 @@ impl Judge {
     }
 
     fn check_coverage(&self, node: Node, read: Read, index: Index) -> Verdict {
-        if (read.commit..=self.commit()).contains(&index) {
+        if read.spans_recovery || (read.commit..=self.commit()).contains(&index) {
             return Ok(());
         }
         let commit = read.commit;

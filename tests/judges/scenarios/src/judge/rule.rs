@@ -22,6 +22,8 @@ pub enum Rule {
     Removal,
     Amnesia,
     Recovery,
+    Export,
+    HistoryCheck,
     OneHistory,
     Proposal,
     Read,
@@ -61,7 +63,7 @@ impl fmt::Display for Violation {
     }
 }
 
-const TEXTS: [(Rule, [&str; 3]); 22] = [
+const TEXTS: [(Rule, [&str; 3]); 24] = [
     (
         Rule::ElectionSafety,
         [
@@ -170,7 +172,7 @@ const TEXTS: [(Rule, [&str; 3]); 22] = [
         Rule::Removal,
         [
             "Removal",
-            "A replica is deleted only when a quorum of the group has stored that it is no member.",
+            "A replica believes only a removal that nothing has undone, and is deleted only when a quorum has stored it.",
             "thesis §4.2.2",
         ],
     ),
@@ -188,6 +190,22 @@ const TEXTS: [(Rule, [&str; 3]); 22] = [
             "Recovery",
             "A survivor with data leads alone only while the survivors are no quorum, and decides only who is a member.",
             "docs/internals/membership.md",
+        ],
+    ),
+    (
+        Rule::Export,
+        [
+            "Export",
+            "The export of an outcast has each committed entry that its disk has.",
+            "docs/internals/histories.md",
+        ],
+    ),
+    (
+        Rule::HistoryCheck,
+        [
+            "History check",
+            "A follower takes entries only after its leader's account on the same connection, and names their founding.",
+            "docs/internals/histories.md",
         ],
     ),
     (

@@ -10,6 +10,7 @@ pub enum Situation {
     TwoLeaders,
     Transfer,
     Truncation,
+    AcknowledgedBeforeTail,
     OldTermOnQuorum,
     LostWrite,
     Snapshot,
@@ -36,7 +37,10 @@ pub enum Situation {
     AmnesiacAsked,
     SnapshotOverTail,
     SnapshotDuringWrite,
+    RemovalTold,
     StaleRemoval,
+    ReturnLogged,
+    RemovalRecovered,
     Rejoining,
     InheritedChange,
     ChangeOverBranch,
@@ -50,7 +54,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 40] = [
+    pub const NAMES: [(Self, &str); 44] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -66,6 +70,10 @@ impl Situation {
         ),
         (Self::Transfer, "a leader hands over"),
         (Self::Truncation, "a replica drops conflicting entries"),
+        (
+            Self::AcknowledgedBeforeTail,
+            "a follower acknowledges entries before a conflicting one",
+        ),
         (
             Self::OldTermOnQuorum,
             "a quorum has an uncommitted entry of an earlier term",
@@ -101,6 +109,15 @@ impl Situation {
             "a replica that backs a lease is asked for its vote",
         ),
         (Self::AmnesiacAsked, "a wiped node is asked for its vote"),
+        (
+            Self::RemovalTold,
+            "a replica is told of a removal that it has not applied",
+        ),
+        (
+            Self::ReturnLogged,
+            "a replica that was told so logs its return",
+        ),
+        (Self::RemovalRecovered, "it survives a recovery instead"),
         (
             Self::StaleRemoval,
             "a member is told of a removal that is undone",

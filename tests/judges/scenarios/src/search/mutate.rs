@@ -4,7 +4,7 @@ use rand::Rng;
 
 use super::dice::{below, pick};
 use super::schedule::Schedule;
-use crate::judge::Nodes;
+use crate::judge::{Node, Nodes};
 use crate::model::{Act, Address, Fate, Remains, Step};
 
 /// Cuts the prefix short, or removes, moves, repeats or inserts one step.
@@ -15,21 +15,19 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
     };
     let reach = pick(rng, &[1, 2, 6, 20, steps.len()]).min(steps.len());
     let at = steps.len() - 1 - below(rng, reach);
-    match (below(rng, 12), steps[at]) {
-        (0, _) => steps.truncate(at),
-        (1, _) => drop(steps.remove(at)),
-        (2, _) => steps[at..].rotate_left(1),
-        (3, _) => steps[at..].rotate_right(1),
-        (4 | 5, Step::Message(..)) => deliver_again(steps, rng),
+    let other = 1 + below(rng, prefix.setup.nodes);
+    let node = match last {
+        Step::Message(_, address) => pick(rng, &[address.to, address.to, address.from, other]),
+        Step::At(node, _) => pick(rng, &[node, node, other]),
+        Step::Tick(..) => other,
+    };
+    match below(rng, 13) {
+        0 => steps.truncate(at),
+        1 => drop(steps.remove(at)),
+        2 => steps[at..].rotate_left(1),
+        3 => steps[at..].rotate_right(1),
+        4..=6 => deliver_again(steps, node, rng),
         _ => {
-            let other = 1 + below(rng, prefix.setup.nodes);
-            let node = match last {
-                Step::Message(_, address) => {
-                    pick(rng, &[address.to, address.to, address.from, other])
-                }
-                Step::At(node, _) => pick(rng, &[node, other]),
-                Step::Tick(..) => other,
-            };
             let acts = [
                 Act::Restart,
                 Act::Restart,
@@ -52,32 +50,36 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
                 step.map_or(Step::Tick(Nodes::of(node), 1), |act| Step::At(node, *act)),
             );
             if step == Some(&Act::Recover) {
-                steps.insert(at, Step::At(other, Act::Crash));
+                let others = (prefix.setup.all() - Nodes::of(node)).iter();
+                for lost in others.filter(|&it| it == other || rng.random()) {
+                    steps.insert(at, Step::At(lost, Act::Crash));
+                }
             }
         }
     }
 }
 
-/// Earlier messages arrive again at the end. They have one name and receiver, and a rare name is as likely as a common one.
-fn deliver_again(steps: &mut Vec<Step>, rng: &mut impl Rng) {
+/// Earlier messages to this node arrive again at the end. They have one name, and a rare name is as likely as a common one.
+fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
     let address = |step: &Step| match *step {
         Step::Message(Fate::Deliver | Fate::Repeat, address) if !address.is_late => Some(address),
         Step::Message(..) | Step::Tick(..) | Step::At(..) => None,
     };
-    let mut kinds: Vec<_> = steps
+    let mut names: Vec<_> = steps
         .iter()
         .filter_map(address)
-        .map(|it| (it.name, it.to))
+        .filter(|it| it.to == node)
+        .map(|it| it.name)
         .collect();
-    kinds.sort_unstable();
-    kinds.dedup();
-    let Some(&kind) = kinds.get(below(rng, kinds.len())) else {
+    names.sort_unstable();
+    names.dedup();
+    let Some(&name) = names.get(below(rng, names.len())) else {
         return;
     };
     let places = (0..steps.len()).filter_map(|at| {
         Some((
             at,
-            address(&steps[at]).filter(|it| (it.name, it.to) == kind)?,
+            address(&steps[at]).filter(|it| (it.name, it.to) == (name, node))?,
         ))
     });
     let places: Vec<_> = places.collect();

@@ -111,12 +111,16 @@ fn tell(world: &mut World, step: Step, lines: &mut Vec<(String, String)>) -> Ver
 }
 
 fn tell_stuck(world: &mut World, lines: &mut Vec<(String, String)>) {
+    let start = lines.len();
     for _ in 0..STUCK_STEPS {
         let step = world.due().unwrap_or(Step::Tick(world.setup.all(), 1));
         if tell(world, step, lines).is_err() {
-            return;
+            break;
         }
     }
+    let mut stuck = lines.split_off(start);
+    stuck.dedup();
+    lines.extend(stuck);
 }
 
 fn describe(world: &World, step: Step) -> String {

@@ -1,9 +1,9 @@
 //! Runs in which volumes are things of their own. A controller repeats its Bootstrap after each start.
 //!
-//! | Episode | Afterwards |
+//! | Episode | Check |
 //! |---|---|
-//! | Any number of nodes start without their volumes, and get them back in any order. | The original history serves on all nodes. |
-//! | One node starts on an earlier copy of its volume. | The same, without an operator. |
+//! | Any number of nodes start without their volumes, and get them back in any order. | A second founding has no leader while it reaches an original volume. Afterwards, the original history serves on all nodes. |
+//! | One node starts on an earlier copy of its volume. | The original history serves on all nodes, without an operator. |
 //! | Last: any nodes get empty volumes, earlier copies or former volumes, at any time. | No replica with another history follows a leader. |
 //!
 //! Raft's own invariants end with the first such fault. The checks of [`Ledger`] hold throughout.
@@ -62,7 +62,7 @@ impl World {
         self.invariants.end();
         while self.tick < self.plan.ticks / 2 {
             if self.rng.random() {
-                self.start_without_volumes();
+                self.start_without_volumes(&written);
             } else {
                 self.roll_back_one();
             }
@@ -72,18 +72,38 @@ impl World {
         self.check_followers();
     }
 
-    fn start_without_volumes(&mut self) {
+    fn start_without_volumes(&mut self, written: &BTreeMap<GroupId, Value>) {
         let has_clients = self.rng.random();
         let mut originals = Vec::new();
         for at in self.some_nodes() {
             let empty = self.empty_volume(at);
             originals.push((at, self.attach(at, empty)));
         }
+        if originals.len() < self.nodes.len() && self.rng.random_bool(0.3) {
+            self.check_leaders(written);
+        }
         self.live(300, has_clients);
         for (at, original) in originals {
             let (temporary, _) = self.attach(at, original);
             self.volumes().ledger.destroy(temporary);
             self.live(200, has_clients);
+        }
+    }
+
+    /// Nodes on empty volumes meet an original one, without other faults. A second founding must not keep a leader.
+    fn check_leaders(&mut self, written: &BTreeMap<GroupId, Value>) {
+        self.heal();
+        for _ in 0..SETTLE_TICKS {
+            self.advance_with_ledger();
+        }
+        for (at, status) in self.statuses().into_iter().flatten() {
+            let last = self.last_write(at, status.group);
+            let history = self.volumes().ledger.history_of(last);
+            assert!(
+                status.leader != Some(self.nodes[at].id)
+                    || history.contains(&written[&status.group]),
+                "a second founding has a leader beside the original history: {status:?}"
+            );
         }
     }
 
