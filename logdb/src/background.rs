@@ -4,9 +4,11 @@
 //! It is a client of the writer like any shard: what it moves goes into the next batch. So it needs the state's lock and
 //! nothing else of the writer, and a cold read of a block that is moved delays nobody.
 //!
-//! A rewrite starts when the active segment is three quarters full, because many records die before then. A rewrite at a segment's
-//! start doubles p99. A slowly growing log rewrites in small steps with pauses, and may be one segment larger meanwhile. A fast writer
-//! or a full disk ends the pauses.
+//! Moving the oldest segment's live records is a *rewrite*, which competes with appends for the disk. Two rules limit its cost:
+//! - A rewrite that makes room for the next segment waits until the active one is three quarters full, because many records
+//!   die before then. Rewriting at a segment's start doubles the p99 latency.
+//! - A slowly growing log rewrites in small steps with pauses, so that appends stall less. It may be one segment larger
+//!   meanwhile. Fast growth or a full disk ends the pauses.
 
 use std::io;
 use std::sync::Arc;

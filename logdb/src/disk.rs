@@ -10,8 +10,9 @@
 //! - After a failed sync nothing is known: the kernel may have marked the lost pages clean
 //!   (fsyncgate), so the same sync is never tried again.
 //!
-//! Direct I/O takes one system call and no copy into the page cache, and measured faster for 4 KiB writes. `io_uring` measured slower
-//! with one write in flight, and many systems forbid it.
+//! The real disk writes batches with direct I/O where it can. A durable write then takes one system call and no copy into the
+//! page cache, and measured faster at 4 KiB than a write and a sync. `io_uring` is not used: the log has only one write in
+//! flight, for which it measured slower, and many systems forbid it.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -20,9 +20,10 @@
 //!   so the bodies are covered without being summed a second time.
 //! - Bodies come first: a block's offset is known while the batch still grows.
 //! - Batches begin on a page: no write ever touches a page that holds promised bytes, so a torn
-//!   write cannot damage them. The page cache writes whole pages anyway: the padding is free.
-//!
-//! With LZ4, a block is stored compressed if that is shorter. Its item has both lengths, and its checksum covers the uncompressed block.
+//!   write cannot damage them. The padding costs disk bandwidth when batches are small
+//!   (`docs/benchmarks/service.md#written-bytes`).
+//! - With LZ4 enabled, a body is stored compressed if that is shorter. Its item then has both the
+//!   stored and the original length, and the block's checksum still covers the uncompressed bytes.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

@@ -13,7 +13,8 @@
 //! Knows nothing of the log, so that tests can build it over a scheduler that tries many orders
 //! (`tests::handoff`).
 //!
-//! A single caller needs no thread switch. The log's thread sleeps without spinning, which is slower under light load on two cores.
+//! A caller writes by itself because a lone append then needs no thread switch. The log's thread does not spin before it
+//! sleeps, because spinning is slower under light load on two cores.
 
 use std::time::Duration;
 

@@ -24,7 +24,7 @@
 //! What was given up after damage is in a file of its own: `repairs`, `damage`,
 //! `repair`.
 //!
-//! There is no manifest file, which could contradict the batches: segment ids order the files, and each batch's header says which
+//! There is no manifest file: segment ids order the files, and each batch's header says which
 //! segment is the oldest still needed, in the same write that makes it so. Reads of full segments are from
 //! memory maps (`map`, the only module with `unsafe`), those of the active one positional reads; both are checked
 //! against the block's checksum. What full segments hold is told by `outline` files, so that a start does not read them.

@@ -18,7 +18,8 @@
 //! What entries say is checked when they are read, against the checksum that their item tells (`index::Position`);
 //! after a crash also in the background (`scrub`).
 //!
-//! A checkpoint of the whole index is not used, because it would have to be copied under the append lock.
+//! A checkpoint of the whole in-memory index would also shorten a start, but the index would have to be copied under the lock
+//! that appends need. The log therefore has an outline for each segment instead.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

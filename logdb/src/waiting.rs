@@ -1,6 +1,7 @@
 //! Callers that wait for a batch: asleep on one word, woken once when that batch is durable.
 //!
-//! The writer wakes all waiters itself, and the next batch fills meanwhile. Waiters that wake each other cost latency and CPU time.
+//! The writer wakes all callers of a batch itself. That time is not lost, because the next batch fills meanwhile. Letting the
+//! callers wake each other instead would cost latency and CPU time.
 
 use super::sync::{AtomicU32, Ordering, sleep_on, wake_all};
 

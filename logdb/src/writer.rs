@@ -10,8 +10,6 @@
 //!   1. the sync fails, the kernel marks the lost pages clean; 2. the next sync succeeds;
 //!   3. the log acknowledges what no disk holds.
 //! - Observers hear of a batch only after its sync.
-//!
-//! The log applies backpressure while more than eight batches wait for the disk.
 
 use std::io;
 use std::sync::Arc;

@@ -5,8 +5,8 @@ The figures are printed, and no time is asserted. The nodes and their bucket are
 
 - `shipping` runs `bench tenants` on a cluster without a bucket, and then on one with a bucket. Each run warms up for one
   backup interval, and measures the next. `--seconds 120` reduces the noise. Memory is the highest peak RSS of a node.
-- Ten further puts per second sample the delay. It lasts from the response until the first object with that revision has
-  its final name. The last ten samples are exported as a check.
+  Ten further puts per second sample the backup's delay, from a put's response until the first object with that revision
+  has its final name. The last ten samples are exported as a check.
 - `idle` restarts all nodes, waits 30 s, and reads their metrics for one interval. The counts include the directory's
   three replicas.
 - `restore` and `tenfold` time `group restore --replace`, which ends when the new group has three voters. Memory is the

@@ -17,6 +17,8 @@
 // An etcd for comparison runs in this process. `same`, `users` and `odd` need a group that nobody else uses,
 // and empty it.
 //
+// The comparison has these limits:
+//
 //   - Hashes, sizes, Raft indexes, versions, tokens and member names are compared only for presence. Remaining TTLs are
 //     rounded to 1,000 s.
 //   - Calls that stop the single etcd are not sent, such as MemberAdd of a voter or an unknown alarm action.

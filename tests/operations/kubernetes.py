@@ -5,6 +5,8 @@
     MULTIRAFT_TEST_TIMES=1       the founding must take under 60 s, and no put over 2 s; for an idle machine
     MULTIRAFT_TEST_CRDS=DIR      the real resource definitions of cert-manager, Kamaji and the Prometheus operator
 
+The test replaces these parts of a real installation:
+
 | Not run | Substitute |
 |---|---|
 | The kubelet, `kubectl exec`, DNS, the proxy of Services, volume drivers | The test, which runs each pod as a process from the image |

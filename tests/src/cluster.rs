@@ -13,11 +13,14 @@
 //! After each heal every group must take a write, and serve a read, through every node that has its data, in time.
 //! A violation is shown by the smallest part of the history that no order of its operations explains.
 //!
-//! Each heal may take ten election timeouts. The two checkers must agree, with at most 1 % of the keys undecided. A write
-//! reported as not accepted must have no effect. Leases must expire in time after the faults end, and all replicas must end
-//! with the same keys and history.
+//! A history passes only if these rules hold too:
+//! - The groups serve within ten election timeouts of each heal.
+//! - `linearize` and porcupine agree, and leave at most 1 % of the keys undecided.
+//! - A write that was reported as not accepted has no effect.
+//! - Leases expire in time after the faults end, and all replicas end with the same keys and history.
+//! - No process exits by itself.
 //!
-//! No process may exit by itself. A run of ten or more histories is rejected if a kind of fault never took effect, or if a
+//! A run must also have tested something. With ten or more histories, it fails if a kind of fault never took effect, or if a
 //! check never had input.
 
 #[doc(hidden)]

@@ -6,8 +6,6 @@
 //! 3 given     the caller has it, usually from a group's membership
 //! ```
 //! Any of them may be outdated, so a dial tries all in this order. The handshake rejects another node at an address.
-//!
-//! The next attempt begins after a failure or 250 ms, and the first complete handshake wins.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

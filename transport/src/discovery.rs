@@ -11,9 +11,8 @@
 //!
 //! No quorum is involved. Else: 1. all nodes move; 2. the new addresses wait for a log; 3. the log waits for a connection.
 //!
-//! The node looks for a missing peer at the addresses of `--join`, at its own former address, and at those that other peers
-//! know. The search repeats at least every 8 s until all peers were met. Only a peer with its enrolled incarnation can announce
-//! an address.
+//! The visits repeat, with pauses that grow to 8 s, until the node has met each peer in its book. A peer's own address is
+//! entered only if that peer has its enrolled incarnation. `docs/internals/transport.md#addresses` says where the search begins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

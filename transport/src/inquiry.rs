@@ -6,8 +6,9 @@
 //! ```
 //! Monitors use it, for which a node's identity among its peers is the only one that it has.
 //!
-//! A `multiraft etcd` member without an id sends its inquiry as node 2³² − 1. A rejected hello is still answered, which tells
-//! that member the peer's cluster and node ids.
+//! A new `multiraft etcd` member must ask its peers before it has a node id, so it calls itself node 2³² − 1 (`visit`). It may
+//! not know the peer's cluster id and node id either. The peer responds even to a hello that it rejects, so the member learns
+//! these ids from the response, and asks again.
 
 #![deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)]
 

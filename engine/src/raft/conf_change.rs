@@ -12,13 +12,9 @@
 //! The no-op that a leader commits first closes the hole of the thesis' first version (Ongaro,
 //! raft-dev 2015): a new leader takes no change before an entry of its own term is applied.
 //!
-//! Three more rules cover a voter that is removed or demoted:
-//! - Later entries commit only when enough of the remaining voters have them, even before the leader applies the change
-//!   (`Group::last_agreed`, scenario `commit_behind_removal`).
-//! - A leader accepts no proposal after the loss of its own vote is in its log (`Leader::is_leaving`). It must step down there,
-//!   and could not report the results of later entries.
-//! - A replica that has applied the loss of its vote compares a candidate's log only up to that change (`Group::knows_enough`,
-//!   scenario `removed_leader_votes`). The old quorum can thus finish an election, but cannot outvote the new one.
+//! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
+//! Their code is in `Group::knows_enough` (scenario `removed_leader_votes`), `Group::last_agreed` (scenario
+//! `commit_behind_removal`) and `Leader::is_leaving`.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

@@ -1,9 +1,4 @@
 //! All that goes into a group, all that comes out.
-//!
-//! Each log write has a sequence number. Writes become durable in order, so `Durable(n)` completes all writes up to *n*.
-//!
-//! Entries can be replaced while their write is in flight. The completion then covers only the entries that remain
-//! (`PendingWrite::last`).
 
 use std::collections::BTreeSet;
 

@@ -19,8 +19,9 @@
 //! of it, a node that is wiped and comes back under its id is taken for the one that it was.
 //! `docs/internals/membership.md` has the cases.
 //!
-//! A node whose own incarnation is unconfirmed trusts a heartbeat's commit index only as far as an append of that term has
-//! matched its log.
+//! A heartbeat's commit index can rest on what an earlier incarnation has acknowledged. Until a replica has applied the record
+//! of its own incarnation, it therefore commits only as far as an append of the present term has matched its log
+//! (`Group::trusted_end`).
 
 use std::collections::BTreeMap;
 

@@ -20,15 +20,14 @@
 //!
 //! Requests are repeated until the membership is as wished, and each is safe to take twice.
 //!
-//! A node never bootstraps a group id that it has left. It can only join that group. A witness that returns in another role
-//! before its old replica is deleted gets the state from a peer (`shard/refill.rs`).
+//! Requests can also be delayed. Three rules keep a stale request from changing the membership:
+//! - A request to leave names the configuration that its sender knew, so it cannot remove a node that has since returned.
+//! - The leader ignores a request of another incarnation while it hears the recorded one.
+//! - A witness must ask twice. It votes as soon as it is added, so the leader needs evidence that it still runs.
 //!
-//! Join and leave requests can be delayed or duplicated. Three rules keep a stale request from affecting a node that has since
-//! returned:
-//!
-//! - A removal request names the last log index for which it is valid.
-//! - Requests from a node's earlier incarnation are ignored while its current incarnation is in contact.
-//! - A witness, which votes as soon as it is added, must ask twice.
+//! A node that has left a group returns only by joining: the shard refuses to bootstrap that group id again. A witness may
+//! return as a member with data before its old replica is deleted. Its log has no payloads, so it gets the state from a peer
+//! (`shard/refill.rs`).
 
 use std::collections::BTreeSet;
 

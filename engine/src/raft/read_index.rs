@@ -18,12 +18,13 @@
 //! node's clock shows `election_ticks - 1` periods, no other node's shows less than
 //! `election_ticks - drift_ticks`.
 //!
-//! A follower repeats its request under a new number after a leader change or a timeout.
+//! The core only confirms an index, and its callers do the rest:
+//! - The shard repeats a follower's unanswered request under a new number, after a leader change or a timeout
+//!   (`shard/requests.rs`).
+//! - The state that serves the read must have applied the confirmed index. A replica that was removed meanwhile therefore
+//!   returns an error, and not an empty result. A replica that awaits a snapshot serves no reads.
 //!
 //! [`Input::Time`]: super::effects::Input::Time
-//!
-//! The view that serves a read must have applied the confirmed index. A replica that was removed meanwhile returns an error, not an
-//! empty result. A replica that awaits a snapshot serves no reads.
 
 use std::collections::VecDeque;
 

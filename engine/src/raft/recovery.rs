@@ -18,11 +18,12 @@
 //! §5.4.1): the entry was held by a quorum, so by every leader of a later term (§5.4.3), and the last
 //! entry of the better log is of such a term, or of the same term and behind it (§5.3).
 //!
-//! The confirmation code covers everything that the plan has observed.
+//! The operator confirms a plan, whose code is a checksum of the lost members and of each survivor's log end and membership
+//! index. The chosen replica refuses the recovery if its own have changed since ([`Seen`]).
 //!
-//! A recovery is rejected if every voter is a survivor, or if the other survivors can elect a leader. This also applies after a
-//! crash has interrupted a recovery. Those survivors may already have a leader, whose commits a leader without a quorum could
-//! overwrite.
+//! The replica also refuses if every voter is a survivor, or if the other survivors can elect a leader without it. They may
+//! already have one, whose commits a leader without a quorum could overwrite. The same holds when a recovery is repeated
+//! after a crash.
 
 use std::collections::BTreeSet;
 

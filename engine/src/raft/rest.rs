@@ -25,11 +25,6 @@
 //!   follower rests until its next request, or until it connects to the successor.
 //! - The `Rest` is lost: the follower hears nothing, and asks the others whether it should campaign. That wakes the leader.
 //! - A process hangs while its connections live: the first request wakes its replica, and so does the end of the rest.
-//!
-//! After the end of the leader's connection, the voters campaign one after another, so votes do not split (scenario
-//! `successor`). The first one begins at the next tick.
-//!
-//! A group with an absent learner or witness stays awake. In an active group, appends replace two of three heartbeats.
 
 use super::effects::Input;
 use super::message::{Envelope, Message};

@@ -6,11 +6,10 @@
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
 //!
-//! The deferred messages have these effects on clients:
-//! - A write or a linearizable read at the spare follower releases them at once.
-//! - A watch or a serializable read there can see another node's write up to 10 ms later.
-//! - A needed follower that stalls costs a call 10 ms, and then becomes the spare one. If a client waits there, that takes five
-//!   writes.
+//! A needed follower at which a client waits is not replaced in this way. If it stalls, it delays up to five writes: it then
+//! lacks more than `MOST_LAG` committed entries, and no follower is spare.
+//!
+//! `docs/internals/architecture.md#the-spare-follower` says what the delay means for clients.
 
 use super::message::{AppendResponse, Message};
 use super::progress::{Progress, ProgressState};

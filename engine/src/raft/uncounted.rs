@@ -9,7 +9,8 @@
 //! The message passes the checks of a removal (`removal.rs`), so a member that has missed the replica's return is not believed.
 //! Earlier releases ignore a `Removed` whose membership contains them.
 //!
-//! The leader keeps a member that it has heard within an election timeout, and acts only on a repeated request.
+//! The replica's `Join` makes the leader remove the recorded incarnation, which may still be running. The leader therefore acts
+//! only on a repeated `Join`, and only if it has not heard that incarnation for an election timeout (`joining.rs`).
 
 use super::membership::{Member, MemberRole, Membership};
 use super::{Group, Joins, Role};

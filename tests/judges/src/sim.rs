@@ -14,6 +14,8 @@
 //! A run with [`Options::swaps_volumes`] goes beyond what Raft tolerates, and has its own rules (`sim/world/volumes.rs`). In all others,
 //! faults overlap as far as each group can survive them (`sim/invariants/bearable.rs`).
 //!
+//! Those runs check these rules:
+//!
 //! | When | Rule |
 //! |---|---|
 //! | Always | Election safety, log matching, leader completeness and state machine safety hold. |

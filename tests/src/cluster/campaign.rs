@@ -10,6 +10,8 @@
 //! `disaster` has histories of its own, in which the whole cluster is lost.
 //! A fault is a cell of the `table`, or a `sickness` of a whole process. It lasts until its checks hold, or `--patience` ends.
 //!
+//! A history must pass these checks:
+//!
 //! | Check | Rule |
 //! |---|---|
 //! | Linearizability | Each key of each group is linearizable. A failed put has an unknown outcome. |

@@ -10,6 +10,8 @@
 //! The controller runs eight groups on four or five nodes, and repeats Bootstrap or Join at each start of a process. Two groups
 //! have clients and checkers. Each node has a tmpfs of the planned size, which needs root.
 //!
+//! A history consists of these steps:
+//!
 //! | `--steps` | Effect | Check |
 //! |---|---|---|
 //! | `grow`, `shrink` | Voters, observers and witnesses join or leave. | Each call succeeds. |

@@ -1,7 +1,7 @@
 //! A cluster with a directory: how it is formed, and the check that its planner comes to rest.
 //!
-//! With `--directory`, nodes are also wiped, added, decommissioned and retired, and groups are moved. The planner must end at
-//! rest, and no node may keep an unrecorded replica.
+//! A history with `--directory` runs on such a cluster. Its faults also wipe, add, decommission and retire nodes, and move groups.
+//! At its end, the planner must be at rest, and no node may keep a replica that the directory does not record.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

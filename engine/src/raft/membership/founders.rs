@@ -1,9 +1,10 @@
 //! The call that founded a group, so that its repetition can be told from the founding of another group.
 //!
-//! A membership has two digests of the call that founded its group: of ids and roles, and of those with the addresses.
-//! Snapshots pass them to new members. They decide a repeated Bootstrap.
+//! A controller may repeat its `Bootstrap` after the members have changed. A membership therefore keeps two digests of the
+//! founding call: one of its ids and roles, and one that also covers its addresses. Snapshots pass them to new members.
+//! `docs/node-api.md#repeated-bootstrap` lists the calls that a member accepts.
 //!
-//! The digests are a **note**, which earlier releases skip (`notes.rs`).
+//! The digests are encoded as a note (`notes.rs`), so a release that does not know them still reads the membership.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};

@@ -6,11 +6,11 @@
 //! after each round and mishap:  random points are restored as new groups ─▶ `judge`
 //! ```
 //!
-//! The nodes ship to a folder every 2 s, with a retention of 30 s. The rules:
+//! The nodes ship their backup to a folder every 2 s, with a retention of 30 s. The restores must meet these rules:
 //! - A restored revision has exactly the recorded keys, values, revisions and versions, also in a former timeline.
-//! - A time never resolves to a later write, or to a state before the preceding `backup now`. The report counts those over 2 s
-//!   early.
-//! - Only a point in a reported gap, or beyond the retention, may fail.
+//! - A restore to a time never has a later write, or a state from before the preceding `backup now`. The report counts the
+//!   restores whose state is more than 2 s older than their time.
+//! - A restore may fail only for a point in a reported gap, or beyond the retention.
 //! - A gap has only revisions that were compacted before a `backup now`.
 //! - `backup verify --all` accepts all tenants at the end.
 

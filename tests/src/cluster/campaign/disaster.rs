@@ -6,7 +6,7 @@
 //!     ─▶ `identity` ─▶ a tenant is purged, and stays so ─▶ the node is cured ─▶ a second loss, onto one node
 //! ```
 //!
-//! The rules:
+//! A *point* is the state to which a tenant is restored. Each disaster checks these rules:
 //! - A point has the keys, leases, users and roles of its printed time. No lease has aged before its tenant is served.
 //! - A point has all writes before the requested time, or before the time that `verify` has confirmed, unless the command
 //!   warns.
@@ -14,7 +14,7 @@
 //! - No certificate or old id opens another tenant, and no purged tenant returns. Revisions rise with each restore.
 //! - Both histories of a rollback can be restored, and no id of the dropped one is given out again.
 //! - One wrong clock changes no point, and `top` reports it.
-//! - The missing voters follow the cure, and no restore changes the bucket.
+//! - The restored groups get their missing voters once the sick node is cured. No restore changes the bucket.
 
 mod bases;
 mod bucket;

@@ -1,5 +1,7 @@
 //! The table of partial faults: what × how × where × how long. A cell has a name such as `store-reads:hangs:one:long`.
 //!
+//! The first two parts of a name say what is faulty, and how:
+//!
 //! | What | Meaning | How |
 //! |---|---|---|
 //! | `log-writes`, `store-writes`, `store-reads`, `snapshots` | Calls on these files, through a preloaded library | `fails` (EIO), `hangs`, `slow` (700 ms) |
@@ -8,8 +10,10 @@
 //! | `link`, `incoming` | The node's link to the canary's leader, or the connections that peers dial | `fails` (closed), `hangs`, `slow` (200 ms) |
 //! | `link-out`, `link-in` | One direction of that link, or of all its links (`mute`, `deaf`) | `hangs` |
 //!
-//! WHERE is `one` node or `all` nodes. For a link, it counts the peers of one node. LENGTH is `short`, or `long`: beyond a
-//! `--dead-after` of 5 s. A cell fails unless its fault meets a call or a connection.
+//! The third part says where: at `one` node or at `all` nodes. For a link, it means one or all peers of one node. The fourth
+//! part is `short`, or `long` for a fault that outlasts a `--dead-after` of 5 s.
+//!
+//! A fault that meets no call and no connection has tested nothing, so its cell fails.
 
 use std::fmt;
 

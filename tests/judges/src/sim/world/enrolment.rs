@@ -5,9 +5,12 @@
 //!
 //! A wipe needs only that each group can bear it: a majority of each configuration that may decide keeps its data.
 //!
-//! - `--enrolment unchecked` makes the same wipes without the check. A test requires that it loses entries.
-//! - The simulator leaves out the creation that would give unenrolled initial members a quorum.
-//! - Adoption and old copies of a disk are not modelled.
+//! `--enrolment unchecked` makes the same wipes, but no node checks its peers' enrolment. A test requires that such runs lose
+//! entries, which shows that the check is what protects the others.
+//!
+//! The model has these limits:
+//! - The operator does not bootstrap a group again if unenrolled nodes would then be a quorum of its initial members.
+//! - No cluster is adopted by a directory, and no node starts on an old copy of its disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
