@@ -35,8 +35,8 @@ def test(older):
         first.program = older
         first.start(cluster)
         assert first.ends("data directory of an etcd") == 1
-        section = (REPOSITORY / "docs/drop-in.md").read_text().split("### Directories of release 0.1.2")[1]
-        run("sh", "-ec", shell_blocks(section)[0], cwd=first.data)
+        section = (REPOSITORY / "docs/operations/upgrade.md").read_text().split("## From release 0.1.2")[1]
+        run("sh", "-ec", shell_blocks(section.replace("\n  ", "\n"))[0], cwd=first.data)  # the block is in a list item
     elif RELEASE == "e2537ba":
         (first.data / "member/snap/db").unlink()
     switch(first, older)
