@@ -47,6 +47,13 @@ fn a_situation_that_was_not_reached_stands_out() {
 }
 
 #[test]
+fn a_target_without_a_corpus_refuses_to_run_unguided() {
+    let output = run(&format!("{CARGO} --target raft_step --unguided"));
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("only to the target raft_search"));
+}
+
+#[test]
 fn a_short_search_reaches_each_situation_and_breaks_no_rule() {
     let mut search = schedules::Search::new(1);
     for _ in 0..6_000 {

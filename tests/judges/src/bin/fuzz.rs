@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
 use clap::builder::PossibleValuesParser;
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
 use multiraft_judges::caught::caught;
 use multiraft_judges::fuzz::search::{Finding, Inputs, Passed, Search, Share};
 use multiraft_judges::fuzz::{raft_input, raft_step, raft_volumes};
@@ -70,6 +71,20 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let mut targets = TARGETS.to_vec();
     targets.retain(|it| arguments.target.as_ref().is_none_or(|only| only == it.name));
+    if arguments.unguided
+        && matches!(
+            targets[..],
+            [Share {
+                inputs: Inputs::Bytes(_),
+                ..
+            }]
+        )
+    {
+        let message = "--unguided applies only to the target raft_search";
+        Arguments::command()
+            .error(ErrorKind::ArgumentConflict, message)
+            .exit();
+    }
     for target in &mut targets {
         if arguments.unguided
             && let Inputs::Schedules(guidance) = &mut target.inputs

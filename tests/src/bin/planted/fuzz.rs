@@ -1,8 +1,9 @@
 //! Measures the fuzzer: the time that it takes to find each bug of the Raft core.
 
-use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
 
 use crate::patches::{Breaks, Patch};
 use crate::{Arguments, NONE};
@@ -43,38 +44,59 @@ impl<'a> Fuzzer<'a> {
         }
     }
 
+    /// The duration of a search for this bug.
+    fn seconds_for(&self, bug: &Patch) -> u64 {
+        let Arguments {
+            seconds,
+            liveness_seconds,
+            ..
+        } = *self.arguments;
+        match bug.breaks() {
+            Some(Breaks::Safety) | None => seconds,
+            Some(Breaks::Liveness | Breaks::Nothing) => seconds.min(liveness_seconds),
+        }
+    }
+
     /// The finding with the median time, or `None` if the median search finds nothing.
-    pub fn measure(&self, bug: &str) -> Result<Option<Finding>, String> {
-        median(self.arguments.fuzz_seeds.get(), |nth| {
-            self.search(bug, nth * SEED_DISTANCE, self.arguments.seconds)
+    pub fn measure(&self, bug: &Patch) -> Result<Option<Finding>, String> {
+        let count = self.arguments.fuzz_seeds.get();
+        median(count, self.seconds_for(bug), |nth, seconds| {
+            self.search(&bug.name, nth * SEED_DISTANCE, seconds)
         })
     }
 
     fn search(&self, bug: &str, seed: u64, seconds: u64) -> Result<Option<Finding>, String> {
-        // Each search starts without the files of an earlier one.
-        let out = self.programs.join(format!("findings/{bug}/{seed}"));
-        if out.exists() {
-            fs::remove_dir_all(&out).map_err(|error| format!("{}: {error}", out.display()))?;
-        }
         let Arguments { jobs, target, .. } = self.arguments;
-        let output = Command::new(self.programs.join("fuzz"))
+        let failed = |error| format!("the fuzzer does not run: {error}");
+        let mut fuzzer = Command::new(self.programs.join("fuzz"))
             .args([format!("--seconds={seconds}"), format!("--seed={seed}")])
             .args(jobs.map(|jobs| format!("--jobs={jobs}")))
             .args(target.iter().map(|target| format!("--target={target}")))
             .arg("--out")
-            .arg(&out)
+            .arg(self.programs.join("findings"))
             .env("MULTIRAFT_PLANTED", bug)
-            .output()
-            .map_err(|error| format!("the fuzzer does not start: {error}"))?;
-        let text = String::from_utf8_lossy(&output.stderr);
-        match (output.status.code(), text.lines().find_map(finding_in)) {
-            (Some(0), _) => Ok(None),
-            (Some(1), Some(finding)) => Ok(Some(finding)),
-            _ => Err(format!(
-                "the fuzzer ended without a finding ({}) for {bug} at seed {seed}:\n{text}",
-                output.status
-            )),
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(failed)?;
+        let errors = BufReader::new(fuzzer.stderr.take().expect("it is a pipe"));
+        let mut text = Vec::new();
+        for line in errors.lines().map_while(Result::ok) {
+            if let Some(finding) = finding_in(&line) {
+                // It would go on to shrink the finding.
+                fuzzer.kill().and_then(|()| fuzzer.wait()).map_err(failed)?;
+                return Ok(Some(finding));
+            }
+            text.push(line);
         }
+        let status = fuzzer.wait().map_err(failed)?;
+        if status.success() {
+            return Ok(None);
+        }
+        Err(format!(
+            "the fuzzer ended without a finding ({status}) for {bug} at seed {seed}:\n{}",
+            text.join("\n")
+        ))
     }
 }
 
@@ -83,7 +105,7 @@ pub fn report(fuzzer: &Fuzzer, bugs: &[&Patch]) -> ExitCode {
     println!("| Bug | What it does | Median time | Broken rule |\n|---|---|---|---|");
     let mut failed = Vec::new();
     for bug in bugs {
-        let (time, rule) = match fuzzer.measure(&bug.name) {
+        let (time, rule) = match fuzzer.measure(bug) {
             Ok(Some(Finding { seconds, rule })) => (format!("{seconds:.2} s"), rule),
             Ok(None) => {
                 let note = match bug.breaks() {
@@ -96,7 +118,7 @@ pub fn report(fuzzer: &Fuzzer, bugs: &[&Patch]) -> ExitCode {
                         "Missed (safety)".to_owned()
                     }
                 };
-                (format!("over {} s", fuzzer.arguments.seconds), note)
+                (format!("over {} s", fuzzer.seconds_for(bug)), note)
             }
             Err(error) => {
                 eprintln!("{error}");
@@ -114,25 +136,30 @@ pub fn report(fuzzer: &Fuzzer, bugs: &[&Patch]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Runs the searches 1 to `count`, and stops when so many have missed that the median is a miss. Of two middle searches
-/// the slower one counts.
+/// Runs the searches 1 to `count`, each for as many seconds as can change the median. Of two middle searches the slower one
+/// counts.
 fn median(
     count: u64,
-    mut search: impl FnMut(u64) -> Result<Option<Finding>, String>,
+    seconds: u64,
+    mut search: impl FnMut(u64, u64) -> Result<Option<Finding>, String>,
 ) -> Result<Option<Finding>, String> {
-    let (mut findings, mut misses) = (Vec::new(), 0);
+    let rank = usize::try_from(count / 2).map_err(|error| error.to_string())?;
+    let (mut findings, mut misses) = (Vec::<Finding>::new(), 0);
     for nth in 1..=count {
-        match search(nth)? {
+        let bound = findings
+            .get(rank)
+            .map(|it| Duration::from_secs_f64(it.seconds));
+        let limit = bound.map_or(seconds, |bound| seconds.min(bound.as_secs() + 1));
+        match search(nth, limit)? {
             Some(finding) => findings.push(finding),
             None => misses += 1,
         }
         if misses >= count.div_ceil(2) {
             return Ok(None);
         }
+        findings.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     }
-    findings.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
-    let mut ranked = (0..).zip(findings);
-    Ok(ranked.find_map(|(rank, finding)| (rank == count / 2).then_some(finding)))
+    Ok(findings.into_iter().nth(rank))
 }
 
 /// Parses `TARGET failed at seed N after T s: RULE`.
@@ -181,11 +208,24 @@ mod tests {
             (&[None, a], None, 1),
         ] {
             let mut rest = times.iter();
-            let found = median(times.len() as u64, |_| {
+            let found = median(times.len() as u64, 60, |_, _| {
                 Ok(rest.next().and_then(|time| Some(finding((*time)?, ""))))
             });
             assert_eq!(found, Ok(want.map(|time| finding(time, ""))), "{times:?}");
             assert_eq!(times.len() - rest.len(), searches, "{times:?}");
         }
+    }
+
+    #[test]
+    fn a_search_ends_when_it_is_slower_than_the_median() {
+        let (mut times, mut limits) = ([9.5, 1.0, 30.0, 4.0, 50.0].into_iter(), Vec::new());
+        let found = median(5, 60, |_, seconds| {
+            limits.push(seconds);
+            let limit = Duration::from_secs(seconds).as_secs_f64();
+            let time = times.next().filter(|time| *time < limit);
+            Ok(time.map(|time| finding(time, "")))
+        });
+        assert_eq!(found, Ok(Some(finding(9.5, ""))));
+        assert_eq!(limits, [60, 60, 60, 31, 10]);
     }
 }

@@ -47,6 +47,9 @@ struct Arguments {
     /// The duration of one search of the fuzzer.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// The longest search for a bug that breaks no safety rule.
+    #[arg(long, default_value_t = 10)]
+    liveness_seconds: u64,
     /// Searches of the fuzzer for each bug, each with another seed.
     #[arg(long, default_value = "5")]
     fuzz_seeds: NonZero<u64>,
@@ -184,7 +187,7 @@ fn report(
         };
         let mut finding = None;
         if !found.is_caught() && bug.is_in_core() {
-            finding = fuzzer.measure(&bug.name)?;
+            finding = fuzzer.measure(bug)?;
         }
         // As with `--fuzz`, only a safety bug of the core has to be found.
         let is_due = bug.breaks().is_none_or(|breaks| breaks == Breaks::Safety);

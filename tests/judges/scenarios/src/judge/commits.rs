@@ -34,6 +34,12 @@ impl Judge {
         *found.expect("the first one has index zero")
     }
 
+    /// Whether any committed configuration has made this node a quorum.
+    pub fn was_sole_voter(&self, node: Node) -> bool {
+        let mut all = self.configurations.iter();
+        all.any(|it| it.is_quorum(Nodes::of(node)))
+    }
+
     fn record_of(&self, index: Index) -> Option<&Committed> {
         self.committed.get(place(index.0.checked_sub(1)?))
     }

@@ -12,12 +12,12 @@ impl Judge {
         if self.configuration_at(configuration).all().contains(node) {
             return;
         }
-        let record = &mut self.records[node];
-        record.told_removal = Some(configuration);
-        self.tally.count_if(
-            record.memory.membership < configuration,
-            Situation::RemovalTold,
-        );
+        self.records[node].told_removal = Some(configuration);
+        let own = self.records[node].memory;
+        let is_news = own.standing == Standing::Member
+            && own.membership < configuration
+            && self.configuration_at(own.membership).all().contains(node);
+        self.tally.count_if(is_news, Situation::RemovalTold);
     }
 
     /// A survivor has stored the term of a recovery, and may still hear from an outcast.

@@ -84,7 +84,7 @@ impl World {
     }
 
     /// The core notices a wiped node only where its former incarnation is recorded, so no other wipe is possible here. A
-    /// second wipe, or that of a sole voter, could found the group a second time.
+    /// second wipe, or that of a node that has ever been the sole voter, could found the group a second time.
     pub(super) fn wipe(&mut self, node: Node) -> Verdict<bool> {
         let (setup, own) = (self.setup, self.replicas[node].incarnation(&self.setup));
         let latest = self.judge.configuration().index;
@@ -105,7 +105,7 @@ impl World {
                     Message::InstallSnapshot { snapshot } => knows(&snapshot.membership),
                     _ => true,
                 });
-        let may_return = setup.founders().contains(node) && setup.voters != Nodes::of(node);
+        let may_return = setup.founders().contains(node) && !self.judge.was_sole_voter(node);
         if !(setup.has(Flag::Incarnations) && is_recorded && may_return && self.is_member(node)) {
             return Ok(false);
         }
@@ -131,13 +131,17 @@ impl World {
     }
 
     /// An operator ends all nodes but the running members, restarts these, and asks the one with the most complete log.
+    /// If all members run, that one survives alone.
     pub(super) fn recover(&mut self, node: Node) -> Verdict<bool> {
         let heir = &self.replicas[node].disk;
-        let survivors = self.nodes_where(|it| {
+        let mut survivors = self.nodes_where(|it| {
             it.raft.is_some()
                 && self.is_member(it.node)
                 && heir.membership.members.contains_key(&id_of(it.node))
         });
+        if survivors.len() == heir.membership.members.len() {
+            survivors = survivors & Nodes::of(node);
+        }
         let is_behind = |other: Node| {
             let (own, log) = (&heir.log, &self.replicas[other].disk.log);
             (log.last_term(), log.last()) <= (own.last_term(), own.last())

@@ -238,7 +238,7 @@ impl Chooser {
                 Act::LoseLog(pick(rng, &[Remains::First, Remains::Last])),
             ),
             Kind::Wipe => Step::At(node, Act::Wipe),
-            Kind::Recover if world.nodes_where(Replica::is_down).is_empty() => {
+            Kind::Recover if world.nodes_where(Replica::is_down).is_empty() && one_in(rng, 2) => {
                 Step::At(node, Act::Crash)
             }
             Kind::Recover => Step::At(other, Act::Recover),

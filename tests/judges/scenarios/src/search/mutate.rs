@@ -17,7 +17,10 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
     let at = steps.len() - 1 - below(rng, reach);
     let other = 1 + below(rng, prefix.setup.nodes);
     let node = match last {
-        Step::Message(_, address) => pick(rng, &[address.to, address.to, address.from, other]),
+        Step::Message(_, address) => pick(
+            rng,
+            &[address.to, address.to, address.from, address.from, other],
+        ),
         Step::At(node, _) => pick(rng, &[node, node, other]),
         Step::Tick(..) => other,
     };
@@ -43,17 +46,16 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
                 Act::LoseLog(Remains::First),
                 Act::Wipe,
                 Act::Recover,
+                Act::Recover,
             ];
+            let at = at + below(rng, 2);
             let step = acts.get(below(rng, acts.len() + 1));
             steps.insert(
                 at,
                 step.map_or(Step::Tick(Nodes::of(node), 1), |act| Step::At(node, *act)),
             );
-            if step == Some(&Act::Recover) {
-                let others = (prefix.setup.all() - Nodes::of(node)).iter();
-                for lost in others.filter(|&it| it == other || rng.random()) {
-                    steps.insert(at, Step::At(lost, Act::Crash));
-                }
+            if step == Some(&Act::Recover) && rng.random() {
+                steps.insert(at, Step::At(other, Act::Crash));
             }
         }
     }
