@@ -2,6 +2,8 @@
 
 pub(super) mod kv_args;
 pub(super) mod kv_verbs;
+mod quoting;
+mod txn_syntax;
 mod txn_verb;
 
 use clap::Subcommand;
@@ -23,6 +25,7 @@ pub enum KvCommand {
     /// Print each change of a key or a range until Ctrl-C.
     Watch(KeyWatchArgs),
     /// Discard the history of all keys before a revision.
+    #[command(alias = "compaction")]
     Compact(KeyCompactArgs),
 }
 

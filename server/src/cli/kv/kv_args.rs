@@ -143,20 +143,25 @@ pub struct DelArgs {
     after_long_help = "The --then requests run if all comparisons hold. Otherwise the --else requests run. The \
     transaction is atomic and runs at one revision. Each flag can be repeated.\n\n\
     A comparison has a target, an operator and an operand. The target is value(KEY), version(KEY), \
-    create(KEY), mod(KEY) or lease(KEY). The operator is =, !=, < or >. A missing key has version 0.\n\n\
-    A request is put KEY VALUE, get KEY or del KEY. VALUE is the rest of the argument.\n\n\
-    Example:\n  \
-    multiraft kv txn --if 'version(owner) = 0' --then 'put owner me' --else 'get owner'"
+    create(KEY), mod(KEY) or lease(KEY). The operator is =, !=, <, >, <= or, except for values, >=. A missing key has \
+    version 0. A lease id is decimal if it is bare and has only digits, and otherwise hexadecimal.\n\n\
+    A request is put KEY VALUE, get KEY or del KEY. A bare VALUE is the rest of the argument. `get` and `del` also take \
+    --prefix, --from-key, or the end of a range after a quoted key.\n\n\
+    Keys, values and numbers can be quoted as in etcdctl. Double quotes take Go's escapes, so \"\\\"a\\\"\" is a key with \
+    quotes. If an argument has two possible meanings, a note on standard error says how it was read.\n\n\
+    Examples:\n  \
+    multiraft kv txn --if 'version(owner) = 0' --then 'put owner me' --else 'get owner'\n  \
+    multiraft kv txn --if 'mod(\"a b\") < \"7\"' --then 'del \"a b\"'"
 )]
 pub struct TxnArgs {
     /// A comparison.
-    #[arg(long = "if", value_name = "COMPARISON", value_parser = super::txn_verb::parse_compare)]
+    #[arg(long = "if", value_name = "COMPARISON", value_parser = super::txn_syntax::parse_compare)]
     pub compares: Vec<Compare>,
     /// A request to run if all comparisons hold.
-    #[arg(long = "then", value_name = "REQUEST", value_parser = super::txn_verb::parse_request)]
+    #[arg(long = "then", value_name = "REQUEST", value_parser = super::txn_syntax::parse_request)]
     pub success: Vec<RequestOp>,
     /// A request to run if any comparison fails.
-    #[arg(long = "else", value_name = "REQUEST", value_parser = super::txn_verb::parse_request)]
+    #[arg(long = "else", value_name = "REQUEST", value_parser = super::txn_syntax::parse_request)]
     pub failure: Vec<RequestOp>,
     /// Group and node.
     #[command(flatten)]

@@ -25,7 +25,7 @@ use crate::key_client::{KeyClient, revision_request};
 /// limit is.
 const INPUT_BYTES: u64 = 64 << 20;
 /// In etcd's API the key of "all keys", and the end of a range without an end.
-const NO_LIMIT: &[u8] = b"\0";
+pub(super) const NO_LIMIT: &[u8] = b"\0";
 
 pub(in crate::cli) fn bytes_of(text: OsString) -> Bytes {
     Bytes::from(text.into_encoded_bytes())
@@ -43,7 +43,7 @@ fn prefix_end(prefix: &[u8]) -> Bytes {
 }
 
 /// The prefix as a range; the empty prefix is all keys.
-fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
+pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
     (
         if prefix.is_empty() {

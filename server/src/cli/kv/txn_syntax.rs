@@ -1,0 +1,324 @@
+//! The comparisons and requests of `kv txn`, with bare words or with etcdctl's quoted ones.
+//!
+//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if they accepted it, and etcdctl or
+//! this module gives it another meaning. A note on standard error then says how it was read.
+//!
+//! Invariants:
+//! - A word with malformed quotes stays literal.
+//! - Two bare words never become a range: `del a b` deletes the key `a b`.
+
+use bytes::Bytes;
+use multiraft_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use multiraft_proto::etcdserverpb::request_op::Request;
+use multiraft_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
+};
+
+use super::kv_verbs::{NO_LIMIT, prefix_range};
+use super::quoting::split_quoted;
+use crate::cli::{escape, print_note};
+
+const COMPARISON_QUOTES: &[char] = &['"', '\'', '`'];
+/// etcdctl takes a backquote in a request literally.
+const REQUEST_QUOTES: &[char] = &['"', '\''];
+/// Each operator precedes those that are its prefix.
+const OPERATORS: [&str; 7] = ["==", "!=", "<=", ">=", "=", "<", ">"];
+/// The flags of `etcdctl put`, which are part of a bare value here.
+const PUT_FLAGS: [&str; 4] = ["--lease", "--prev-kv", "--ignore-value", "--ignore-lease"];
+
+const COMPARISON_FORM: &str = "write TARGET(KEY) = VALUE, as in version(owner) = 0";
+const REQUEST_FORM: &str = "write put KEY VALUE, get KEY or del KEY";
+const RANGE_FORM: &str =
+    "after a quoted key, write only the end of a range, --prefix or --from-key";
+
+/// Reads a comparison such as `version(owner) = 0`, and prints its note.
+pub(super) fn parse_compare(text: &str) -> Result<Compare, String> {
+    read_compare(text).map(|reading| reading.announce(text))
+}
+
+/// Reads a request such as `put owner me`, and prints its note.
+pub(super) fn parse_request(text: &str) -> Result<RequestOp, String> {
+    let request = Some(read_request(text)?.announce(text));
+    Ok(RequestOp { request })
+}
+
+/// What an argument means.
+#[derive(Debug)]
+struct Reading<T> {
+    meaning: T,
+    /// The meaning in words, if the argument is ambiguous.
+    note: Option<String>,
+}
+
+impl<T> Reading<T> {
+    fn announce(self, text: &str) -> T {
+        if let Some(note) = self.note {
+            print_note(&format!("note: `{text}` {note}"));
+        }
+        self.meaning
+    }
+}
+
+/// A key, a value or a number.
+struct Word {
+    bytes: Bytes,
+    is_quoted: bool,
+    /// Whether it has quotes or outer spaces, which may or may not be meant as part of it.
+    is_ambiguous: bool,
+}
+
+impl Word {
+    fn quoted(bytes: Vec<u8>) -> Self {
+        Self {
+            bytes: bytes.into(),
+            is_quoted: true,
+            is_ambiguous: true,
+        }
+    }
+
+    fn literal(text: &str, quotes: &[char]) -> Self {
+        Self {
+            bytes: Bytes::copy_from_slice(text.as_bytes()),
+            is_quoted: false,
+            is_ambiguous: text.starts_with(quotes) || text.trim() != text,
+        }
+    }
+
+    /// The whole text as one word.
+    fn whole(text: &str, quotes: &[char]) -> Self {
+        match split_quoted(text.trim(), quotes) {
+            Some((bytes, "")) => Self::quoted(bytes),
+            Some(_) | None => Self::literal(text, quotes),
+        }
+    }
+}
+
+fn shown(bytes: &[u8]) -> String {
+    format!("`{}`", escape(bytes))
+}
+
+fn read_compare(text: &str) -> Result<Reading<Compare>, String> {
+    let (name, rest) = text.split_once('(').ok_or(COMPARISON_FORM)?;
+    let (key, rest) = split_compared_key(rest).ok_or(COMPARISON_FORM)?;
+    let split =
+        |operator: &'static str| Some((operator, rest.trim_start().strip_prefix(operator)?));
+    let found = OPERATORS.into_iter().find_map(split);
+    let (operator, operand) = found.ok_or(COMPARISON_FORM)?;
+    let (name, operand) = (name.trim(), Word::whole(operand.trim(), COMPARISON_QUOTES));
+    let target = target_named(name)?;
+    let (union, operand_text) = read_operand(target, operator, &operand)?;
+
+    let is_new_operator = matches!(operator, "==" | "<=" | ">=");
+    let is_ambiguous = if target == CompareTarget::Value {
+        key.is_ambiguous || operand.is_ambiguous || is_new_operator
+    } else {
+        // Earlier releases accepted only a bare decimal number. etcdctl prints lease ids in hexadecimal.
+        let decimal = number(&operand, 10).filter(|_| !operand.is_quoted && !is_new_operator);
+        let may_be_hexadecimal = |id: i64| target == CompareTarget::Lease && id.unsigned_abs() > 9;
+        decimal.is_some_and(|id| key.is_ambiguous || may_be_hexadecimal(id))
+    };
+    let is_short_name = matches!(name, "val" | "ver" | "c" | "m");
+    let note = format!(
+        "compares the key {} by `{operator}` with {operand_text}",
+        shown(&key.bytes)
+    );
+    let result = match operator {
+        "!=" => CompareResult::NotEqual,
+        "<" | "<=" => CompareResult::Less,
+        ">" | ">=" => CompareResult::Greater,
+        _ => CompareResult::Equal,
+    };
+    Ok(Reading {
+        meaning: Compare {
+            result: result.into(),
+            target: target.into(),
+            key: key.bytes,
+            range_end: Bytes::new(),
+            target_union: Some(union),
+        },
+        note: (is_ambiguous && !is_short_name).then_some(note),
+    })
+}
+
+/// The key before the closing parenthesis, and the text after that.
+fn split_compared_key(text: &str) -> Option<(Word, &str)> {
+    if let Some((key, rest)) = split_quoted(text.trim_start(), COMPARISON_QUOTES)
+        && let Some(rest) = rest.trim_start().strip_prefix(')')
+    {
+        return Some((Word::quoted(key), rest));
+    }
+    let (spaced, rest) = text.split_once(')')?;
+    let mut key = Word::literal(spaced.trim(), COMPARISON_QUOTES);
+    key.is_ambiguous |= spaced.trim() != spaced;
+    Some((key, rest))
+}
+
+fn target_named(name: &str) -> Result<CompareTarget, String> {
+    match name {
+        "value" | "val" => Ok(CompareTarget::Value),
+        "version" | "ver" => Ok(CompareTarget::Version),
+        "create" | "c" => Ok(CompareTarget::Create),
+        "mod" | "m" => Ok(CompareTarget::Mod),
+        "lease" => Ok(CompareTarget::Lease),
+        other => Err(format!(
+            "`{other}` cannot be compared: choose among value, version, create, mod and lease"
+        )),
+    }
+}
+
+/// The operand for etcd's API, and in words. The API has no `<=` and `>=`, so they compare with the operand's neighbour.
+fn read_operand(
+    target: CompareTarget,
+    operator: &str,
+    operand: &Word,
+) -> Result<(TargetUnion, String), String> {
+    let union: fn(i64) -> TargetUnion = match target {
+        CompareTarget::Value => return read_value_operand(operator, &operand.bytes),
+        CompareTarget::Version => TargetUnion::Version,
+        CompareTarget::Create => TargetUnion::CreateRevision,
+        CompareTarget::Mod => TargetUnion::ModRevision,
+        CompareTarget::Lease => TargetUnion::Lease,
+    };
+    let given = match target {
+        CompareTarget::Lease if operand.is_quoted => number(operand, 16),
+        CompareTarget::Lease => number(operand, 10).or_else(|| number(operand, 16)),
+        _ => number(operand, 10),
+    };
+    let given = given.ok_or_else(|| format!("{} is no number", shown(&operand.bytes)))?;
+    let bound = match operator {
+        "<=" => given.checked_add(1),
+        ">=" => given.checked_sub(1),
+        _ => Some(given),
+    };
+    let bound = bound.ok_or_else(|| format!("every number is {operator} {given}"))?;
+    let text = match target {
+        CompareTarget::Lease => format!("the decimal id {given}; a quoted id is hexadecimal"),
+        _ => given.to_string(),
+    };
+    Ok((union(bound), text))
+}
+
+fn read_value_operand(operator: &str, value: &Bytes) -> Result<(TargetUnion, String), String> {
+    let bound = match operator {
+        "<=" => [&value[..], &[0]].concat().into(),
+        // A byte string has a successor, but in general no predecessor.
+        ">=" => {
+            return Err(
+                "etcd's API has no >= for values: write >, and quote a value that begins with ="
+                    .to_owned(),
+            );
+        }
+        _ => value.clone(),
+    };
+    Ok((TargetUnion::Value(bound), shown(value)))
+}
+
+fn number(word: &Word, radix: u32) -> Option<i64> {
+    i64::from_str_radix(std::str::from_utf8(&word.bytes).ok()?, radix).ok()
+}
+
+fn read_request(text: &str) -> Result<Reading<Request>, String> {
+    let split = text.trim_start().split_once(char::is_whitespace);
+    match split.ok_or(REQUEST_FORM)? {
+        ("put", rest) => read_put(rest.trim_start()),
+        ("get", rest) => read_range(rest.trim(), "reads", |key, range_end| {
+            Request::RequestRange(RangeRequest {
+                key,
+                range_end,
+                ..RangeRequest::default()
+            })
+        }),
+        ("del", rest) => read_range(rest.trim(), "deletes", |key, range_end| {
+            Request::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                range_end,
+                prev_kv: false,
+            })
+        }),
+        _ => Err(REQUEST_FORM.to_owned()),
+    }
+}
+
+/// The quoted word with which a request's text begins, and the text after the space that follows it.
+fn split_quoted_word(text: &str) -> Option<(Word, &str)> {
+    let (bytes, rest) = split_quoted(text, REQUEST_QUOTES)?;
+    let rest = rest.strip_prefix(char::is_whitespace)?;
+    Some((Word::quoted(bytes), rest))
+}
+
+fn read_put(text: &str) -> Result<Reading<Request>, String> {
+    let bare = || {
+        let (key, rest) = text.split_once(' ')?;
+        Some((Word::literal(key, REQUEST_QUOTES), rest))
+    };
+    let is_only_key = matches!(split_quoted(text, REQUEST_QUOTES), Some((_, "")));
+    let split = split_quoted_word(text).or_else(bare);
+    let (key, rest) = split.filter(|_| !is_only_key).ok_or(REQUEST_FORM)?;
+    let is_flag = |word: &str| PUT_FLAGS.iter().any(|flag| word.starts_with(flag));
+    if split_quoted_word(rest.trim_start()).is_some_and(|(_, after)| is_flag(after.trim_start())) {
+        return Err("a put in a transaction takes no flags".to_owned());
+    }
+    let value = Word::whole(rest, REQUEST_QUOTES);
+    let has_flag = text.split_whitespace().any(is_flag);
+    let note = format!(
+        "sets the key {} to {}",
+        shown(&key.bytes),
+        shown(&value.bytes)
+    );
+    Ok(Reading {
+        note: (key.is_ambiguous || value.is_ambiguous || has_flag).then_some(note),
+        meaning: Request::RequestPut(PutRequest {
+            key: key.bytes,
+            value: value.bytes,
+            ..PutRequest::default()
+        }),
+    })
+}
+
+/// Reads the keys of `get` or `del`. `request` takes the first key and the end of the range.
+fn read_range(
+    text: &str,
+    action: &str,
+    request: fn(Bytes, Bytes) -> Request,
+) -> Result<Reading<Request>, String> {
+    let is_range_flag = |word: &str| matches!(word, "--prefix" | "--from-key");
+    let (key, after) = match (text.split_once(' '), text.rsplit_once(' ')) {
+        (Some((flag, key)), _) | (_, Some((key, flag))) if is_range_flag(flag) => {
+            (Word::whole(key.trim(), REQUEST_QUOTES), flag)
+        }
+        _ => split_quoted_word(text).unwrap_or_else(|| (Word::whole(text, REQUEST_QUOTES), "")),
+    };
+    let is_ambiguous = key.is_ambiguous || text.contains(char::is_whitespace);
+    let first = shown(&key.bytes);
+    let ((key, end), keys) = match after.trim_start() {
+        "" => ((key.bytes, Bytes::new()), format!("the one key {first}")),
+        "--prefix" => (
+            prefix_range(key.bytes),
+            format!("all keys that start with {first}"),
+        ),
+        "--from-key" => {
+            let all = Bytes::from_static(NO_LIMIT);
+            let key = Some(key.bytes).filter(|key| !key.is_empty());
+            (
+                (key.unwrap_or_else(|| all.clone()), all),
+                format!("all keys from {first} on"),
+            )
+        }
+        text => {
+            let end = Word::whole(text, REQUEST_QUOTES);
+            let is_one_word = !text.starts_with('-') && !text.contains(char::is_whitespace);
+            if !end.is_quoted && (end.is_ambiguous || !is_one_word) {
+                return Err(RANGE_FORM.to_owned());
+            }
+            let keys = format!("the keys from {first} up to {}", shown(&end.bytes));
+            ((key.bytes, end.bytes), keys)
+        }
+    };
+    Ok(Reading {
+        meaning: request(key, end),
+        note: is_ambiguous.then(|| format!("{action} {keys}")),
+    })
+}
+
+#[cfg(test)]
+mod tests;
