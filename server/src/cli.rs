@@ -15,6 +15,7 @@ mod config_verb;
 mod consent;
 mod dev_args;
 mod documentation;
+mod etcdctl;
 mod export_file;
 mod failure;
 pub(crate) mod group;

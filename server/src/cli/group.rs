@@ -106,6 +106,7 @@ pub(crate) enum GroupVerb {
     /// Make a node leave a group and delete its replica.
     Leave(LeaveArgs),
     /// Transfer the leadership of a group to one of its voters.
+    #[command(alias = "move-leader")]
     Transfer(TransferArgs),
     /// Take a snapshot of a group on one node, and compact its log.
     Snapshot(ReplicaArgs),

@@ -9,6 +9,7 @@ use super::aliases::Alias;
 use super::backup::BackupVerb;
 use super::cluster::{ClusterVerb, top_verb};
 use super::documentation::Documentation;
+use super::etcdctl::with_etcdctl_spellings;
 use super::group::GroupVerb;
 use super::node::NodeVerb;
 use super::store::StoreCommand;
@@ -121,7 +122,8 @@ impl Tree {
 pub(crate) fn with_aliases() -> clap::Command {
     let aliases = with_usual_spellings(Alias::augment_subcommands(clap::Command::new("aliases")));
     let aliases = aliases.get_subcommands().cloned();
-    Tree::command().subcommands(aliases.map(|alias| alias.hide(true).after_long_help(None)))
+    let aliases = aliases.map(|alias| alias.hide(true).after_long_help(None));
+    with_etcdctl_spellings(Tree::command().subcommands(aliases))
 }
 
 /// Runs a command line that [`with_aliases`] has accepted.

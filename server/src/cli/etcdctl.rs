@@ -1,0 +1,129 @@
+//! etcdctl's spellings of arguments that the program has under another name.
+//!
+//! Each is a hidden flag that supplies the default of the program's own argument, so no subcommand reads it.
+
+use clap::{Arg, ArgAction, Command};
+
+/// The command and its subcommands with these spellings.
+pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
+    // A global flag is copied into subcommands, where the hidden flag would be missing.
+    if find(&command, "json").is_some_and(|json| !json.is_global_set()) {
+        let flag = choice("write-out", ["simple", "table", "json"]).short('w');
+        command = supply(command, flag, "json", ("json", "true"));
+    }
+    if find(&command, "serializable").is_some() {
+        let flag = choice("consistency", ["l", "s"]);
+        command = supply(command, flag, "s", ("serializable", "true"));
+    }
+    if find(&command, "end").is_some() && find(&command, "prefix").is_some() {
+        let flag = switch("from-key").conflicts_with("prefix");
+        command = supply(command, flag, "true", ("end", "\0")); // in etcd's API, a range without an end
+    }
+    if command.get_name() == "add" && find(&command, "role").is_some() {
+        command = supply(command, switch("learner"), "true", ("role", "observer"));
+    }
+    if command.get_name() == "get" && find(&command, "key").is_some() {
+        // The output for one key is its value anyway. No such output exists for a range.
+        let mut others = vec!["end", "prefix", "from-key", "keys_only", "count_only"];
+        others.retain(|id| find(&command, id).is_some());
+        let flag = switch("print-value-only").requires("key");
+        command = command.arg(flag.conflicts_with_all(others));
+    }
+    command
+        .mut_args(|flag| match flag.get_long() {
+            Some("timeout") => flag.alias("command-timeout"),
+            _ => flag,
+        })
+        .mut_subcommands(with_etcdctl_spellings)
+}
+
+fn find<'a>(command: &'a Command, id: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|flag| flag.get_id() == id)
+}
+
+fn choice<const N: usize>(name: &'static str, values: [&'static str; N]) -> Arg {
+    Arg::new(name).long(name).hide(true).value_parser(values)
+}
+
+/// It takes only `true` and `false`, because [`supply`] compares the value as it was typed.
+fn switch(name: &'static str) -> Arg {
+    let flag = Arg::new(name).long(name).hide(true);
+    flag.action(ArgAction::SetTrue)
+        .num_args(0..=1)
+        .require_equals(true)
+}
+
+/// Adds a flag. If its value is `typed`, the argument `own` gets `value`.
+fn supply(
+    command: Command,
+    flag: Arg,
+    typed: &'static str,
+    (own, value): (&'static str, &'static str),
+) -> Command {
+    let id = flag.get_id().clone();
+    let command = command.mut_args(|argument| {
+        if argument.get_id() == own {
+            argument.default_value_if(id.clone(), typed, value)
+        } else {
+            argument
+        }
+    });
+    command.arg(flag.conflicts_with(own))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use crate::cli::tree::{Tree, with_aliases};
+
+    /// All arguments that the subcommand receives.
+    fn parse(line: &str) -> Result<String, clap::Error> {
+        let words = std::iter::once("multiraft").chain(line.split(' '));
+        let matches = with_aliases().try_get_matches_from(words)?;
+        Ok(format!("{:?}", Tree::from_arg_matches(&matches)?))
+    }
+
+    #[test]
+    fn each_spelling_means_the_programs_own() {
+        for (theirs, ours) in [
+            ("kv get a -w json", "kv get a --json"),
+            ("node status --write-out=json", "node status --json"),
+            ("node status -w table", "node status"),
+            ("kv get a -w simple --consistency l", "kv get a"),
+            ("kv get a --consistency=s", "kv get a --serializable"),
+            ("kv get a --print-value-only", "kv get a"),
+            ("kv get --from-key a", "kv get a \0"),
+            ("kv del a --from-key=true", "kv del a \0"),
+            ("kv del a --from-key=false", "kv del a"),
+            ("kv put a b --command-timeout=9s", "kv put a b --timeout 9s"),
+            ("kv compaction 5", "kv compact 5"),
+            ("group move-leader 1 --to 2", "group transfer 1 --to 2"),
+            (
+                "group add 1 --new h:1 --learner",
+                "group add 1 --new h:1 --role learner",
+            ),
+        ] {
+            let want = parse(ours).expect("it is well-formed");
+            let got = parse(theirs).map_err(|error| error.to_string());
+            assert_eq!(got, Ok(want), "{theirs}");
+        }
+    }
+
+    #[test]
+    fn a_spelling_without_a_counterpart_is_refused() {
+        for line in [
+            "kv get a -w protobuf",
+            "kv get a -w simple --json",
+            "kv get a --prefix --print-value-only",
+            "kv get --print-value-only",
+            "kv del a b --from-key",
+            "kv del a --prefix --from-key",
+            "kv del a --from-key=1",
+            "group add 1 --new h:1 --learner --role witness",
+        ] {
+            let code = parse(line).map_err(|error| error.exit_code());
+            assert_eq!(code, Err(2), "{line}");
+        }
+    }
+}
