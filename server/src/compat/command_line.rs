@@ -2,9 +2,7 @@
 //!
 //! [`run_client`] converts them into the verbs of `cli/tree.rs`. Later flags get their defaults.
 
-use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
-use multiraft_server_client::event::KINDS;
 use multiraft_server_service::config::Given;
 use multiraft_server_service::config::spelling::with_usual_spellings;
 use prost_types::Timestamp;
@@ -16,7 +14,7 @@ use crate::cli::group::{
 };
 use crate::cli::node::NodeVerb;
 use crate::cli::node::node_args::{Decommission, NodeArgument, NodeList, WishArgs};
-use crate::cli::node::watch_verb::{Watch, parse_since};
+use crate::cli::node::watch_verb::{Watch, kind_parser, parse_since};
 use crate::cli::{
     AddArgs, BenchArgs, CertsArgs, ConfigCommand, ConnectionArgs, CreateArgs, DeleteArgs, DevArgs,
     DrainArgs, ExportArgs, Failure, GroupListArgs, GroupStatusArgs, ImportArgs, JoinArgs,
@@ -150,7 +148,7 @@ pub struct WatchArgs {
     #[arg(long = "group", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
     pub groups: Vec<u32>,
     /// The kinds of events to show, separated by commas.
-    #[arg(long = "kind", value_delimiter = ',', ignore_case = true, value_parser = PossibleValuesParser::new(KINDS))]
+    #[arg(long = "kind", value_delimiter = ',', ignore_case = true, value_parser = kind_parser())]
     pub kinds: Vec<String>,
     /// The time of the earliest event to show.
     #[arg(long, value_parser = parse_since)]

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 use multiraft_proto::node::{Event, WatchRequest};
 use multiraft_server_client::event::{KINDS, describe};
 use multiraft_server_client::{Client, GroupRef};
@@ -16,6 +16,24 @@ use super::node_args::NodeArgument;
 use crate::cli::Failure;
 use crate::cli::client_args::ConnectionArgs;
 use crate::cli::output::print_data;
+
+/// The fields of the API's `Event`, in the order of [`KINDS`].
+const FIELD_NAMES: [&str; KINDS.len()] = [
+    "member_ready",
+    "leader_updated",
+    "membership_changed",
+    "send_snapshot_started",
+    "send_snapshot_completed",
+    "send_snapshot_aborted",
+    "snapshot_received",
+    "snapshot_recovered",
+    "snapshot_created",
+    "snapshot_compacted",
+    "log_compacted",
+    "logdb_compacted",
+    "connection_established",
+    "connection_failed",
+];
 
 /// The arguments of `multiraft node watch`.
 #[derive(Debug, Args)]
@@ -38,8 +56,10 @@ pub(crate) struct Watch {
     #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', value_parser = |text: &str| parse_group(text.trim()))]
     pub groups: Vec<GroupRef>,
     /// The kinds of events to show, separated by commas.
+    ///
+    /// The names of the Node API, such as `leader_updated`, are accepted too.
     #[arg(long = "kind", value_name = "KIND", value_delimiter = ',', ignore_case = true,
-        value_parser = PossibleValuesParser::new(KINDS))]
+        value_parser = kind_parser())]
     pub kinds: Vec<String>,
     /// The time of the earliest event to show.
     ///
@@ -55,7 +75,7 @@ pub(crate) struct Watch {
 impl Watch {
     fn wants(&self, event: &Event) -> bool {
         let text = describe(event);
-        let is_kind = |kind: &String| kind.eq_ignore_ascii_case(text.kind);
+        let is_kind = |kind: &String| kind.replace('_', "").eq_ignore_ascii_case(text.kind);
         let is_named = self.kinds.iter().any(is_kind);
         let is_in_group = match text.group() {
             Some(of) => self.groups.iter().any(|group| group.to_string() == of),
@@ -69,6 +89,12 @@ impl Watch {
             && (self.groups.is_empty() || is_in_group)
             && self.since.as_ref().is_none_or(is_recent)
     }
+}
+
+/// Accepts both names of each kind of event.
+pub(crate) fn kind_parser() -> PossibleValuesParser {
+    let names = KINDS.into_iter().zip(FIELD_NAMES);
+    PossibleValuesParser::new(names.map(|(kind, field)| PossibleValue::new(kind).alias(field)))
 }
 
 /// A time, or a span before now.
@@ -164,10 +190,26 @@ mod tests {
             ("--since 1970-01-01T00:00:30.000000005Z", &[2, 3]),
             ("--since 1970-01-01T00:00:30.000000006Z", &[3]),
             ("--since 10m", &[]),
+            ("--kind log_compacted,connection_failed", &[2, 3]),
+            ("--kind logdb_compacted", &[]),
         ] {
             let args = watch(line).expect("it is well-formed");
             let wanted = (0..4).filter(|&at| args.wants(&events[at]));
             assert_eq!(wanted.collect::<Vec<_>>(), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn each_event_of_the_api_can_be_named_by_its_field() {
+        let pool = multiraft_proto::descriptor_pool();
+        let event = pool.get_message_by_name("atomix.multiraft.v1.Event");
+        let event = event.expect("the pool holds all messages");
+        for field in event.fields().filter(|field| field.name() != "timestamp") {
+            let name = field.name();
+            assert!(watch(&format!("--kind {name}")).is_ok(), "{name}");
+        }
+        for (kind, field) in KINDS.into_iter().zip(FIELD_NAMES) {
+            assert_eq!(kind.to_ascii_lowercase(), field.replace('_', ""));
         }
     }
 
