@@ -70,19 +70,30 @@ pub fn describe(event: &Event) -> EventText {
     };
     EventText {
         time: time_text(event.timestamp),
-        kind: event.event.as_ref().and_then(name_of).unwrap_or("Unknown"),
+        kind: event.event.as_ref().map_or("Unknown", name_of),
         tone,
         fields,
     }
 }
 
-/// The entry of [`KINDS`] that is spelled like the variant.
-fn name_of(kind: &Kind) -> Option<&'static str> {
-    let text = format!("{kind:?}");
-    let (variant, _) = text.split_once('(')?;
-    KINDS
-        .into_iter()
-        .find(|name| name.eq_ignore_ascii_case(variant))
+/// The event's entry in [`KINDS`].
+fn name_of(kind: &Kind) -> &'static str {
+    match kind {
+        Kind::MemberReady(_) => "MemberReady",
+        Kind::LeaderUpdated(_) => "LeaderUpdated",
+        Kind::MembershipChanged(_) => "MembershipChanged",
+        Kind::SendSnapshotStarted(_) => "SendSnapshotStarted",
+        Kind::SendSnapshotCompleted(_) => "SendSnapshotCompleted",
+        Kind::SendSnapshotAborted(_) => "SendSnapshotAborted",
+        Kind::SnapshotReceived(_) => "SnapshotReceived",
+        Kind::SnapshotRecovered(_) => "SnapshotRecovered",
+        Kind::SnapshotCreated(_) => "SnapshotCreated",
+        Kind::SnapshotCompacted(_) => "SnapshotCompacted",
+        Kind::LogCompacted(_) => "LogCompacted",
+        Kind::LogdbCompacted(_) => "LogDBCompacted",
+        Kind::ConnectionEstablished(_) => "ConnectionEstablished",
+        Kind::ConnectionFailed(_) => "ConnectionFailed",
+    }
 }
 
 fn describe_kind(kind: &Kind) -> (Tone, Vec<(&'static str, String)>) {

@@ -48,6 +48,15 @@ pub fn ids_text(nodes: &[u32]) -> String {
     nodes.join(" ")
 }
 
+/// As in `node 1` and `the nodes 1 2 3`.
+#[doc(hidden)]
+pub fn nodes_phrase(nodes: &[u32]) -> String {
+    match nodes {
+        [node] => format!("node {node}"),
+        nodes => format!("the nodes {}", ids_text(nodes)),
+    }
+}
+
 /// A group's name, or its id if it has none.
 pub fn group_label(group_id: u32, name: &str) -> String {
     if name.is_empty() {
@@ -95,15 +104,26 @@ pub fn call_timeout(what: &str, endpoint: &str, timeout: Duration) -> String {
 }
 
 /// The code's name in the gRPC specification.
-fn code_name(code: Code) -> String {
-    let mut name = String::new();
-    for letter in format!("{code:?}").chars() {
-        if letter.is_ascii_uppercase() && !name.is_empty() {
-            name.push('_');
-        }
-        name.push(letter.to_ascii_uppercase());
+fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown => "UNKNOWN",
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::NotFound => "NOT_FOUND",
+        Code::AlreadyExists => "ALREADY_EXISTS",
+        Code::PermissionDenied => "PERMISSION_DENIED",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::FailedPrecondition => "FAILED_PRECONDITION",
+        Code::Aborted => "ABORTED",
+        Code::OutOfRange => "OUT_OF_RANGE",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        Code::Internal => "INTERNAL",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DataLoss => "DATA_LOSS",
+        Code::Unauthenticated => "UNAUTHENTICATED",
     }
-    name
 }
 
 /// The status's message, and the cause if the call did not even reach the node.
@@ -122,4 +142,15 @@ fn root_cause(error: &dyn Error) -> String {
         cause = source;
     }
     cause.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_node_is_named_in_the_singular() {
+        assert_eq!(nodes_phrase(&[1]), "node 1");
+        assert_eq!(nodes_phrase(&[1, 3]), "the nodes 1 3");
+    }
 }
