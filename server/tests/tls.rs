@@ -204,6 +204,19 @@ fn refused_handshakes_are_logged_with_address_and_cause_at_a_limited_rate() {
     }
 }
 
+/// The node's alert races with the client's first request, so the calls fail in several ways.
+#[test]
+fn a_refused_certificate_is_named_and_is_no_timeout() {
+    let node = Secure::start();
+    node.operator();
+    let stranger = stranger(node.authority.dir.path());
+    for _ in 0..30 {
+        let error = node.refused(&stranger, &["kv", "get", "key", "--timeout", "100s"]);
+        assert!(!error.contains("no answer within"), "{error}");
+        assert!(error.contains("certificate"), "{error}");
+    }
+}
+
 #[test]
 fn one_self_signed_certificate_is_authority_server_and_client() {
     let authority = Authority::new();

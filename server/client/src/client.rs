@@ -18,7 +18,7 @@ use multiraft_proto::node::node_client::NodeClient;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming, TimeoutExpired};
 
 use crate::cluster::replica_behind;
 use crate::text::escape;
@@ -416,8 +416,7 @@ impl Client {
     ) -> Result<T, Error> {
         match tokio::time::timeout(self.timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            // Nobody but tonic's own timer cancels; it runs in parallel to ours.
-            Ok(Err(status)) if status.code() != Code::Cancelled => Err(self.failure(what, status)),
+            Ok(Err(status)) if !is_expired(&status) => Err(self.failure(what, status)),
             Ok(Err(_)) | Err(_) => Err(self.timed_out(what)),
         }
     }
@@ -453,8 +452,42 @@ impl Client {
     }
 }
 
+/// Whether tonic's timer has ended the call, here or at the node. It runs in parallel to that of [`Client::answer`].
+///
+/// A connection that closes cancels its calls with the same code, for example when the node refuses the client's
+/// certificate. Only the message tells them apart, because a status from the node has no source.
+fn is_expired(status: &Status) -> bool {
+    status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string()
+}
+
 /// The id of the group that was here once, from the refusal of a node that was asked for it by name.
 fn group_of(refusal: &Status) -> Option<u32> {
     let id = refusal.metadata().get(GROUP_METADATA)?;
     id.to_str().ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_timer_is_reported_as_a_timeout() {
+        // The listener's backlog completes the connection, and no call is sent.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        let address = listener.local_addr().expect("it is bound").to_string();
+        let client = Client::connect(&address, &Options::default()).await;
+        let client = client.expect("the port listens");
+        for (status, code) in [
+            (Status::from_error(Box::new(TimeoutExpired(()))), None),
+            (
+                Status::cancelled("operation was canceled"),
+                Some(Code::Cancelled),
+            ),
+        ] {
+            let answer = client.answer::<()>("get", async { Err(status) }).await;
+            let failure = answer.expect_err("the call has failed");
+            assert_eq!(failure.code(), code, "{failure}");
+            assert!(failure.is_node_specific(), "{failure}");
+        }
+    }
 }

@@ -2,10 +2,14 @@
 //!
 //! One gRPC code has many causes, so the message decides first. An unknown cause gets no advice rather than a guess.
 
+use std::error::Error as _;
+
 use multiraft_kv::Refusal;
 use multiraft_kv::auth::AuthRefusal;
 use multiraft_server_service::error::BackendError;
 use tonic::{Code, Status};
+
+use super::failure::chain;
 
 const UNKNOWN_OUTCOME: &str =
     "a write may have taken effect, or may do so later: read before you repeat it";
@@ -15,6 +19,15 @@ pub(super) const SEE_HELP: &str = "see the command's --help";
 const COMPACTED_ALREADY: &str = "the history is already compacted up to that revision. To free more space, delete keys and compact again";
 const OTHER_NODE: &str = "name another node in --endpoint";
 const WRONG_PROTOCOL: &str = "check that --endpoint is the address of the node's API, not that for Raft; a node with TLS needs --cacert";
+const REFUSED_CERTIFICATE: &str = "the node has refused the client's certificate: check that --cert is given, is signed by a CA \
+    that the node trusts, and is neither expired nor revoked";
+/// The node's TLS alert is lost if the client is still writing when the connection closes.
+const CLOSED: &str = "the connection was closed. A node with TLS does that without --cacert, or if it refuses the certificate in \
+    --cert. Also check that --endpoint is the address of the node's API, not that for Raft";
+const CLOSED_DURING_WRITE: &str = "the connection was closed, so a write may have taken effect: read before you repeat it. A node \
+    with TLS closes it without --cacert, or if it refuses the certificate in --cert. Also check that --endpoint is the address \
+    of the node's API, not that for Raft";
+const NO_TLS: &str = "the endpoint does not use TLS: write it without https://, and omit --cacert and MULTIRAFT_CACERT";
 const LOG_IN: &str = "the group has authentication enabled: give a valid --user NAME:PASSWORD";
 /// etcd's API has one error for the quota and for the disk.
 const NO_SPACE: &str = "the group is at its quota, unless `multiraft cluster status` shows a full disk or an alarm. Delete keys and run \
@@ -24,25 +37,47 @@ const BUSY: &str = "the group is at its rate limit, or the node is busy: try aga
     --rate UNITS` changes the limit (without a directory: `serve --group-rate`)";
 
 pub(super) fn for_connection(cause: &str) -> &'static str {
+    if is_refused_certificate(cause) {
+        return REFUSED_CERTIFICATE;
+    }
+    // The first byte of the response begins no TLS record.
+    if cause.contains("InvalidContentType") {
+        return NO_TLS;
+    }
     if cause.contains("certificate") {
         return "check that --cacert is the nodes' CA, and that their certificates are valid for the host in --endpoint";
     }
     "check that the node runs and that --endpoint is its API address (the nodes of `multiraft dev` begin at 127.0.0.1:7401)"
 }
 
+/// Whether the cause is one of the TLS alerts with which a server refuses a client's certificate.
+fn is_refused_certificate(cause: &str) -> bool {
+    let names = ["Certificate", "UnknownCA", "DecryptError", "AccessDenied"];
+    let alert = cause.split_once("received fatal alert: ");
+    alert.is_some_and(|(_, alert)| names.iter().any(|name| alert.contains(name)))
+}
+
+fn is_write(what: &str) -> bool {
+    matches!(what, "put" | "del" | "txn")
+}
+
 pub(super) fn for_timeout(what: &str) -> &'static str {
-    match what {
-        "put" | "del" | "txn" => UNKNOWN_OUTCOME,
-        _ => {
-            "try again, or raise --timeout; `multiraft cluster status` shows nodes that are down and groups without a leader"
-        }
+    if is_write(what) {
+        return UNKNOWN_OUTCOME;
     }
+    "try again, or raise --timeout; `multiraft cluster status` shows nodes that are down and groups without a leader"
 }
 
 pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     let message = status.message();
     if message.starts_with("etcdserver: ") {
         return for_etcd_error(what, message);
+    }
+    if status
+        .source()
+        .is_some_and(|cause| is_refused_certificate(&chain(cause)))
+    {
+        return Some(REFUSED_CERTIFICATE);
     }
     // The node's message has the advice already.
     if message.contains("`multiraft ") || message.ends_with("replaced: try again") {
@@ -56,8 +91,9 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
             OTHER_NODE
         }
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
-        // Nodes do not send this code: the other end is no node, or speaks Raft or TLS there.
-        Code::Unknown => WRONG_PROTOCOL,
+        // These codes come from the connection: the other end has stopped, is no node, or speaks Raft or TLS there.
+        Code::Unknown | Code::Cancelled if is_write(what) => CLOSED_DURING_WRITE,
+        Code::Unknown | Code::Cancelled => CLOSED,
         _ if message.contains("frame with invalid size") => WRONG_PROTOCOL,
         _ if concerns_directory => return None,
         Code::Unavailable => NO_QUORUM,
@@ -127,5 +163,19 @@ mod tests {
         }
         assert!(for_timeout("get").starts_with("try again"));
         assert!(for_connection("invalid peer certificate: UnknownIssuer").contains("--cacert"));
+    }
+
+    #[test]
+    fn failures_of_tls_get_advice_on_tls() {
+        for alert in ["UnknownCA", "CertificateRequired", "BadCertificate"] {
+            let cause = format!("received fatal alert: {alert}");
+            assert_eq!(for_connection(&cause), REFUSED_CERTIFICATE);
+            let status = Status::from_error(cause.into());
+            assert_eq!(for_status("put", &status), Some(REFUSED_CERTIFICATE));
+        }
+        for status in [Status::cancelled(""), Status::unknown("transport error")] {
+            assert_eq!(for_status("get", &status), Some(CLOSED));
+            assert_eq!(for_status("put", &status), Some(CLOSED_DURING_WRITE));
+        }
     }
 }

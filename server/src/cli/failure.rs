@@ -197,7 +197,7 @@ fn group_text(group: &GroupRef) -> String {
 }
 
 /// The error and all its causes.
-fn chain(error: &dyn Error) -> String {
+pub(super) fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(source) = cause {

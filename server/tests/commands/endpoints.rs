@@ -161,6 +161,15 @@ async fn a_write_with_an_unknown_outcome_is_not_sent_again() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn https_at_a_port_without_tls_is_named() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    node.channel().await;
+    let text = error(&format!("https://{}", address(node)), "kv get key");
+    assert!(text.contains("does not use TLS"), "{text}");
+}
+
 /// The endpoint, node 1, shares a group with node 2 only. Node 2 shares another one with nodes 3 and 4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn decommission_asks_the_peers_and_fails_if_one_is_down() {

@@ -134,8 +134,13 @@ async fn join(
     }
 }
 
+/// A node also continues to catch up after the call was cancelled.
 fn is_catching_up(failure: &Error) -> bool {
-    matches!(failure, Error::Timeout { .. }) || failure.code() == Some(Code::DeadlineExceeded)
+    matches!(failure, Error::Timeout { .. })
+        || matches!(
+            failure.code(),
+            Some(Code::DeadlineExceeded | Code::Cancelled)
+        )
 }
 
 /// In etcd's words: the member is there.
