@@ -1,13 +1,17 @@
 //! The append workload: threads that append to their groups in turn, each waiting until its append
 //! is durable. All concurrency comes from their number.
+//!
+//! The thread that samples the syncs also tells the writers when to count. On a busy machine it runs late, and both
+//! counts then still cover the same time.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 
-use super::measure::{Spent, new_histogram};
+use super::measure::{Spent, count_f64, new_histogram};
 use super::store::{Append, Store, Writer};
 use super::{BenchError, Stop};
 
@@ -46,6 +50,8 @@ pub(super) enum Compaction {
 
 /// What was seen in the time that counts.
 pub(super) struct Seen {
+    /// How long it was: at least [`Plan::seconds`].
+    pub(super) time: Duration,
     /// Bytes written, as the store counts them.
     pub(super) log_bytes: u64,
     /// Nanoseconds of an append.
@@ -53,6 +59,19 @@ pub(super) struct Seen {
     pub(super) spent: Spent,
     /// First and last entry of each group that was appended to.
     pub(super) bounds: Vec<(u32, u64, u64)>,
+}
+
+impl Seen {
+    pub(super) fn appends_per_s(&self) -> f64 {
+        count_f64(self.latency.len()) / self.time.as_secs_f64()
+    }
+}
+
+/// The time that counts.
+#[derive(Default)]
+struct Window {
+    has_begun: AtomicBool,
+    has_ended: AtomicBool,
 }
 
 /// A group, as the thread that appends to it knows it.
@@ -94,8 +113,7 @@ pub(super) fn run(
     dir: &Path,
 ) -> Result<Seen, BenchError> {
     let start = Instant::now() + START_DELAY + THREAD_DELAY * plan.writers;
-    let from = start + plan.warmup;
-    let to = from + plan.seconds;
+    let window = &Window::default();
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
         for number in 0..plan.writers {
@@ -103,7 +121,7 @@ pub(super) fn run(
             let work = move || {
                 std::thread::sleep(start.saturating_duration_since(Instant::now()));
                 let mut out = store.writer(number);
-                let ended = append_until(&mut out, plan, number, (from, to), stop);
+                let ended = append_until(&mut out, plan, number, window, stop);
                 if ended.is_err() {
                     stop.set();
                 }
@@ -121,25 +139,32 @@ pub(super) fn run(
             bar.tick();
             store.check()
         };
-        let ended = stop.sleep_until(from, watch).and_then(|()| {
-            let (bytes, before) = (store.written_bytes(), Spent::now(dir, store.syncs()));
-            stop.sleep_until(to, watch)?;
+        let ended = stop.sleep_until(start + plan.warmup, watch).and_then(|()| {
+            let (bytes, mut before) = (store.written_bytes(), Spent::now(dir, 0));
+            let began = Instant::now();
+            before.syncs = store.syncs(); // after the slow part of the sample
+            window.has_begun.store(true, Ordering::Relaxed);
+            stop.sleep_until(began + plan.seconds, watch)?;
+            window.has_ended.store(true, Ordering::Relaxed);
+            let (syncs, time) = (store.syncs(), began.elapsed());
             let bytes = store.written_bytes() - bytes;
-            Ok((bytes, Spent::now(dir, store.syncs()).since(&before)))
+            Ok((time, bytes, Spent::now(dir, syncs).since(&before)))
         });
         if ended.is_err() {
             stop.set();
         }
         let mut seen = Seen {
+            time: Duration::ZERO,
             log_bytes: 0,
             latency: new_histogram(),
             spent: Spent::default(),
             bounds: Vec::new(),
         };
-        let mut failed = None;
+        let (mut failed, mut most_rounds) = (None, 0);
         for thread in threads {
             match thread.join().expect("a thread that appends does not panic") {
                 Ok((latency, own)) => {
+                    most_rounds = most_rounds.max(latency.len() / u64::from(plan.depth));
                     seen.latency.add(latency).expect("equal histograms");
                     let own = own.iter().filter(|own| own.last > 0);
                     seen.bounds
@@ -151,7 +176,9 @@ pub(super) fn run(
             }
         }
         failed.map_or(Ok(()), Err)?;
-        (seen.log_bytes, seen.spent) = ended?;
+        (seen.time, seen.log_bytes, seen.spent) = ended?;
+        // Each round of a writer needs a sync of its own. That of its first round may have begun before the window.
+        seen.spent.syncs = seen.spent.syncs.max(most_rounds);
         Ok(seen)
     })
 }
@@ -161,7 +188,7 @@ fn append_until(
     out: &mut impl Writer,
     plan: &Plan,
     number: u32,
-    (from, to): (Instant, Instant),
+    window: &Window,
     stop: &Stop,
 ) -> Result<(Histogram<u64>, Vec<Own>), BenchError> {
     let groups = (1..=plan.groups).filter(|group| (group - 1) % plan.writers == number);
@@ -185,13 +212,74 @@ fn append_until(
         let start = Instant::now();
         out.append(&round)?;
         let end = Instant::now();
-        if from < end && end <= to {
+        if window.has_ended.load(Ordering::Relaxed) {
+            return Ok((latency, own));
+        }
+        if window.has_begun.load(Ordering::Relaxed) {
             let nanoseconds = u64::try_from((end - start).as_nanos()).unwrap_or(u64::MAX);
             let counted = latency.record_n(nanoseconds, plan.depth.into());
             counted.expect("it grows as needed");
         }
-        if to < end {
-            return Ok((latency, own));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sync_counter::SyncCounter;
+
+    const SECONDS: Duration = Duration::from_millis(100);
+
+    /// A store with one sync for each append, which delays the sampling thread once for longer than the window.
+    #[derive(Default)]
+    struct Delaying {
+        syncs: SyncCounter,
+        has_delayed: AtomicBool,
+    }
+
+    impl Store for Delaying {
+        fn writer(&self, _: u32) -> impl Writer {
+            self.syncs.clone()
         }
+
+        fn syncs(&self) -> u64 {
+            self.syncs.get()
+        }
+
+        fn check(&self) -> Result<(), BenchError> {
+            if !self.has_delayed.swap(true, Ordering::Relaxed) {
+                std::thread::sleep(3 * SECONDS);
+            }
+            Ok(())
+        }
+    }
+
+    impl Writer for SyncCounter {
+        fn append(&mut self, _: &[Append]) -> Result<(), BenchError> {
+            self.count();
+            std::thread::sleep(Duration::from_millis(1));
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_late_sample_counts_appends_and_syncs_of_the_same_time() {
+        let plan = Plan {
+            groups: 4,
+            writers: 4,
+            is_asynchronous: false,
+            batch: 1,
+            depth: 1,
+            warmup: Duration::ZERO,
+            seconds: SECONDS,
+            compaction: Compaction::Never,
+        };
+        let (store, bar) = (Delaying::default(), ProgressBar::hidden());
+        let seen = run(&store, &plan, &Stop::default(), &bar, &std::env::temp_dir());
+        let seen = seen.expect("the store does not fail");
+        let (appends, syncs) = (seen.latency.len(), seen.spent.syncs);
+        // Each writer may be within an append when the window begins.
+        assert!(appends <= syncs + 4, "{appends} appends, {syncs} syncs");
+        assert!(seen.time >= SECONDS);
     }
 }

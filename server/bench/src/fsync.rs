@@ -18,7 +18,6 @@ use crate::append::{self, Compaction, Plan};
 use crate::args::{MAX_WRITERS, seconds};
 use crate::groups::readable;
 use crate::internal::{Error, Running};
-use crate::measure::count_f64;
 use crate::page::{self, Axis, Curve};
 use crate::plot::figure_table;
 use crate::stop::Signals;
@@ -144,7 +143,7 @@ fn measure(
         },
         unbatched: Figures {
             appends_per_fsync: Figure(1.0),
-            appends_per_s: Figure(count_f64(seen.latency.len()) / args.seconds.as_secs_f64()),
+            appends_per_s: Figure(seen.appends_per_s()),
             latency_us: Latency::of(&seen.latency),
         },
     })

@@ -69,7 +69,7 @@ pub struct RawAppend {
 
 impl AppendReport {
     pub(super) fn new(plan: &Plan, payload: u32, seen: &Seen, dir: &Path) -> Self {
-        let seconds = plan.seconds.as_secs_f64();
+        let seconds = seen.time.as_secs_f64();
         let appends = count_f64(seen.latency.len());
         let entries = appends * count_f64(plan.batch);
         let bytes = entries * f64::from(payload);
@@ -90,7 +90,7 @@ impl AppendReport {
             payload,
             depth: plan.depth,
             io_threads: 1,
-            seconds: Figure(seconds),
+            seconds: Figure(plan.seconds.as_secs_f64()),
             appends_per_s: Figure(appends / seconds),
             entries_per_s: Figure(entries / seconds),
             payload_mib_per_s: Figure(bytes / seconds / MIB),
@@ -117,7 +117,7 @@ impl AppendReport {
     /// Puts the ceiling beside it.
     pub(super) fn compare(&mut self, raw: &Seen) {
         let appends = count_f64(raw.latency.len());
-        let per_s = appends / self.seconds.0;
+        let per_s = raw.appends_per_s();
         self.raw = Some(RawAppend {
             appends_per_s: Figure(per_s),
             latency_us: Latency::of(&raw.latency),

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use indicatif::ProgressBar;
 
 use super::append::{self, Plan};
-use super::measure::count_f64;
 use super::raw::Raw;
 use super::report::AppendReport;
 use super::work_dir::{MARGIN_BYTES, WorkDir};
@@ -81,8 +80,7 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
                 ..*plan
             };
             let seen = append::run(&raw, &plan, stop, &bar, work.path())?;
-            let rate = count_f64(seen.latency.len()) / plan.seconds.as_secs_f64();
-            sweep.raw.insert(writers, rate);
+            sweep.raw.insert(writers, seen.appends_per_s());
         }
     }
     bar.finish_and_clear();
