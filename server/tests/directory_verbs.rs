@@ -182,7 +182,7 @@ async fn found(shell: &Shell<'_>, nodes: &[Process]) {
     shell.says(
         &format!("cluster init --endpoint {three}"),
         0,
-        "cannot go back",
+        "cannot go back to release 0.1.1 or earlier",
     );
     shell.says(
         &format!("cluster init --endpoint {three}"),

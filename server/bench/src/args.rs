@@ -124,8 +124,7 @@ pub struct GroupsBenchArgs {
     pub chunk: u32,
     /// The duration of the measurement, in seconds.
     ///
-    /// The default is 10. For `idle` it is 30, because quiesced leaders send a message every 22 seconds. `failover`
-    /// and `restart` end when the groups have recovered.
+    /// The default is 10, and 30 for `idle`. `failover` and `restart` end when the groups have recovered.
     #[arg(long, value_parser = seconds)]
     pub seconds: Option<Duration>,
     /// The duration of the warm-up before the measurement, in seconds.

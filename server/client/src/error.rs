@@ -107,7 +107,7 @@ pub enum Warning {
     #[error("warning: {0}; its replicas are not shown")]
     NodeUnasked(Error),
     #[error(
-        "node {node} is not enrolled, and is adopted first: its disk cannot go back to an earlier release then"
+        "node {node} is not enrolled, and is adopted first: its disk cannot go back to release 0.1.1 or earlier then"
     )]
     Adopting { node: u32 },
     #[doc(hidden)]

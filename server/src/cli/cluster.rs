@@ -27,7 +27,7 @@ pub(crate) enum ClusterVerb {
         after_long_help = "The first endpoint founds the directory. It enrols the other endpoints, and all nodes that share \
         groups with them, while they serve. All these nodes must respond. Existing groups are pinned until `group manage`. The \
         subcommand is safe to repeat.\n\n\
-        AN ENROLLED DISK CANNOT GO BACK TO AN EARLIER RELEASE.\n\n\
+        AN ENROLLED DISK CANNOT GO BACK TO RELEASE 0.1.1 OR EARLIER.\n\n\
         Further nodes start with `serve --join RAFT_ADDRESS`.\n\n\
         Examples:\n  \
         multiraft cluster init --endpoint a:8080\n  \
@@ -55,7 +55,7 @@ pub(crate) enum ClusterVerb {
     /// Enrol running nodes, with their groups.
     #[command(
         after_long_help = "All nodes that share groups with the named nodes are enrolled too. An enrolled disk cannot go back \
-        to an earlier release.\n\n\
+        to release 0.1.1 or earlier.\n\n\
         Example:\n  multiraft cluster adopt d:5000 e:5000 --endpoint a:8080"
     )]
     Adopt {

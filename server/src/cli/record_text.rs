@@ -7,7 +7,7 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::policy::Retention;
 use multiraft_proto::cluster::{Changed, GroupRecord, Move, MoveState, NodeRecord};
 pub(super) use multiraft_server_client::text::group_title;
-use multiraft_server_client::text::ids_text;
+use multiraft_server_client::text::nodes_phrase;
 use multiraft_server_service::config::values::parse_duration;
 
 use super::output::{print_answer, print_note};
@@ -37,9 +37,9 @@ pub(super) fn lines(groups: &[GroupRecord], line: impl Fn(&GroupRecord) -> Strin
 
 pub(super) fn runs_on(group: &GroupRecord) -> String {
     format!(
-        "{} runs on the nodes {}",
+        "{} runs on {}",
         group_title(group),
-        ids_text(&group.nodes)
+        nodes_phrase(&group.nodes)
     )
 }
 

@@ -13,7 +13,7 @@ use crate::drop_in::node_dir;
 /// The subcommands of `multiraft store`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Convert the store to the format of release 09a7341, before a rollback.
+    /// Convert the store to the format of release 0.1.1, before a rollback.
     ///
     /// The conversion needs as much free space as the store takes. A conversion that fails changes nothing. The next start
     /// of this version migrates the store again. The disk of an enrolled node is refused.
@@ -82,15 +82,15 @@ impl StoreCommand {
         }
         if dir.join("cluster").exists() {
             return Err(refused(format!(
-                "{} is enrolled in a cluster's directory, and cannot go back to an earlier release",
+                "{} is enrolled in a cluster's directory, and cannot go back to release 0.1.1",
                 dir.display()
             )));
         }
         let converted = multiraft_kv::downgrade(&dir.join("kv"));
         let converted = converted.map_err(|error| refused(error.to_string()))?;
         print_line(&converted.map_or_else(
-            || "The store has the format of release 09a7341 already.".to_owned(),
-            |groups| format!("The store has the format of release 09a7341 now. Groups: {groups}."),
+            || "The store has the format of release 0.1.1 already.".to_owned(),
+            |groups| format!("The store has the format of release 0.1.1 now. Groups: {groups}."),
         ))
     }
 }

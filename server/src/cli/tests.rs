@@ -34,6 +34,18 @@ fn no_help_text_has_words_that_only_the_code_uses() {
 }
 
 #[test]
+fn no_help_text_names_a_release_by_its_commit_or_not_at_all() {
+    let mut commands = vec![tree::with_aliases()];
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().cloned());
+        let help = command.term_width(0).render_long_help().to_string();
+        for words in ["release 09a7341", "back to an earlier release"] {
+            assert!(!help.to_lowercase().contains(words), "{help}");
+        }
+    }
+}
+
+#[test]
 fn the_command_line_is_consistent() {
     Cli::command().debug_assert();
     tree::with_aliases().debug_assert();

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use super::Directory;
 use crate::import::takeover::{import_quorum, usable_nodes};
-use crate::text::{group_label, groups, ids_text};
+use crate::text::{group_label, groups, nodes_phrase};
 use crate::{Error, GroupRef};
 
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
@@ -89,8 +89,8 @@ impl Directory {
             match (record.destination.iter().eq(destination), left) {
                 (_, 0) if record.r#move.is_none() => Ok(Break(record)),
                 (false, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
-                    "the move was given up, and group {group_id} runs on the nodes {}",
-                    ids_text(&record.nodes)
+                    "the move was given up, and group {group_id} runs on {}",
+                    nodes_phrase(&record.nodes)
                 ))),
                 _ => Ok(Continue(directory.progress(left, |id, _| id == group_id))),
             }

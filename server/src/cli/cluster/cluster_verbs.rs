@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest, UpdateClusterRequest};
 use multiraft_server_client::cluster::{self, Directory};
-use multiraft_server_client::text::{groups, ids_text};
+use multiraft_server_client::text::{groups, nodes_phrase};
 use multiraft_server_service::node::founding_order;
 
 use super::Settings;
@@ -13,7 +13,7 @@ use crate::cli::output::{print_answer, print_note};
 use crate::cli::record_text::{print_changed, print_warnings, time_text};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
-const NO_WAY_BACK: &str = "note: an enrolled disk cannot go back to an earlier release";
+const NO_WAY_BACK: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
 /// The other seats may still be starting, and their names may not resolve yet.
 const FOUNDING_PATIENCE: Duration = Duration::from_secs(120);
 
@@ -61,12 +61,13 @@ fn print_adoption(
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
     let nodes: Vec<u32> = found.nodes.iter().map(|node| node.node_id).collect();
-    let (nodes, count) = (ids_text(&nodes), groups(found.groups as usize));
+    let are = if nodes.len() == 1 { "is" } else { "are" };
+    let (nodes, count) = (nodes_phrase(&nodes), groups(found.groups as usize));
     let text = match (found.was_done, is_dry_run) {
         // A repeated adoption leaves out the endpoint, and the groups of enrolled nodes.
         (true, _) => "the nodes are enrolled already".to_owned(),
-        (false, true) => format!("the nodes {nodes} would be enrolled, with {count}"),
-        (false, false) => format!("the nodes {nodes} are enrolled, with {count}"),
+        (false, true) => format!("{nodes} would be enrolled, with {count}"),
+        (false, false) => format!("{nodes} {are} enrolled, with {count}"),
     };
     print_warnings(&found.conflicts);
     print_answer(what, connection.json, found, &text)?;
@@ -130,8 +131,8 @@ pub(super) async fn confirm(connection: &ConnectionArgs) -> Result<(), Failure> 
     let text = match &*nodes {
         [] => "no silent node needs a confirmation".to_owned(),
         nodes => format!(
-            "the failure of the nodes {} is confirmed: their replicas are replaced once they are dead",
-            ids_text(nodes)
+            "the failure of {} is confirmed: the replicas there are replaced after --dead-after",
+            nodes_phrase(nodes)
         ),
     };
     print_changed("cluster confirm", connection.json, &changed, &text)

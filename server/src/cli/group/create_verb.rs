@@ -126,9 +126,14 @@ async fn create_by_hand(
     groups::check_port(group, flags.port.unwrap_or_default(), &options).await?;
     let config = groups::create(group, &args.members, &args.nodes, &options).await?;
     let (group_id, nodes) = (config.group_id, members_text(&config.members));
+    let noun = if config.members.len() == 1 {
+        "node"
+    } else {
+        "the nodes"
+    };
     let text = match group {
-        GroupRef::Id(_) => format!("group {group_id} runs on the nodes {nodes}"),
-        GroupRef::Name(name) => format!("group {name} (id {group_id}) runs on the nodes {nodes}"),
+        GroupRef::Id(_) => format!("group {group_id} runs on {noun} {nodes}"),
+        GroupRef::Name(name) => format!("group {name} (id {group_id}) runs on {noun} {nodes}"),
     };
     let printed = print_answer("create", connection.json, &BootstrapResponse {}, &text);
     if let Some(directory) = directory {

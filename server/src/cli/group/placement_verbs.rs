@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use multiraft_proto::cluster::{Changed, ListGroupsRequest, UpdateGroupRequest};
 use multiraft_server_client::GroupRef;
 use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::text::ids_text;
+use multiraft_server_client::text::nodes_phrase;
 use multiraft_server_service::config::values::parse_group;
 
 use crate::cli::output::print_answer;
@@ -89,11 +89,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
     print_warnings(&changed.warnings);
     let text = if args.wait.no_wait {
         lines(&changed.groups, |group| {
-            format!(
-                "{} moves to the nodes {}",
-                group_title(group),
-                ids_text(&args.to)
-            )
+            format!("{} moves to {}", group_title(group), nodes_phrase(&args.to))
         })
     } else {
         for group in &mut changed.groups {
@@ -166,9 +162,9 @@ pub(super) async fn pin(args: PinArgs) -> Result<(), Failure> {
     let changed = directory.update_group(request).await?;
     let text = lines(&changed.groups, |group| {
         format!(
-            "{} is pinned to the nodes {}",
+            "{} is pinned to {}",
             group_title(group),
-            ids_text(&group.nodes)
+            nodes_phrase(&group.nodes)
         )
     });
     print_changed("pin", args.connection.json, &changed, &text)

@@ -6,7 +6,7 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{Changed, NodeState, SurveyResponse, UpdateNodeRequest};
 use multiraft_server_client::cluster::Directory;
-use multiraft_server_client::text::{groups, ids_text};
+use multiraft_server_client::text::{groups, nodes_phrase};
 use multiraft_server_client::{Survey, groups};
 
 use super::node_args::{Decommission, WishArgs};
@@ -184,11 +184,11 @@ fn summary(survey: &SurveyResponse) -> String {
     let voters = survey
         .directory
         .as_ref()
-        .map(|group| ids_text(&group.nodes))
-        .unwrap_or_default();
+        .map(|group| nodes_phrase(&group.nodes));
+    let voters = voters.as_deref().unwrap_or("unknown nodes");
     let count = groups(survey.group_count as usize);
     if survey.leader == 0 {
-        return format!("{count}. The directory is on the nodes {voters}, and has no leader.");
+        return format!("{count}. The directory is on {voters}, and has no leader.");
     }
     let planner = if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
         "\nThe planner is paused: `multiraft cluster resume` starts it."
@@ -198,7 +198,7 @@ fn summary(survey: &SurveyResponse) -> String {
         ""
     };
     format!(
-        "{count}, {} moving, {} blocked. The directory is on the nodes {voters}, and node {} leads it.{planner}",
+        "{count}, {} moving, {} blocked. The directory is on {voters}, and node {} leads it.{planner}",
         survey.move_count, survey.blocked_count, survey.leader
     )
 }

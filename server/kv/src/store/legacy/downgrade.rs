@@ -1,4 +1,4 @@
-//! The way back to the store of release 09a7341.
+//! The way back to the store of release 0.1.1.
 
 use std::path::Path;
 use std::{fs, io};
@@ -15,7 +15,7 @@ use crate::store::{GROUPS, Store, damaged_row, sync_dir};
 
 const CACHE_BYTES: u64 = 8 << 20;
 
-/// Converts the store in `dir` to the format of release 09a7341. The store must not be open.
+/// Converts the store in `dir` to the format of release 0.1.1. The store must not be open.
 ///
 /// Gives the number of converted groups, or `None` if the store has that format already. A call that fails or is
 /// killed leaves the store as it was.
@@ -84,7 +84,7 @@ fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
 
 fn has_options(group: GroupId) -> StoreError {
     let what = format!(
-        "release 09a7341 cannot read the options of group {group}: remove its port with `multiraft group set {group} --port none`, \
+        "release 0.1.1 cannot read the options of group {group}: remove its port with `multiraft group set {group} --port none`, \
          and disarm its alarms"
     );
     io::Error::new(io::ErrorKind::Unsupported, what).into()

@@ -66,7 +66,7 @@ export function directoryLine({ cluster, leader, directory, guardedCells, nodes 
     h('span', h('a', { href: `#/group/${directory?.groupId}` }, 'Directory'), ': ',
       leader ? h('span.toned.HEALTHY', `led by node ${leader}`) : h('span.toned.NO_LEADER', 'no leader')),
     h('span', 'Planner: ', h(`span.toned.${tone}`, planner)),
-    soft(`A node is dead after ${duration(cluster.deadAfterMillis)} of silence.`),
+    soft(`Failure timeout: ${duration(cluster.deadAfterMillis)}`),
     retired.length > 0 && soft(`Retired nodes: ${retired.join(', ')}`));
 }
 
