@@ -135,7 +135,7 @@ impl Judge {
             self.check_membership(node, raft, old, new)?;
             self.check_history(node, raft, old, new)?;
         }
-        self.check_belief(node, raft)?;
+        self.check_belief(node, raft, old)?;
         self.check_durable(node, raft.log().durable())?;
         self.check_progress(node, raft)
     }

@@ -295,7 +295,8 @@ impl Judge {
         (self.records[node].was_deleted, self.records[node].left_in) = (true, record.memory.term);
         self.records[node].told_removal = None;
         self.tally.count(Situation::Deleted);
-        if record.memory.role == RoleName::Leader && told.all() == Nodes::of(node) {
+        let has_led = record.memory.role == RoleName::Leader || replica.has_batched;
+        if has_led && told.all() == Nodes::of(node) {
             return Ok(()); // the last member ends its group
         }
         let is_uncounted = self.is_disowned(node, index);

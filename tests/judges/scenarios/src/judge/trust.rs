@@ -64,14 +64,15 @@ impl Judge {
         Ok(())
     }
 
-    /// Checks the last account, if it has added to the replica's belief in its removal.
-    pub(super) fn check_belief(&mut self, node: Node, raft: &Group) -> Verdict {
+    /// Checks the last account, if it has added to the replica's belief in its removal. `own` is the replica before that
+    /// account, which may have released waiting appends afterwards.
+    pub(super) fn check_belief(&mut self, node: Node, raft: &Group, own: View) -> Verdict {
         let (trust, removal) = (&mut self.trust[node], raft.believed_removal());
         let before = std::mem::replace(&mut trust.removal, removal);
         let Some((index, _)) = removal.filter(|_| removal != before) else {
             return Ok(());
         };
-        let ((term, applied), own) = (trust.last_account, self.records[node].memory);
+        let (term, applied) = trust.last_account;
         if epoch(term) < epoch(own.term) {
             return Rule::Removal.broken(format!(
                 "n{node} believes its removal by entry {index} of a history that a recovery has ended"

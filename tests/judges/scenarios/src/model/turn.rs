@@ -180,7 +180,7 @@ impl World {
     fn delete(&mut self, node: Node, membership: Membership) -> Verdict {
         let replica = &mut self.replicas[node];
         let raft = replica.raft.as_ref().expect("it has just had a turn");
-        self.has_ended |= replica.leads() && membership.configuration().all().len() == 1;
+        self.has_ended |= membership.configuration().all() == [raft.node()].into();
         self.judge.on_deleted(replica, membership.index)?;
         replica.disk = Disk {
             log: StoredLog::with_vote_of(raft.hard_state()),
