@@ -11,7 +11,7 @@ use super::super::RETRY;
 use super::super::clients::Client;
 use super::{BUCKET, Disaster, Site};
 use crate::cluster::Problem;
-use crate::cluster::directory::persist;
+use crate::cluster::directory::persist_with;
 
 const NAME: &str = "forgetful";
 const KEPT_REVISIONS: usize = 6;
@@ -64,7 +64,9 @@ impl Disaster {
                 "backup verify {NAME} --max-age {}ms {BUCKET}",
                 BASE_TIME.as_millis()
             );
-            persist(&line, self.patience(), || self.program.run(&line)).await?;
+            // The age counts from the command's start, and the chain that it reads keeps growing.
+            let patience = self.patience();
+            persist_with(&line, patience, patience, || self.program.run(&line)).await?;
             shows("All is well").await
         };
         tokio::select! {
