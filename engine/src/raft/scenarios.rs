@@ -103,6 +103,12 @@ impl Group {
         self.stop_for_good();
     }
 
+    /// Whether a shard exports this dismissed replica before it deletes it.
+    #[doc(hidden)]
+    pub fn needs_export(&self) -> bool {
+        self.may_hold_last_copy()
+    }
+
     /// The mistake of the paper's Figure 8: a leader commits what a quorum holds, whatever the entry's term.
     #[doc(hidden)]
     pub fn commit_by_counting(&mut self) {

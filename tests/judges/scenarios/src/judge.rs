@@ -77,6 +77,8 @@ pub(crate) struct Judge {
     requests: Vec<Request>,
     /// The node that an operator has asked to recover the group, the members that are left, and its term then.
     recovery: Option<(Node, Nodes, Term)>,
+    /// See [`Self::holders_of_lost_entries`].
+    losers: Nodes,
 }
 
 impl Judge {
@@ -103,6 +105,7 @@ impl Judge {
             barriers: Vec::new(),
             requests: Vec::new(),
             recovery: None,
+            losers: Nodes::default(),
         }
     }
 

@@ -15,6 +15,7 @@ mod healing;
 mod losses;
 mod network;
 mod operator;
+mod outcasts;
 mod replica;
 mod setup;
 mod step;

@@ -295,9 +295,9 @@ impl Judge {
         (self.records[node].was_deleted, self.records[node].left_in) = (true, record.memory.term);
         self.records[node].told_removal = None;
         self.tally.count(Situation::Deleted);
-        let has_led = record.memory.role == RoleName::Leader || replica.has_batched;
+        let has_led = self.leaderships.iter().any(|it| it.node == node);
         if has_led && told.all() == Nodes::of(node) {
-            return Ok(()); // the last member ends its group
+            return Ok(()); // the last member ends its group, and may lose its office in the same turn
         }
         let is_uncounted = self.is_disowned(node, index);
         let informed = (1..=self.setup.nodes).filter(|&it| self.records[it].described >= index);

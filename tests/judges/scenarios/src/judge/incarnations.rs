@@ -36,6 +36,10 @@ impl Judge {
         records
     }
 
+    pub(super) fn is_recorded(&self, node: Node, configuration: Index) -> bool {
+        self.incarnations_at(configuration)[node] != 0
+    }
+
     /// Whether this configuration has recorded another incarnation than the node has now.
     pub(super) fn is_disowned(&self, node: Node, configuration: Index) -> bool {
         let record = &self.records[node];

@@ -19,6 +19,16 @@ impl Judge {
     pub fn on_survivors(&mut self, heir: Node, survivors: Nodes) {
         let View { end, term, .. } = self.records[heir].disk;
         let kept = self.committed_entries_in(end);
+        let has_more = |node: &Node| {
+            let disk = self.records[*node].disk;
+            disk.standing == Standing::Member
+                && epoch(disk.term) == 0
+                && self.committed_entries_in(disk.end) > kept
+        };
+        self.losers = (self.setup.all() - survivors)
+            .iter()
+            .filter(has_more)
+            .collect();
         self.committed.truncate(kept);
         self.configurations.retain(|it| it.index.0 <= kept as u64);
         self.incarnations.truncate(self.configurations.len());
@@ -31,6 +41,11 @@ impl Judge {
             record.promise = Promise::NONE;
         }
         self.recovery = Some((heir, survivors, term));
+    }
+
+    /// The outcasts of a first recovery that have committed entries which the survivors lack.
+    pub fn holders_of_lost_entries(&self) -> Nodes {
+        self.losers
     }
 
     fn committed_entries_in(&self, log: End) -> usize {

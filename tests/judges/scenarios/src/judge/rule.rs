@@ -196,7 +196,7 @@ const TEXTS: [(Rule, [&str; 3]); 24] = [
         Rule::Export,
         [
             "Export",
-            "The export of an outcast has each committed entry that its disk has.",
+            "An outcast is exported before its deletion, with each committed entry that its disk has.",
             "docs/internals/histories.md",
         ],
     ),
@@ -204,7 +204,7 @@ const TEXTS: [(Rule, [&str; 3]); 24] = [
         Rule::HistoryCheck,
         [
             "History check",
-            "A follower takes entries only after its leader's account on the same connection, and names their founding.",
+            "A replica follows a leader, or votes for an unrecorded candidate, only after an account on the same connection.",
             "docs/internals/histories.md",
         ],
     ),

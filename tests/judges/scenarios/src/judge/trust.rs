@@ -2,6 +2,7 @@
 //!
 //! A wrong belief does damage only after rare faults, such as a disk that goes back. It is therefore checked when it arises.
 
+use multiraft_engine::description::Standing;
 use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
@@ -49,6 +50,17 @@ impl Judge {
         {
             return Rule::HistoryCheck.broken(format!(
                 "n{node} takes entries from n{leader} without an account on this connection"
+            ));
+        }
+        let is_bound = old.standing == Standing::Member && old.commit > Index::ZERO;
+        if let Some(candidate) = new.vote.map(node_of).filter(|it| *it != node)
+            && is_bound
+            && (new.term, new.vote) != (old.term, old.vote)
+            && !self.is_recorded(candidate, old.membership)
+            && !self.trust[node].accounted.contains(candidate)
+        {
+            return Rule::HistoryCheck.broken(format!(
+                "n{node} votes for n{candidate} without an account or a record of its incarnation"
             ));
         }
         let first = self.leaderships.term_at(new.end, Index(1));

@@ -43,7 +43,7 @@ impl World {
             let is_read = self.judge.last_answered > earlier;
             if self.has_ended || (is_read && written.is_some_and(|it| self.laggard(it).is_none())) {
                 self.judge.tally.count(Situation::Healed);
-                return Ok(());
+                return self.dismiss_outcasts();
             }
             self.take(Step::Tick(self.setup.all(), 1))?;
             self.drain()?;

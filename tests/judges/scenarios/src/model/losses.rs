@@ -121,15 +121,6 @@ impl World {
         })
     }
 
-    /// A stopped replica starts once more, only to be exported.
-    fn export(&mut self, node: Node) -> Verdict {
-        let replica = &mut self.replicas[node];
-        replica.boot(&self.setup);
-        let mut raft = replica.raft.take().expect("it has just started");
-        raft.stop_as_outcast();
-        self.judge.check_export(node, raft.log().commit())
-    }
-
     /// An operator ends all nodes but the running members, restarts these, and asks the one with the most complete log.
     /// If all members run, that one survives alone.
     pub(super) fn recover(&mut self, node: Node) -> Verdict<bool> {
@@ -160,7 +151,7 @@ impl World {
         for other in self.setup.all().iter() {
             self.crash(other);
             if !survivors.contains(other) && self.is_member(other) {
-                self.export(other)?;
+                self.check_export(other)?;
             }
             self.replicas[other].is_dead = !survivors.contains(other);
         }

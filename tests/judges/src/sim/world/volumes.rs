@@ -79,23 +79,33 @@ impl World {
             let empty = self.empty_volume(at);
             originals.push((at, self.attach(at, empty)));
         }
-        if originals.len() < self.nodes.len() && self.rng.random_bool(0.3) {
-            self.check_leaders(written);
+        // A replica that has restarted no longer knows that its founding is the newer one.
+        let mut is_calm = self.rng.random_bool(0.4);
+        if is_calm {
+            self.pass_calmly(SETTLE_TICKS / 4);
+        } else {
+            self.live(300, has_clients);
         }
-        self.live(300, has_clients);
         for (at, original) in originals {
             let (temporary, _) = self.attach(at, original);
             self.volumes().ledger.destroy(temporary);
+            if std::mem::take(&mut is_calm) {
+                self.check_leaders(written);
+            }
             self.live(200, has_clients);
         }
     }
 
-    /// Nodes on empty volumes meet an original one, without other faults. A second founding must not keep a leader.
-    fn check_leaders(&mut self, written: &BTreeMap<GroupId, Value>) {
+    fn pass_calmly(&mut self, ticks: u64) {
         self.heal();
-        for _ in 0..SETTLE_TICKS {
+        for _ in 0..ticks {
             self.advance_with_ledger();
         }
+    }
+
+    /// A second founding has met an original volume, and must not keep a leader.
+    fn check_leaders(&mut self, written: &BTreeMap<GroupId, Value>) {
+        self.pass_calmly(SETTLE_TICKS);
         for (at, status) in self.statuses().into_iter().flatten() {
             let last = self.last_write(at, status.group);
             let history = self.volumes().ledger.history_of(last);
@@ -316,10 +326,7 @@ impl World {
     }
 
     fn check_followers(&mut self) {
-        self.heal();
-        for _ in 0..SETTLE_TICKS {
-            self.advance_with_ledger();
-        }
+        self.pass_calmly(SETTLE_TICKS);
         for (at, status) in self.statuses().into_iter().flatten() {
             let Some(leader) = status.leader else {
                 continue;
