@@ -130,8 +130,7 @@ impl Judge {
                 && old.role != new.role
                 && self.setup.has(Flag::SlowReads)
             {
-                let is_unread = raft.log().has_unknown_kinds()
-                    && self.leaderships.changes_after(new.end, new.commit) > 0;
+                let is_unread = raft.log().has_unknown_kinds() && self.takes_vote(new);
                 self.tally.count_if(is_unread, Situation::UnreadChange);
             }
             self.check_commit(node, old, new)?;
@@ -216,6 +215,10 @@ impl Judge {
                 self.tally
                     .count_if(std::mem::take(&mut record.was_deleted), Situation::Returned);
             }
+            self.tally.count_if(
+                self.is_disowned(node, view.membership),
+                Situation::Uncounted,
+            );
             self.tally
                 .count_if(self.are_all_recorded(), Situation::Recorded);
         }

@@ -106,8 +106,12 @@ impl Search {
     /// Tries one schedule. The finding is not shrunk yet.
     pub fn run(&mut self, guidance: Guidance) -> Result<(), Finding> {
         let mut schedule = self.beginning(guidance);
-        let longest = if schedule.steps.is_empty() { 300 } else { 150 };
-        let (replayed, length) = (schedule.steps.len(), self.rng.random_range(20..longest));
+        let replayed = schedule.steps.len();
+        let longest = match replayed {
+            0 => 300,
+            _ => dice::pick(&mut self.rng, &[30, 60, 150]),
+        };
+        let length = self.rng.random_range(10..longest);
         let states = &mut self.coverage.states;
         let mut marks = Vec::new();
         let on_step = |world: &mut World, steps: usize| {
@@ -160,7 +164,7 @@ impl Schedule {
             for step in std::mem::take(steps) {
                 take(&mut world, steps, step)?;
             }
-            let mut chooser = Chooser::new(rng, &world);
+            let mut chooser = Chooser::new(rng, &world, steps);
             while goes_on(rng, chooser.drawn) {
                 let step = chooser.next(rng, &world);
                 take(&mut world, steps, step)?;

@@ -47,6 +47,10 @@ impl Judge {
         if (new.role, new.term) == (old.role, old.term) {
             return Ok(());
         }
+        self.tally.count_if(
+            new.term > old.term && self.is_bound(node, now),
+            Situation::BoundTermRises,
+        );
         match new.role {
             RoleName::Follower | RoleName::PreCandidate => Ok(()),
             RoleName::Candidate => {
@@ -217,6 +221,7 @@ impl Judge {
                 "n{node} leads term {term} without the committed entry {index}@{entry_term}"
             ));
         }
+        self.count_branches(node, old);
         self.record_leader(node, term, old.end, survivors);
         Ok(())
     }

@@ -1,12 +1,42 @@
 //! The rare situations in which a message can reach a replica, early or late. No rule is checked here.
 
+use multiraft_engine::block::EntryKind;
 use multiraft_engine::description::Standing;
+use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::types::{Index, Term};
 
-use super::{Judge, Node, Situation, View, epoch};
+use super::{Judge, Node, Nodes, Situation, View, epoch};
 
 impl Judge {
+    /// Whether the log has an uncommitted change that takes a voter's vote.
+    pub(super) fn takes_vote(&self, view: View) -> bool {
+        let present = self.configuration_at(view.commit);
+        let mut indexes = (view.commit.0 + 1..=view.end.1.0).map(Index);
+        let next = indexes.find_map(|index| {
+            let term = self.leaderships.term_at(view.end, index)?;
+            let content = self.leaderships.content((term, index));
+            let (_, payload) = content.filter(|it| it.0 == EntryKind::ConfChange)?;
+            present.after(&ConfChange::decode(payload).ok()?, index)
+        });
+        next.is_some_and(|next| !(present.voting() - next.voting()).is_empty())
+    }
+
+    /// A candidate with this log is elected, while another replica has a log that conflicts with it.
+    pub(super) fn count_branches(&mut self, leader: Node, own: View) {
+        for node in (self.setup.all() - Nodes::of(leader)).iter() {
+            let other = self.records[node].memory;
+            if self.leaderships.holds(own.end, other.end) {
+                continue;
+            }
+            if other.end > own.end && self.takes_vote(own) {
+                self.tally.count(Situation::RemovalRevived);
+            } else if self.takes_vote(other) {
+                self.tally.count(Situation::RemovalPassedOver);
+            }
+        }
+    }
+
     /// A membership leaves for this node.
     pub(super) fn count_telling(&mut self, node: Node, configuration: Index) {
         if self.configuration_at(configuration).all().contains(node) {

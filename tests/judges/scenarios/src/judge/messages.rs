@@ -70,6 +70,7 @@ impl Judge {
         self.count_encounter(receiver.node, &letter.envelope, now);
         let (from, term, commit) = (letter.from, letter.envelope.term, self.commit());
         let Record {
+            memory,
             offered,
             has_barrier,
             started_at,
@@ -83,7 +84,10 @@ impl Judge {
                 prev_index, blocks, ..
             } => *offered = blocks.last().map_or(*prev_index, Block::last).max(*offered),
             Message::Removed { applied, .. } => {
-                *offered = commit.max(*offered);
+                // A replica takes a commit index from the account of any peer but its leader.
+                if !letter.is_from_leader || term < memory.term {
+                    *offered = commit.max(*offered);
+                }
                 self.on_account(receiver.node, from, term, *applied);
             }
             _ => {}

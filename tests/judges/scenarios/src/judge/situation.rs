@@ -28,11 +28,15 @@ pub enum Situation {
     AmnesiacRemoved,
     Recorded,
     Wiped,
+    Uncounted,
     WipedRemoved,
     StateLost,
     UnwrittenTail,
     RestartInChange,
     BoundVoterAsked,
+    BoundTermRises,
+    RemovalPassedOver,
+    RemovalRevived,
     NonVoterAsked,
     AmnesiacAsked,
     SnapshotOverTail,
@@ -54,7 +58,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 44] = [
+    pub const NAMES: [(Self, &str); 48] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -66,7 +70,15 @@ impl Situation {
         ),
         (
             Self::UnreadChange,
-            "it has not read that change since its start",
+            "that change takes a vote, and it has not read it since its start",
+        ),
+        (
+            Self::RemovalPassedOver,
+            "a leader is elected without a peer's uncommitted removal",
+        ),
+        (
+            Self::RemovalRevived,
+            "a leader is elected with one, although a peer has a later log",
         ),
         (Self::Transfer, "a leader hands over"),
         (Self::Truncation, "a replica drops conflicting entries"),
@@ -108,6 +120,7 @@ impl Situation {
             Self::BoundVoterAsked,
             "a replica that backs a lease is asked for its vote",
         ),
+        (Self::BoundTermRises, "such a replica enters a newer term"),
         (Self::AmnesiacAsked, "a wiped node is asked for its vote"),
         (
             Self::RemovalTold,
@@ -155,6 +168,10 @@ impl Situation {
             "all members have stored each other's incarnations",
         ),
         (Self::Wiped, "a node is wiped"),
+        (
+            Self::Uncounted,
+            "it applies the record of its former incarnation",
+        ),
         (
             Self::WipedRemoved,
             "a wiped node's former incarnation is removed",

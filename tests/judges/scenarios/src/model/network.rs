@@ -16,6 +16,8 @@ pub struct Letter {
     pub envelope: Envelope,
     /// The step in which its sender composed it.
     pub composed: u64,
+    /// Its sender was certainly the leader then.
+    pub is_from_leader: bool,
     /// It is a copy, or from a node that is gone, and may arrive much later.
     pub is_late: bool,
     /// The process that waits for the end of this snapshot's transfer, by its number of starts.
@@ -80,6 +82,7 @@ impl World {
             name: show::name(&envelope.message),
             envelope,
             composed: self.steps,
+            is_from_leader: sender.leads() && !sender.has_batched,
             is_late: false,
             awaited_by: has_file.then_some(sender.starts),
         }

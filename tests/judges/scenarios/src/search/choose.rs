@@ -50,12 +50,13 @@ enum Due {
 }
 
 impl Chooser {
-    pub fn new(rng: &mut impl RngCore, world: &World) -> Self {
+    /// It continues a run after these steps.
+    pub fn new(rng: &mut impl RngCore, world: &World, steps: &[Step]) -> Self {
         let mut chooser = Self {
             drawn: 0,
             profile: Profile::draw(rng, world.setup),
             weather: Weather::default(),
-            last: 1,
+            last: steps.iter().rev().find_map(subject).unwrap_or(1),
             due: Vec::new(),
         };
         if one_in(rng, 2) {
@@ -77,11 +78,7 @@ impl Chooser {
             self.work(rng, world)
         };
         let step = step.unwrap_or_else(|| self.disturb(rng, world));
-        self.last = match step {
-            Step::Message(_, address) => address.to,
-            Step::At(node, _) => node,
-            Step::Tick(..) => self.last,
-        };
+        self.last = subject(&step).unwrap_or(self.last);
         step
     }
 
@@ -246,6 +243,15 @@ impl Chooser {
     }
 }
 
+/// The node that takes a step.
+fn subject(step: &Step) -> Option<Node> {
+    match *step {
+        Step::Message(_, address) => Some(address.to),
+        Step::At(node, _) => Some(node),
+        Step::Tick(..) => None,
+    }
+}
+
 fn any(rng: &mut impl RngCore, world: &World) -> Node {
     1 + below(rng, world.setup.nodes)
 }
@@ -307,9 +313,11 @@ fn changes(rng: &mut impl RngCore, world: &World, proposer: Node) -> Changes {
         };
         unchanged = unchanged - Nodes::of(node);
         let (is_witness, id) = (world.setup.witnesses.contains(node), id_of(node));
+        let is_wiped = world.replicas[node].wipes > 0;
         *place = Some(
             match (present.voters.contains(node), is_witness, below(rng, 4)) {
-                _ if one_in(rng, 8) => Change::Update(id),
+                _ if one_in(rng, if is_wiped { 2 } else { 8 }) => Change::Update(id),
+                (true, true, 0) => Change::Voter(id), // the core must refuse it
                 (true, false, 0) | (false, false, 1) => Change::Learner(id),
                 (true, ..) | (false, _, 0) => Change::Remove(id),
                 (false, true, _) => Change::Witness(id),

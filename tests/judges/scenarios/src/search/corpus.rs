@@ -1,12 +1,13 @@
 //! The prefixes of earlier runs from which a search goes on.
 //!
-//! The corpus has a shelf for each rare situation, and one for new abstract states. A run draws a shelf first, so a
-//! situation gets its share of the runs however seldom chance reaches it.
+//! The corpus has a shelf for each rare situation, and one for new abstract states. A run draws a shelf first, and
+//! prefers one that few runs have reached. A situation thus gets its share of the runs however seldom chance reaches it.
 
 use std::rc::Rc;
 
 use rand::Rng;
 
+use super::dice::pick;
 use super::mutate::mutate;
 use super::schedule::Schedule;
 use crate::judge::Situation;
@@ -15,6 +16,8 @@ use crate::judge::Situation;
 const NEW_STATES: usize = Situation::NAMES.len();
 /// The share of the draws that go to that shelf.
 const NEW_STATES_ONE_IN: u32 = 4;
+/// The situations of which a draw takes the rarest.
+const RIVAL_SHELVES: usize = 3;
 /// Prefixes on a shelf. A further one replaces a random one, more readily if it is shorter.
 const SHELF_SIZE: usize = 256;
 /// Steps of a prefix at most.
@@ -24,11 +27,18 @@ const LONGEST_PREFIX: usize = 500;
 type Prefix = (Rc<Schedule>, usize);
 
 /// See the module's documentation.
-pub struct Corpus([Vec<Prefix>; NEW_STATES + 1]);
+pub struct Corpus([Shelf; NEW_STATES + 1]);
+
+#[derive(Default)]
+struct Shelf {
+    prefixes: Vec<Prefix>,
+    /// The runs that have reached it.
+    arrivals: u64,
+}
 
 impl Default for Corpus {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| Vec::new()))
+        Self(std::array::from_fn(|_| Shelf::default()))
     }
 }
 
@@ -52,7 +62,8 @@ impl Corpus {
             let Some(&(_, length)) = lengths.nth(rng.random_range(0..count.max(1))) else {
                 continue;
             };
-            let prefix = (Rc::clone(&schedule), length);
+            shelf.arrivals += 1;
+            let (shelf, prefix) = (&mut shelf.prefixes, (Rc::clone(&schedule), length));
             if shelf.len() < SHELF_SIZE {
                 shelf.push(prefix);
             } else {
@@ -64,20 +75,25 @@ impl Corpus {
         }
     }
 
+    /// The shelf of new states, or the rarest of a few situations.
+    fn shelf(&self, rng: &mut impl Rng) -> Option<&Shelf> {
+        if rng.random_ratio(1, NEW_STATES_ONE_IN) {
+            return Some(&self.0[NEW_STATES]);
+        }
+        let drawn = (0..RIVAL_SHELVES).map(|_| &self.0[rng.random_range(0..NEW_STATES)]);
+        let reached = drawn.filter(|shelf| shelf.arrivals > 0);
+        reached.min_by_key(|shelf| shelf.arrivals)
+    }
+
     /// A mutated prefix.
     pub fn draw(&self, rng: &mut impl Rng) -> Option<Schedule> {
-        let is_new = rng.random_ratio(1, NEW_STATES_ONE_IN);
-        let prefixes = &self.0[if is_new {
-            NEW_STATES
-        } else {
-            rng.random_range(0..NEW_STATES)
-        }];
+        let prefixes = &self.shelf(rng)?.prefixes;
         let (schedule, length) = prefixes.get(rng.random_range(0..prefixes.len().max(1)))?;
         let mut prefix = Schedule {
             setup: schedule.setup,
             steps: schedule.steps[..*length].to_vec(),
         };
-        while rng.random() {
+        for _ in 0..pick(rng, &[0, 0, 1, 1, 1, 2, 3]) {
             mutate(&mut prefix, rng);
         }
         Some(prefix)

@@ -7,57 +7,63 @@ use super::schedule::Schedule;
 use crate::judge::{Node, Nodes};
 use crate::model::{Act, Address, Fate, Remains, Step};
 
-/// Cuts the prefix short, or removes, moves, repeats or inserts one step.
+/// Cuts the prefix short, removes, moves, repeats or inserts a step, or holds up a node's work.
 pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
     let steps = &mut prefix.steps;
     let Some(&last) = steps.last() else {
         return;
     };
-    let reach = pick(rng, &[1, 2, 6, 20, steps.len()]).min(steps.len());
+    let reach = pick(rng, &[1, 1, 1, 2, 6, 20, steps.len()]).min(steps.len());
     let at = steps.len() - 1 - below(rng, reach);
     let other = 1 + below(rng, prefix.setup.nodes);
     let node = match last {
-        Step::Message(_, address) => pick(
-            rng,
-            &[address.to, address.to, address.from, address.from, other],
-        ),
-        Step::At(node, _) => pick(rng, &[node, node, other]),
+        Step::Message(_, Address { from, to, .. }) => pick(rng, &[to, to, to, from, from, other]),
+        Step::At(node, _) => pick(rng, &[node, node, node, other]),
         Step::Tick(..) => other,
     };
-    match below(rng, 13) {
+    match below(rng, 17) {
         0 => steps.truncate(at),
         1 => drop(steps.remove(at)),
         2 => steps[at..].rotate_left(1),
         3 => steps[at..].rotate_right(1),
         4..=6 => deliver_again(steps, node, rng),
-        _ => {
-            let acts = [
-                Act::Restart,
-                Act::Restart,
-                Act::Crash,
-                Act::Timeout,
-                Act::Stall,
-                Act::Propose,
-                Act::Read,
-                Act::Compact(0),
-                Act::PeerDown(other),
-                Act::Transfer(other),
-                Act::LoseState,
-                Act::LoseLog(Remains::First),
-                Act::Wipe,
-                Act::Recover,
-                Act::Recover,
-            ];
-            let at = at + below(rng, 2);
-            let step = acts.get(below(rng, acts.len() + 1));
-            steps.insert(
-                at,
-                step.map_or(Step::Tick(Nodes::of(node), 1), |act| Step::At(node, *act)),
-            );
-            if step == Some(&Act::Recover) && rng.random() {
-                steps.insert(at, Step::At(other, Act::Crash));
-            }
+        7 => {
+            let work = Step::At(node, pick(rng, &[Act::Write, Act::Apply, Act::Fetch]));
+            let from = below(rng, steps.len());
+            steps
+                .extract_if(from.., |step| *step == work)
+                .for_each(drop);
         }
+        _ => {
+            let at = at + below(rng, 2);
+            steps.splice(at..at, disturbance(node, other, rng));
+        }
+    }
+}
+
+/// One or two steps that happen to a node.
+fn disturbance(node: Node, other: Node, rng: &mut impl Rng) -> Vec<Step> {
+    let at = |act| Step::At(node, act);
+    let acts = [
+        Act::Crash,
+        Act::Timeout,
+        Act::Stall,
+        Act::Propose,
+        Act::Read,
+        Act::Compact(0),
+        Act::PeerDown(other),
+        Act::Transfer(other),
+        Act::LoseState,
+        Act::LoseLog(Remains::First),
+        Act::Wipe,
+    ];
+    match below(rng, 20) {
+        0..=3 => vec![at(Act::Restart)],
+        4 | 5 => vec![at(Act::Restart), at(Act::Timeout)],
+        6 | 7 => vec![at(Act::Recover)],
+        8 => vec![Step::At(other, Act::Crash), at(Act::Recover)],
+        9 => vec![Step::Tick(Nodes::of(node), 1)],
+        _ => vec![at(pick(rng, &acts))],
     }
 }
 
