@@ -133,6 +133,9 @@ impl Judge {
                 let is_unread = raft.log().has_unknown_kinds() && self.takes_vote(new);
                 self.tally.count_if(is_unread, Situation::UnreadChange);
             }
+            if raft.wished_place().is_none() {
+                self.count_logged_return(node, old, new);
+            }
             self.check_commit(node, old, new)?;
             self.check_membership(node, raft, old, new)?;
             self.check_history(node, raft, old, new)?;

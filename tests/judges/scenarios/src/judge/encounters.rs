@@ -7,6 +7,7 @@ use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::types::{Index, Term};
 
 use super::{Judge, Node, Nodes, Situation, View, epoch};
+use crate::model::Flag;
 
 impl Judge {
     /// Whether the log has an uncommitted change that takes a voter's vote.
@@ -29,6 +30,10 @@ impl Judge {
             if self.leaderships.holds(own.end, other.end) {
                 continue;
             }
+            self.tally.count_if(
+                other.end != self.records[node].disk.end,
+                Situation::UnwrittenBranch,
+            );
             if other.end > own.end && self.takes_vote(own) {
                 self.tally.count(Situation::RemovalRevived);
             } else if self.takes_vote(other) {
@@ -64,8 +69,10 @@ impl Judge {
     pub(super) fn count_logged_return(&mut self, node: Node, old: View, new: View) {
         let latest = self.configuration();
         let is_logged = (old.end.1.next()..=new.end.1).contains(&latest.index);
+        let is_slow = self.setup.has(Flag::SlowApply) || self.setup.has(Flag::SlowDisk);
+        let was_told = self.records[node].told_removal >= Some(new.membership.max(Index(1)));
         self.tally.count_if(
-            self.records[node].told_removal.is_some() && is_logged && latest.all().contains(node),
+            was_told && is_slow && is_logged && latest.all().contains(node),
             Situation::ReturnLogged,
         );
     }

@@ -24,7 +24,6 @@ impl Judge {
                 return Rule::LogMatching.broken(format!("n{node} has the entries {index}@{entry} and {last}@{term}, which no leader has had together"));
             }
         }
-        self.count_logged_return(node, old, new);
         if self.leaderships.holds(new.end, old.end) {
             return Ok(());
         }

@@ -32,6 +32,7 @@ pub enum Situation {
     WipedRemoved,
     StateLost,
     UnwrittenTail,
+    UnwrittenBranch,
     RestartInChange,
     BoundVoterAsked,
     BoundTermRises,
@@ -58,7 +59,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 48] = [
+    pub const NAMES: [(Self, &str); 49] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -79,6 +80,10 @@ impl Situation {
         (
             Self::RemovalRevived,
             "a leader is elected with one, although a peer has a later log",
+        ),
+        (
+            Self::UnwrittenBranch,
+            "a leader is elected without a peer's unwritten entries",
         ),
         (Self::Transfer, "a leader hands over"),
         (Self::Truncation, "a replica drops conflicting entries"),

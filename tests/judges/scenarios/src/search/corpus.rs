@@ -18,8 +18,10 @@ const NEW_STATES: usize = Situation::NAMES.len();
 const NEW_STATES_ONE_IN: u32 = 4;
 /// The situations of which a draw takes the rarest.
 const RIVAL_SHELVES: usize = 3;
-/// Prefixes on a shelf. A further one replaces a random one, more readily if it is shorter.
+/// Prefixes on a shelf.
 const SHELF_SIZE: usize = 256;
+/// Those of one setup. The descendants of the first arrival would otherwise fill the shelf.
+const FAMILY_SIZE: usize = 4;
 /// Steps of a prefix at most.
 const LONGEST_PREFIX: usize = 500;
 
@@ -34,6 +36,27 @@ struct Shelf {
     prefixes: Vec<Prefix>,
     /// The runs that have reached it.
     arrivals: u64,
+}
+
+impl Shelf {
+    /// A prefix that finds no room replaces a random one, more readily if it is shorter.
+    fn put(&mut self, prefix: Prefix, rng: &mut impl Rng) {
+        self.arrivals += 1;
+        let places = 0..self.prefixes.len();
+        let family: Vec<usize> = places
+            .filter(|&at| self.prefixes[at].0.setup == prefix.0.setup)
+            .collect();
+        let at = if family.len() >= FAMILY_SIZE {
+            pick(rng, &family)
+        } else if self.prefixes.len() >= SHELF_SIZE {
+            rng.random_range(0..SHELF_SIZE)
+        } else {
+            return self.prefixes.push(prefix);
+        };
+        if prefix.1 <= self.prefixes[at].1 || rng.random_ratio(1, 3) {
+            self.prefixes[at] = prefix;
+        }
+    }
 }
 
 impl Default for Corpus {
@@ -62,16 +85,7 @@ impl Corpus {
             let Some(&(_, length)) = lengths.nth(rng.random_range(0..count.max(1))) else {
                 continue;
             };
-            shelf.arrivals += 1;
-            let (shelf, prefix) = (&mut shelf.prefixes, (Rc::clone(&schedule), length));
-            if shelf.len() < SHELF_SIZE {
-                shelf.push(prefix);
-            } else {
-                let at = rng.random_range(0..SHELF_SIZE);
-                if length <= shelf[at].1 || rng.random_ratio(1, 3) {
-                    shelf[at] = prefix;
-                }
-            }
+            shelf.put((Rc::clone(&schedule), length), rng);
         }
     }
 

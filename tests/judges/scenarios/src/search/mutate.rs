@@ -5,9 +5,9 @@ use rand::Rng;
 use super::dice::{below, pick};
 use super::schedule::Schedule;
 use crate::judge::{Node, Nodes};
-use crate::model::{Act, Address, Fate, Remains, Step};
+use crate::model::{Act, Address, Fate, Flag, Remains, Step};
 
-/// Cuts the prefix short, removes, moves, repeats or inserts a step, or holds up a node's work.
+/// Cuts the prefix short, removes, moves, repeats or inserts a step, holds up a node's work, or changes an option.
 pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
     let steps = &mut prefix.steps;
     let Some(&last) = steps.last() else {
@@ -21,7 +21,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         Step::At(node, _) => pick(rng, &[node, node, node, other]),
         Step::Tick(..) => other,
     };
-    match below(rng, 17) {
+    match below(rng, 18) {
         0 => steps.truncate(at),
         1 => drop(steps.remove(at)),
         2 => steps[at..].rotate_left(1),
@@ -34,6 +34,10 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
                 .extract_if(from.., |step| *step == work)
                 .for_each(drop);
         }
+        8 => match pick(rng, &Flag::NAMES) {
+            (Flag::CommitByCounting, _) => {} // it is a bug, and no option
+            (flag, _) => prefix.setup = prefix.setup.toggled(flag),
+        },
         _ => {
             let at = at + below(rng, 2);
             steps.splice(at..at, disturbance(node, other, rng));
