@@ -224,7 +224,7 @@ impl Group {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
         self.life.farewell_mut().is_final = true;
-        // A recovering leader counts an outcast until it has removed it, so the two may have been rivals meanwhile.
+        // Outcasts that have applied their whole logs before a restart may have been rivals since.
         self.history.conflict = None;
     }
 
